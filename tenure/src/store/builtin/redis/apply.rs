@@ -1,4 +1,11 @@
-//! The way of an operation on a lock, from the choice of its commands to its reply.
+//! Carries out an operation on a lock: chooses its commands, sends them, and reads the reply.
+//!
+//! The *long way* calls the Lua script `LOCK`, waits for a connection, and follows a cluster's redirections. It works for each operation.
+//! A *short way* makes one try on the connection that is open now, the *session*. It takes a free lock with `SET NX`, or it renews or
+//! releases a lock. Several renewals and releases can be *joined* into one call of the script.
+//!
+//! In this file, `key` is the name of a lock, and `lock` is the Redis key of its record. `clock` is the key of the Redis stream whose
+//! entry ids give the fences. With `names=plain`, a store may also use a *common clock*, which clients of all prefixes share.
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering::Relaxed;
@@ -68,22 +75,23 @@ enum ShortWay {
 }
 
 impl Redis {
-    /// Carries out an operation by the shortest way.
+    /// Carries out an operation. It tries a short way if there is one, and otherwise, or if that has not worked, the long way.
     pub(super) async fn apply_one(&self, key: &Key, op: &Op, release_by: ReleaseBy) -> Result<Reply> {
         let Inner { servers, keys, inbox, replicas, .. } = &*self.0;
         let lock = keys.encode(key);
-        let clock = keys.clock(&lock);
-        // With `replicas=k` there is no short way, because `WAIT` has to follow each write.
-        let master = if replicas.is_none() { servers.master_of(&lock) } else { None };
+        let clock = keys.clock_key(&lock);
+        // With `replicas=k`, the command `WAIT` has to follow each write, and only the long way sends it.
+        let master_for_short_way = if replicas.is_none() { servers.master_of(&lock) } else { None };
         let mut is_taken_without_fence = false;
-        if let Some(session) = master.as_deref().and_then(ServerConnection::ready) {
+        if let Some(session) = master_for_short_way.as_deref().and_then(ServerConnection::ready) {
             if self.is_joinable(op) {
                 let result = self.renew_or_release(&session, &lock, &clock, op, release_by).await;
                 if result.is_err() {
                     servers.look_for_new_master();
                 }
                 if let ShortWay::Answered(answer) = result? {
-                    return self.reply(key, op, answer, &Acknowledged::ByEnough);
+                    // A short way is only taken if no replica has to acknowledge the write.
+                    return self.process_answer(key, op, answer, &Acknowledged::ByEnough);
                 }
             } else if self.may_take_free(key, op) {
                 let result = take_free::take(&session, keys.slot(&lock), &lock, &clock, op, inbox).await;
@@ -92,17 +100,18 @@ impl Redis {
                 }
                 match result? {
                     TakeOutcome::Granted(reply) => {
-                        self.subscribe_after(key, op, reply);
+                        self.subscribe_if_needed(key, op, reply);
                         return Ok(reply);
                     }
+                    // The request holds the lock now, but still needs a fence, which the script below gives it.
                     TakeOutcome::WithoutFence => is_taken_without_fence = true,
                     TakeOutcome::NotTaken => {}
                 }
             }
         }
-        // The box keeps the future of a free lock small.
+        // The future of the long way is large. The box keeps it out of this future, which mostly ends on a short way.
         match Box::pin(self.apply_by_script(key, op, &lock, &clock)).await {
-            // The request may hold the lock, and only `NoReply` tells the caller that.
+            // `SET NX` has taken the lock. Only the kind `NoReply` tells the caller that the request may hold it despite the error.
             Err(error) if is_taken_without_fence => Err(error.with_kind(ErrorKind::NoReply)),
             result => result,
         }
@@ -111,34 +120,37 @@ impl Redis {
     /// The long way, which is possible for each operation.
     async fn apply_by_script(&self, key: &Key, op: &Op, lock: &str, clock: &str) -> Result<Reply> {
         let mut answers = self.run(lock, &LOCK, &[self.command(lock, clock, op)]).await?;
-        // While a cluster moves the slot, it may refuse commands with two keys.
+        // While a cluster moves the slot, it may refuse a call that has two keys, the lock and the clock. Without the clock, the script
+        // can still serve the present holders and waiters.
         if errors::has_code(&answers.values[0], "TRYAGAIN") {
             answers = self.run(lock, &LOCK, &[self.command_without_clock(lock, op)]).await?;
         }
-        self.reply(key, op, answers.take_next(), &answers.acknowledged)
+        self.process_answer(key, op, answers.take_next(), &answers.acknowledged)
     }
 
     /// Whether it is worth trying to take the lock without the script.
     fn may_take_free(&self, key: &Key, op: &Op) -> bool {
         // Only the script can use two clocks.
-        let has_one_clock = self.0.common.is_none();
+        let has_one_clock = self.0.common_clock_keys.is_none();
         matches!(op, Op::Acquire(_)) && has_one_clock && !self.0.contended.contains(key)
     }
 
     /// Whether the operation may share a call of the script with others; see `joined.lua`.
     fn is_joinable(&self, op: &Op) -> bool {
-        // That part of the script needs `GETRANGE`.
-        if !self.0.probed.has_ranges {
+        // The script needs the command `GETRANGE` for joined calls.
+        if !self.0.probed.may_use_ranges {
             return false;
         }
         match op {
             Op::Acquire(_) => false,
             Op::Renew(_) => true,
+            // A joined call has no arguments for the fence or the tombstone of a release. Zero means that the release has none.
             Op::Release(release) => release.fence == 0 && release.tombstone.is_zero(),
         }
     }
 
-    /// Tries a joinable operation on the present session.
+    /// Tries a joinable operation on the present session. A release may first try a conditional delete, a command of newer servers
+    /// that deletes the key only if it still has the value that the session has remembered.
     async fn renew_or_release(
         &self,
         session: &Ready<'_>,
@@ -149,11 +161,11 @@ impl Redis {
     ) -> Result<ShortWay> {
         let tries_delete =
             matches!(op, Op::Release(_)) && release_by == ReleaseBy::DeleteOrScript && self.is_delete_faster(session);
-        let send = async {
+        let delete_or_call_script = async {
             if tries_delete {
                 let has_deleted = Box::pin(session.release(lock, op.id())).await?;
                 if has_deleted {
-                    // The script would answer with the number of deleted keys too.
+                    // This imitates the answer of the script to a release, which is the number of deleted keys.
                     return Ok(Value::Int(1));
                 }
             }
@@ -163,15 +175,16 @@ impl Redis {
             let mut replies = session.write(Joining::InSlot(self.0.keys.slot(lock)), call).await?;
             Ok::<_, Error>(replies.pop().unwrap_or_default())
         };
-        let answer = match send.await {
+        let answer = match delete_or_call_script.await {
             Ok(answer) => answer,
-            // Nothing was sent.
+            // `Unavailable` means that nothing was sent.
             Err(error) if error.kind() == ErrorKind::Unavailable => return Ok(ShortWay::NotRun),
             Err(error) => return Err(error),
         };
         if is_not_run(&answer) {
             return Ok(ShortWay::NotRun);
         }
+        // These errors come from a node that is down, is restarting, or has become a replica.
         let may_have_new_master =
             ["CLUSTERDOWN", "LOADING", "READONLY", "MASTERDOWN"].iter().any(|code| errors::has_code(&answer, code));
         if may_have_new_master {
@@ -185,15 +198,15 @@ impl Redis {
         if !session.conditional_delete().is_usable() {
             return false;
         }
-        // A delete between the commands of other tasks would keep those from being joined. With shards, they are seldom joined
-        // anyway.
+        // A delete between the commands of other tasks would keep those commands from being joined. That does not matter with shards,
+        // where commands are seldom joined anyway, or if the session has little else to send.
         self.0.keys.is_sharded || session.is_quiet()
     }
 
     /// Carries out operations that the caller sends together.
     pub(super) async fn apply_all(&self, ops: &[(Key, Op)]) -> Vec<Result<Reply>> {
-        // The release of a dropped guard comes this way. Its program may end or block before it could send a second command, so no
-        // release here tries a conditional delete.
+        // A dropped guard releases its lock through this function, and its program may end or block right after the first command.
+        // A conditional delete may need a second command, so all releases here use the script.
         if let [(key, op)] = ops {
             return vec![self.apply_one(key, op, ReleaseBy::Script).await];
         }
@@ -211,7 +224,8 @@ impl Redis {
             let operations = owned_ops.iter().map(|(key, op)| store.apply_one(key, op, ReleaseBy::Script));
             Ok(join_all(operations).await)
         };
-        // This runs on the thread of the sockets. So no socket writes before all operations are ready, and they can be joined.
+        // The executor runs the operations on the thread that also writes to the sockets. So no socket writes before all operations
+        // are ready, and they can be joined. `under_same_timer` tells that task whether our caller has a time limit of its own.
         match self.0.executor.run(under_same_timer(apply_each)).await {
             Ok(replies) => replies,
             Err(error) => vec![Err(error); ops.len()],
@@ -226,7 +240,7 @@ impl Redis {
             Err(error) => return vec![Err(error); ops.len()],
         };
 
-        // The answer `Nil` means that the server has not run that part of a joined call. Such a call is sent again, alone.
+        // The answer `Nil` means that the server has not run that operation of a joined call. It is sent again as a call of its own.
         let mut not_run = Vec::new();
         for (call, answer) in calls.iter().zip(&answers) {
             if *answer == Value::Nil {
@@ -239,15 +253,16 @@ impl Redis {
             self.run(ANY_LOCK, &LOCK, &not_run).await
         };
 
+        // The answers of the second try take the places of the `Nil` answers, in the same order.
         let mut replies = Vec::with_capacity(ops.len());
         for ((key, op), answer) in ops.iter().zip(answers) {
             let reply = if answer == Value::Nil {
                 match &mut second_try {
-                    Ok(second) => self.reply(key, op, second.take_next(), &second.acknowledged),
+                    Ok(second) => self.process_answer(key, op, second.take_next(), &second.acknowledged),
                     Err(error) => Err(error.clone()),
                 }
             } else {
-                self.reply(key, op, answer, &acknowledged)
+                self.process_answer(key, op, answer, &acknowledged)
             };
             replies.push(reply);
         }
@@ -257,8 +272,10 @@ impl Redis {
     /// Sends calls to a single server in one write, and joins neighbours where that is possible. Each call gets its own answer,
     /// which is `Nil` if the call has to be sent again, alone.
     async fn run_joined(&self, calls: &[Call]) -> Result<Answers> {
-        let joinable_runs = calls.chunk_by(Call::may_be_joined_with);
-        let groups: Vec<&[Call]> = joinable_runs.flat_map(|run| run.chunks(join::LOCKS_PER_CALL)).collect();
+        // Each group becomes one command. It has neighbours that may be joined, but at most `LOCKS_PER_CALL` of them.
+        let joinable_neighbours = calls.chunk_by(Call::may_be_joined_with);
+        let groups: Vec<&[Call]> =
+            joinable_neighbours.flat_map(|neighbours| neighbours.chunks(join::LOCKS_PER_CALL)).collect();
         let commands: Vec<Cmd> = groups.iter().map(|group| command_of_group(group)).collect();
         let Answers { values: replies, acknowledged } = self.run(ANY_LOCK, &LOCK, &commands).await?;
 
@@ -280,13 +297,13 @@ impl Redis {
         let keys = &self.0.keys;
         let lock = keys.encode(key);
         let joining = if self.is_joinable(op) { Joining::InSlot(keys.slot(&lock)) } else { Joining::Never };
-        Call { joining, command: self.command(&lock, &keys.clock(&lock), op) }
+        Call { joining, command: self.command(&lock, &keys.clock_key(&lock), op) }
     }
 
     /// The call of the script for an operation. `clock` is the store's own clock for that lock.
     fn command(&self, lock: &str, clock: &str, op: &Op) -> Cmd {
-        match &self.0.common {
-            Some(common) => self.command_with_clocks(lock, &[clock, &common.clock(lock)], op),
+        match &self.0.common_clock_keys {
+            Some(common_keys) => self.command_with_clocks(lock, &[clock, &common_keys.clock_key(lock)], op),
             None => self.command_with_clocks(lock, &[clock], op),
         }
     }
@@ -298,23 +315,25 @@ impl Redis {
 
     fn command_with_clocks(&self, lock: &str, clocks: &[&str], op: &Op) -> Cmd {
         let mut command = lock_script::command_with_clocks(lock, clocks, op, &self.0.inbox);
-        if !self.0.probed.has_ranges {
-            // The user may not call `GETRANGE` and `SETRANGE`, so the script has to read and write whole values.
+        if !self.0.probed.may_use_ranges {
+            // The user may not call `GETRANGE` and `SETRANGE`. This argument makes the script read and write whole values.
             command.arg("whole");
         }
         command
     }
 
-    /// Runs a script on a lock. With `replicas=k`, it then waits for the replicas.
+    /// Runs a script at the master that has `lock`. With `replicas=k`, it then waits for the replicas.
     ///
-    /// This releases no lock if too few replicas acknowledge it. The client asks again with the same id, and releases the lock when
-    /// it gives up. A release from here could arrive late, and end a hold that was confirmed meanwhile.
+    /// If too few replicas acknowledge a grant, this only reports that, and leaves the lock held. The client asks again with the same
+    /// request id, and releases the lock when it gives up. A release from here could arrive late, and end a hold that was confirmed
+    /// meanwhile.
     pub(super) async fn run(&self, lock: &str, script: &Script, commands: &[Cmd]) -> Result<Answers> {
-        let wait = self.0.replicas.as_ref().map(|replicas| &replicas.wait);
-        let mut values = self.0.servers.run(lock, ScriptCalls { script, commands, wait }).await?;
+        let wait_command = self.0.replicas.as_ref().map(|replicas| &replicas.wait);
+        let mut values = self.0.servers.run(lock, ScriptCalls { script, commands, wait: wait_command }).await?;
         let mut acknowledged = Acknowledged::ByEnough;
         if let Some(replicas) = &self.0.replicas {
             let reply_to_wait = values.pop().unwrap_or_default();
+            // `WAIT` answers with the number of replicas that have the write. Any other reply counts as no replica.
             let count: u32 = redis::from_redis_value(reply_to_wait).unwrap_or(0);
             let required = replicas.required;
             if count < required {
@@ -327,11 +346,12 @@ impl Redis {
         Ok(Answers { values: VecDeque::from(values), acknowledged })
     }
 
-    /// Reads the script's answer to an operation, and remembers what it shows about the server and the lock.
-    fn reply(&self, key: &Key, op: &Op, answer: Value, acknowledged: &Acknowledged) -> Result<Reply> {
-        let is_read_only = matches!(&answer, Value::ServerError(error) if error.code() == "READONLY");
+    /// Turns the script's answer into the reply to an operation. It also remembers that the server is a master and whether the lock
+    /// is contended, and subscribes to notifications if the request may get one.
+    fn process_answer(&self, key: &Key, op: &Op, answer: Value, acknowledged: &Acknowledged) -> Result<Reply> {
+        let is_refused_by_replica = matches!(&answer, Value::ServerError(error) if error.code() == "READONLY");
         // If the server has been a replica from the start, the URL is wrong, and trying again would not help.
-        if is_read_only && self.0.is_replica.load(Relaxed) {
+        if is_refused_by_replica && self.0.is_replica.load(Relaxed) {
             let message = format!(
                 "lock {key:?}: Redis at {} is a replica and cannot grant locks. Connect to its master, or use redis-sentinel://",
                 self.0.server
@@ -346,14 +366,16 @@ impl Redis {
             self.0.is_replica.store(false, Relaxed);
         }
         if let Op::Acquire(_) = op {
+            // The next request for a contended lock skips `SET NX`, which would probably fail.
             let is_granted_without_waiters = matches!(reply.outcome, Outcome::Held { waiting: 0, .. });
             let is_contended = !is_granted_without_waiters;
             self.0.contended.set(key, is_contended);
         }
+        // A grant or a renewal only counts if enough replicas have it.
         if let Outcome::Held { .. } = reply.outcome {
             acknowledged.check()?;
         }
-        self.subscribe_after(key, op, reply);
+        self.subscribe_if_needed(key, op, reply);
         Ok(reply)
     }
 
@@ -374,12 +396,13 @@ impl Redis {
         Error::new(error.kind(), format!("lock {key:?}: Redis at {}: {error}", self.0.server))
     }
 
-    /// Subscribes to notifications as soon as there can be one for this client.
-    fn subscribe_after(&self, key: &Key, op: &Op, reply: Reply) {
+    /// Subscribes this client to its notifications, if the reply shows that the server may send one about this request.
+    fn subscribe_if_needed(&self, key: &Key, op: &Op, reply: Reply) {
         let Op::Acquire(acquire) = op else { return };
         let may_be_notified = match reply.outcome {
+            // A holder is notified when somebody wants or breaks its lock, if the client has asked for that.
             Outcome::Held { .. } => self.0.notifies_holders.load(Relaxed),
-            // A request with a `queue_ttl` is a waiter now.
+            // A request with a `queue_ttl` is in the queue now, and is notified of its grant.
             Outcome::Busy { .. } => !acquire.queue_ttl.is_zero(),
             _ => false,
         };
@@ -397,6 +420,7 @@ fn is_not_run(answer: &Value) -> bool {
     match answer {
         // The operation was a part of a joined call, and has to be sent alone.
         Value::Nil => true,
+        // The server lacks the script, or the lock's slot has moved or is moving to another node.
         Value::ServerError(error) => matches!(error.code(), "NOSCRIPT" | "MOVED" | "ASK" | "TRYAGAIN"),
         _ => false,
     }

@@ -13,7 +13,8 @@ use crate::store::wrappers::Lazy;
 /// Opens a Redis store. [`Redis::builder`] and [`Redis::over`] create it.
 pub struct RedisBuilder {
     source: Source,
-    client: Option<redis::Client>,
+    /// The client whose server and login are used for the connection that receives notifications.
+    notification_client: Option<redis::Client>,
     prefix: Option<String>,
     has_plain_names: bool,
     password: Option<Password>,
@@ -26,7 +27,7 @@ pub(super) enum Source {
 
 impl RedisBuilder {
     pub(super) fn new(source: Source) -> Self {
-        Self { source, client: None, prefix: None, has_plain_names: false, password: None }
+        Self { source, notification_client: None, prefix: None, has_plain_names: false, password: None }
     }
 
     /// The start of all keys: 1 to 64 of `A-Z a-z 0-9 - _ . : /`. Default: `tenure`.
@@ -47,7 +48,7 @@ impl RedisBuilder {
     /// again every 5 to 100 ms. A store with a URL does not need this.
     #[must_use]
     pub fn notifications(mut self, client: &redis::Client) -> Self {
-        self.client = Some(client.clone());
+        self.notification_client = Some(client.clone());
         self
     }
 
@@ -90,10 +91,10 @@ impl RedisBuilder {
 
     /// The configuration of the URL or the program's client, with the settings of this builder.
     fn config(&self) -> Result<Config> {
-        let mut config = match (&self.source, &self.client) {
+        let mut config = match (&self.source, &self.notification_client) {
             (Source::Url(url), _) => Config::parse(url)?,
             (Source::Connection(_), Some(client)) => Config::of(client)?,
-            // Without a client there is no connection for notifications, as with RESP2.
+            // Notifications need a connection of our own, which only a client lets us make. `is_resp2` turns them off.
             (Source::Connection(_), None) => Config { is_resp2: true, ..Config::new("the program's connection") },
         };
         if let Some(prefix) = &self.prefix {

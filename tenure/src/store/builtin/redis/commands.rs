@@ -10,7 +10,7 @@ pub use super::scripts::Script as RedisScript;
 use super::scripts::ScriptCalls;
 use super::topologies::server::ServerConnection;
 use super::topologies::target::Target;
-use super::url::{Config, PREFIX, Place};
+use super::url::{Config, PREFIX, Topology};
 use super::{errors, scripts};
 use crate::base::env::Env;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -36,13 +36,13 @@ impl RedisCommands {
     /// Nothing is left behind.
     pub async fn connect(url: &str, what: &str) -> Result<Self> {
         let config = Config::parse(url)?;
-        if !matches!(config.place, Place::Server(_)) {
+        if !matches!(config.topology, Topology::Server(_)) {
             let message = format!("{what} needs a single Redis server: use redis://host, not Sentinel or Cluster");
             return Err(Error::new(ErrorKind::Unsupported, message));
         }
         let server = config.server.clone();
         let prefix = config.prefix.clone();
-        let url = public_url(&config, url);
+        let url = url_without_login(&config, url);
         let connection = ServerConnection::new(config, Target::Server, Env::system());
         connection.open().await?;
         Ok(Self { connection, server, prefix, url })
@@ -121,24 +121,27 @@ impl RedisCommands {
     pub async fn require_durable(&self, kept: &str) -> Result<()> {
         let settings = self.settings_for_durability().await?;
         let is_set = |name: &str, value: &str| settings.get(name).is_some_and(|set_to| set_to == value);
-        let mut missing = Vec::new();
+        let mut settings_to_change = Vec::new();
+        // With these settings, the server syncs each write to its disk before it replies.
         for (name, value) in [("appendonly", "yes"), ("appendfsync", "always"), ("no-appendfsync-on-rewrite", "no")] {
             if !is_set(name, value) {
-                missing.push(format!("{name} {value}"));
+                settings_to_change.push(format!("{name} {value}"));
             }
         }
+        // `maxmemory 0` means no limit.
         let has_memory_limit = !is_set("maxmemory", "0");
+        // The policies `allkeys-…` also evict keys without an expiry. If the server does not tell its policy, we assume the worst.
         let may_evict_any_key = settings.get("maxmemory-policy").is_none_or(|policy| policy.starts_with("allkeys"));
         if has_memory_limit && may_evict_any_key {
-            missing.push("maxmemory-policy noeviction".to_owned());
+            settings_to_change.push("maxmemory-policy noeviction".to_owned());
         }
-        if missing.is_empty() {
+        if settings_to_change.is_empty() {
             return Ok(());
         }
         let message = format!(
             "Redis at {} may lose {kept} in a crash: set {} there, or use Postgres or SQLite",
             self.server,
-            missing.join(", ")
+            settings_to_change.join(", ")
         );
         Err(Error::new(ErrorKind::Unsupported, message))
     }
@@ -150,7 +153,7 @@ impl RedisCommands {
         let what = "asking whether the server is durable";
         // Before Redis 7.0, `CONFIG GET` takes only one name.
         let questions = NAMES.map(|name| redis::cmd("CONFIG").arg("GET").arg(name).take());
-        let answers = self.connection.send(&questions).await.map_err(errors::of_reading)?;
+        let answers = self.connection.send(&questions).await.map_err(errors::no_reply_as_unavailable)?;
         let mut settings = BTreeMap::new();
         for answer in answers {
             let answer = errors::check(&self.server, || what.to_owned(), answer)?;
@@ -167,14 +170,14 @@ impl RedisCommands {
 }
 
 /// The URL with the options that select the keys, without user and password.
-fn public_url(config: &Config, url: &str) -> String {
+fn url_without_login(config: &Config, url: &str) -> String {
     let scheme = url.split(':').next().unwrap_or("redis");
     let mut public = format!("{scheme}://{}", config.server);
     let mut options = Vec::new();
     let database = config.login.database;
     if database != 0 {
-        // The path of a Unix socket leaves no room for the database.
-        if let Place::Server(ConnectionAddr::Unix(_)) = config.place {
+        // A URL usually has the database as its path. But in the URL of a Unix socket, the path is that of the socket.
+        if let Topology::Server(ConnectionAddr::Unix(_)) = config.topology {
             options.push(format!("db={database}"));
         } else {
             public += &format!("/{database}");

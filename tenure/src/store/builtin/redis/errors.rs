@@ -26,7 +26,7 @@ pub(super) fn check(server: &str, what: impl FnOnce() -> String, value: Value) -
 
 /// Before 7.0, Redis hides the code of a command's error in that of the script: `ERR Error running script (call to f_…):
 /// @user_script:23: WRONGTYPE …`. This replaces such a reply by `WRONGTYPE …`, which later versions answer.
-pub(super) fn reveal(reply: &mut Value) {
+pub(super) fn unwrap_script_error(reply: &mut Value) {
     if let Value::ServerError(error) = reply
         && let Some(hidden) = hidden_error(error)
     {
@@ -34,7 +34,8 @@ pub(super) fn reveal(reply: &mut Value) {
     }
 }
 
-/// The error of a command within that of a script, if it has a code that says more than `ERR`.
+/// Extracts a command's error from a script's error of the form `Error running script (…): @user_script:23: WRONGTYPE …`. `None` if the
+/// error has another form, or if the inner error has no code that says more than `ERR`.
 fn hidden_error(error: &ServerError) -> Option<Value> {
     let detail = error.details()?;
     if !detail.starts_with("Error running script") {
@@ -42,18 +43,20 @@ fn hidden_error(error: &ServerError) -> Option<Value> {
     }
     let (_, line_number_and_error) = detail.rsplit_once("user_script:")?;
     let (_line_number, hidden) = line_number_and_error.split_once(": ")?;
+    // In the Redis protocol an error begins with `-`, and the inner error may still have that sign.
     let hidden = hidden.trim_start_matches('-');
     let first_word = hidden.split(' ').next()?;
     let is_code = !first_word.is_empty() && first_word.bytes().all(|byte| byte.is_ascii_uppercase());
     if !is_code || first_word == "ERR" {
         return None;
     }
+    // This builds the error value by parsing it in the form in which a server would send it.
     redis::parse_redis_value(format!("-{hidden}\r\n").as_bytes()).ok()
 }
 
 /// An error that the server sent.
 pub(super) fn refused(server: &str, what: &str, error: &ServerError) -> Error {
-    let (kind, problem) = judge(error);
+    let (kind, problem) = kind_and_problem(error);
     let detail = error.details().unwrap_or_default();
     Error::new(kind, format!("{what}: Redis at {server} {problem} ({} {detail})", error.code())).because(cause(error))
 }
@@ -64,7 +67,7 @@ fn cause(error: &ServerError) -> Cause {
         "WRONGPASS" => Cause::WrongLogin,
         "NOPERM" => Cause::NoRight,
         "DENIED" => Cause::Refused,
-        // Redis up to 7.0 uses the first words, and later versions use the second ones.
+        // A script has called a command that the user may not run. Redis up to 7.0 uses the first text, and later versions the second.
         _ if detail.contains("The user executing the script can't") || detail.contains("ACL failure in script") => {
             Cause::NoRight
         }
@@ -75,12 +78,13 @@ fn cause(error: &ServerError) -> Cause {
 }
 
 fn kind_of(error: &ServerError) -> ErrorKind {
-    let (kind, _problem) = judge(error);
+    let (kind, _problem) = kind_and_problem(error);
     kind
 }
 
-/// The kind of an error, and its problem with the way out.
-fn judge(error: &ServerError) -> (ErrorKind, &'static str) {
+/// The kind of a server's error, and the words that follow "Redis at host" in its message: what is wrong, and what to do. The first
+/// arm that matches counts, so the more specific arms come first.
+fn kind_and_problem(error: &ServerError) -> (ErrorKind, &'static str) {
     use ErrorKind::{Corrupt, Denied, Foreign, NoReply, Unavailable, Unsupported};
     let detail = error.details().unwrap_or_default();
     let cause = cause(error);
@@ -98,15 +102,19 @@ fn judge(error: &ServerError) -> (ErrorKind, &'static str) {
         "NOREPLICAS" => {
             (Unavailable, "has fewer replicas than min-replicas-to-write. Start more replicas, or lower the setting")
         }
+        // The store loads a missing script several times before this error gets here.
         "NOSCRIPT" => (Unavailable, "forgets its scripts at once. Find the client that calls SCRIPT FLUSH in a loop"),
+        // A store on a cluster follows redirections itself, so these errors mean that the URL names a single server.
         "MOVED" | "ASK" | "CROSSSLOT" => (Unsupported, "belongs to a cluster. Use redis-cluster://"),
         "NOAUTH" => (Denied, "wants a password. Use redis://:password@host"),
+        // The user lacks a right. The text of the error tells whether it is for a command, a key or a channel.
         "NOPERM" if detail.contains("'select'") => (Denied, "does not let this user choose a database. Grant +select"),
         "NOPERM" if detail.contains("'scan'") => (Denied, SCAN_DENIED),
         "NOPERM" if detail.contains("to access") && detail.contains("key") => (Denied, NO_KEYS),
         "NOPERM" if detail.starts_with("PUBLISH") || detail.starts_with("SUBSCRIBE") => (Denied, NO_CHANNELS),
         "DENIED" => (Denied, "is in protected mode. Set a password, or bind the server to this host's address"),
         "WRONGTYPE" => (Foreign, NO_RECORD),
+        // The remaining errors have a general code, such as `ERR`, so their text decides.
         _ if cause == Cause::NoRight => (Denied, NO_RIGHTS),
         _ if cause == Cause::WrongLogin => (Denied, WRONG_LOGIN),
         _ if detail.starts_with("DB index") || detail.starts_with("SELECT is not allowed") => {
@@ -118,8 +126,8 @@ fn judge(error: &ServerError) -> (ErrorKind, &'static str) {
         _ if detail.contains("SCRIPT KILL") => {
             (Unavailable, "ended the script before it wrote anything, as somebody called SCRIPT KILL. Try again")
         }
-        // `lock.lua` reads the record before it writes anything, so it has changed nothing.
-        _ if OF_DAMAGED_RECORD.iter().any(|words| detail.contains(words)) => {
+        // The script could not decode the record. It reads the record before it writes anything, so it has changed nothing.
+        _ if DAMAGED_RECORD_PHRASES.iter().any(|phrase| detail.contains(phrase)) => {
             (Corrupt, "has a damaged record there, and did not change it. Wait until it expires, or delete the key")
         }
         _ if detail.contains("script") => (NoReply, "failed during the script, and may have run a part of it"),
@@ -130,11 +138,12 @@ fn judge(error: &ServerError) -> (ErrorKind, &'static str) {
 /// Whether the detail of an error begins like `unknown command 'SCAN'`, with any kind of quotes.
 fn lacks_scan(detail: &str) -> bool {
     let Some(quoted_name) = detail.strip_prefix("unknown command ") else { return false };
+    // The first character is the opening quote.
     quoted_name.get(1..).is_some_and(|name| name.starts_with("SCAN"))
 }
 
 /// Words in the errors that Lua raises when a script reads a damaged record.
-const OF_DAMAGED_RECORD: [&str; 4] = ["Bad data format", "Missing bytes", "attempt to", "bad argument"];
+const DAMAGED_RECORD_PHRASES: [&str; 4] = ["Bad data format", "Missing bytes", "attempt to", "bad argument"];
 
 const WRONG_LOGIN: &str = "refuses this user and password. Correct them in the URL, with @ : / ? # % percent-encoded, or in the file of password_file";
 const NO_CHANNELS: &str = "does not let this user send notifications. `tenure doctor` prints the command that grants all rights. \
@@ -149,13 +158,14 @@ const SCAN_DENIED: &str = "does not let this user call SCAN. Locks work without 
 const NO_RIGHTS: &str =
     "does not let this user run a command that locks need. `tenure doctor` prints the command that grants all rights";
 
-/// The server cannot be reached.
+/// The error for a failed attempt to connect, with advice that fits the cause.
 pub(super) fn unreachable(config: &Config, error: io::Error) -> Error {
     let server = &config.server;
+    // A failure of TLS, such as a certificate that is not trusted, has a message of its own.
     if let Some(tls) = &config.tls
-        && let Some(error) = tls.explain(&format!("Redis at {server}"), &error)
+        && let Some(tls_error) = tls.explain(&format!("Redis at {server}"), &error)
     {
-        return error;
+        return tls_error;
     }
     if error.kind() == io::ErrorKind::TimedOut {
         let limit = config.connect_timeout;
@@ -163,23 +173,26 @@ pub(super) fn unreachable(config: &Config, error: io::Error) -> Error {
         let message = format!("Redis at {server} did not answer within {limit:?}{hint}");
         return Error::new(ErrorKind::Unavailable, message).because(Cause::Silent);
     }
-    // The socket reports a reply that it cannot read with this kind alone. An error of TLS would also have an inner error.
+    // Our socket reports a reply that it cannot parse as `InvalidData` without an inner error. TLS uses the same kind, but with an inner
+    // error.
     if error.kind() == io::ErrorKind::InvalidData && error.get_ref().is_none() {
         let message =
             format!("the server at {server} does not answer like Redis. Correct the host and port in the URL");
         return Error::new(ErrorKind::Unavailable, message);
     }
-    let way_out = match error.kind() {
+    let advice = match error.kind() {
+        // The file of a Unix socket is missing.
         io::ErrorKind::NotFound => ". Start it, or correct the socket's path",
         io::ErrorKind::PermissionDenied if system::HAS_UNIX_SOCKETS => {
             ". If it is a socket, give this user access: see unixsocketperm"
         }
         io::ErrorKind::ConnectionRefused => ". Start it, or correct the host and port",
         _ if system::is_unknown_host(&error) => ". Correct the host",
+        // A server that expects TLS hangs up on a client without it.
         io::ErrorKind::ConnectionReset | io::ErrorKind::UnexpectedEof if config.tls.is_none() => {
             ". If it has TLS, use rediss://"
         }
-        // A full server hangs up before the handshake, and so cannot say why.
+        // With TLS, a server that has too many clients hangs up before the handshake, and so cannot say why.
         io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe | io::ErrorKind::UnexpectedEof
             if config.tls.is_some() =>
         {
@@ -188,7 +201,7 @@ pub(super) fn unreachable(config: &Config, error: io::Error) -> Error {
         }
         _ => "",
     };
-    let message = format!("Redis at {server} cannot be reached: {error}{way_out}");
+    let message = format!("Redis at {server} cannot be reached: {error}{advice}");
     Error::with_source(ErrorKind::Unavailable, message, error)
 }
 
@@ -197,12 +210,13 @@ pub(super) fn unavailable(config: &Config, why: &str) -> Error {
     Error::new(ErrorKind::Unavailable, format!("Redis at {}: {why}", config.server))
 }
 
-/// Checks an answer to the greeting.
+/// Checks an answer to one of the first commands on a connection, such as `HELLO`, `AUTH` or `SELECT`. The error never contains the
+/// password.
 pub(super) fn check_greeting(config: &Config, password: Option<&str>, answer: &Value) -> Result<()> {
     let Value::ServerError(error) = answer else { return Ok(()) };
     let server = &config.server;
     let detail = error.details().unwrap_or_default();
-    // The server needs no password, but we have sent one. `HELLO` and redis-cli accept that too.
+    // We have sent a password although the server needs none. That is no error for `HELLO` and redis-cli, and so not for us.
     if detail.contains("without any password configured") {
         return Ok(());
     }
@@ -213,11 +227,11 @@ pub(super) fn check_greeting(config: &Config, password: Option<&str>, answer: &V
     if !may_reveal_password {
         return Err(refused(server, "connecting", error));
     }
-    // Unlike `refused`, this message does not quote the answer.
+    // The answer may contain the password, so this message does not quote it.
     let (kind, problem) = if is_unknown_command {
         (ErrorKind::Unsupported, "lacks AUTH or SELECT. Remove the password or the database from the URL")
     } else {
-        judge(error)
+        kind_and_problem(error)
     };
     Err(Error::new(kind, format!("connecting: Redis at {server} {problem}")).because(cause(error)))
 }
@@ -225,10 +239,12 @@ pub(super) fn check_greeting(config: &Config, password: Option<&str>, answer: &V
 /// Whether the answer to `HELLO 3` says that the server only speaks RESP2. `password` is the one that `HELLO` had.
 pub(super) fn lacks_resp3(answer: &Value, password: Option<&str>) -> bool {
     let Value::ServerError(error) = answer else { return false };
-    // The rest of such an answer repeats the login, which may contain any word. So `kind_of` could misread it.
+    // A server without `HELLO` answers "unknown command", and then repeats our user and password. Those may contain any word, which
+    // could mislead `kind_of`. So we look at the beginning of the answer ourselves.
     let lacks_hello = error.details().is_some_and(|detail| detail.starts_with("unknown command"));
     // Some proxies want `AUTH` before all else.
     let wants_auth_first = password.is_some() && error.code() == "NOAUTH";
+    // A server that knows `HELLO`, but not version 3, answers with an error that counts as `Unsupported`.
     lacks_hello || wants_auth_first || kind_of(error) == ErrorKind::Unsupported
 }
 
@@ -247,6 +263,7 @@ pub(super) fn has_code(reply: &Value, code: &str) -> bool {
 
 /// A command got no reply.
 pub(super) fn no_reply(server: &str, error: &io::Error) -> Error {
+    // `NotConnected` means that the connection had ended before, so the command was not sent.
     if error.kind() == io::ErrorKind::NotConnected {
         return Error::new(ErrorKind::Unavailable, format!("the connection to Redis at {server} was lost. Try again"))
             .because(Cause::HungUp);
@@ -255,7 +272,7 @@ pub(super) fn no_reply(server: &str, error: &io::Error) -> Error {
         io::ErrorKind::TimedOut => (Cause::Silent, format!("Redis at {server} sent no reply in time")),
         _ => (Cause::HungUp, format!("the connection to Redis at {server} was lost before the reply")),
     };
-    Error::new(ErrorKind::NoReply, problem).with_doubt(PERHAPS).because(cause)
+    Error::new(ErrorKind::NoReply, problem).with_doubt(MAY_HAVE_RUN).because(cause)
 }
 
 /// A command on a connection of the program got no reply.
@@ -268,12 +285,12 @@ pub(super) fn no_reply_to_user(server: &str, error: RedisError) -> Error {
         Cause::Other
     };
     let message = format!("Redis at {server} sent no reply: {error}");
-    Error::with_source(ErrorKind::NoReply, message, error).with_doubt(PERHAPS).because(cause)
+    Error::with_source(ErrorKind::NoReply, message, error).with_doubt(MAY_HAVE_RUN).because(cause)
 }
 
-const PERHAPS: &str = ". The command may have been carried out";
+const MAY_HAVE_RUN: &str = ". The command may have been carried out";
 
 /// Turns [`ErrorKind::NoReply`] into [`ErrorKind::Unavailable`] for a command that only reads: it has changed nothing.
-pub(super) fn of_reading(error: Error) -> Error {
+pub(super) fn no_reply_as_unavailable(error: Error) -> Error {
     if error.is_ambiguous() { error.with_kind(ErrorKind::Unavailable) } else { error }
 }

@@ -8,7 +8,7 @@ use redis::{Cmd, Value};
 use super::connection::dial;
 use super::connection::socket::{Socket, ignore_events};
 use super::errors;
-use super::url::{Address, Config, Login, Place};
+use super::url::{Address, Config, Login, Topology};
 use crate::base::env::Env;
 use crate::base::error::Result;
 use crate::store::shared::net::tls::Verify;
@@ -36,15 +36,16 @@ pub(crate) fn find(url: &str) -> Result<Found> {
         config: Config { login: login.clone(), ..config.at(address) },
         store: store.clone(),
     };
-    Ok(match &config.place {
-        Place::Server(_) => Found::Server(Server { config, store }),
-        Place::Sentinel { sentinels, login, master } => Found::Sentinels {
+    Ok(match &config.topology {
+        Topology::Server(_) => Found::Server(Server { config, store }),
+        Topology::Sentinel { sentinels, login, master } => Found::Sentinels {
             sentinels: sentinels.iter().map(|address| server_at(address, login)).collect(),
             master: master.clone(),
-            // Only the Sentinels know the master's address. So this has the login for the data, but a Sentinel's address.
+            // `data` carries the login for the master and its replicas. Their addresses are not known yet, so the first Sentinel's
+            // address stands in until the caller replaces it with `Server::at`.
             data: server_at(&sentinels[0], &config.login),
         },
-        Place::Cluster { seeds } => {
+        Topology::Cluster { seeds } => {
             Found::Cluster(seeds.iter().map(|address| server_at(address, &config.login)).collect())
         }
     })
@@ -102,9 +103,10 @@ impl Server {
     pub fn further_rights(&self) -> Vec<&'static str> {
         let store = &self.store;
         let mut rights = Vec::new();
-        if let Place::Cluster { .. } = store.place {
+        if let Topology::Cluster { .. } = store.topology {
             rights.push("+asking +cluster|slots +cluster|info");
             if store.read_replica {
+                // A replica in a cluster only answers reads after the command `READONLY`.
                 rights.push("+readonly");
             }
         }
@@ -115,12 +117,16 @@ impl Server {
             rights.push("+select");
         }
         if store.has_plain_names {
+            // With `names=plain`, the keys of locks lack the prefix, and all prefixes take their fences from `tenure:clock`.
+            // `LOCK-NAMES` is a placeholder, which the operator replaces.
             rights.push("~tenure:clock* ~LOCK-NAMES*");
         }
         rights
     }
 
-    /// Opens the store of the URL. Returns whether the user lacks the rights for crowds, and those for the common clock of plain names.
+    /// Opens the store of the URL, and reports two optional rights. The first value is true if the user may not call `GETRANGE` and
+    /// `SETRANGE`, which make long queues cheaper. The second is true if the store has `names=plain`, and the user may not use the key
+    /// `tenure:clock`, from which clients of all prefixes then take their fences.
     ///
     /// # Errors
     ///
@@ -133,10 +139,11 @@ impl Server {
         let user_connection = None;
         let store = super::Redis::open(Config::clone(&self.store), user_connection).await?;
         let probed = &store.0.probed;
-        if let Some(error) = &probed.read_only {
+        // A user who may only read can open the store. The probe has then kept the error about the first missing right.
+        if let Some(error) = &probed.read_only_reason {
             return Err(error.clone());
         }
-        let lacks_ranges = !probed.has_ranges;
+        let lacks_ranges = !probed.may_use_ranges;
         Ok((lacks_ranges, probed.lacks_common_clock))
     }
 
@@ -202,7 +209,7 @@ impl Session {
     pub async fn ask_many<W: AsRef<[u8]>>(&self, commands: &[&[W]]) -> Result<Vec<RedisValue>> {
         let commands: Vec<Cmd> = commands.iter().map(|words| command_of(words)).collect();
         let values = self.socket.send(&commands).await;
-        let values = values.map_err(|error| errors::of_reading(errors::no_reply(&self.server, &error)))?;
+        let values = values.map_err(|error| errors::no_reply_as_unavailable(errors::no_reply(&self.server, &error)))?;
         Ok(values.into_iter().map(RedisValue::of).collect())
     }
 }
@@ -250,6 +257,7 @@ impl RedisValue {
             Value::ServerError(error) => {
                 Self::Refused(format!("{} {}", error.code(), error.details().unwrap_or_default()))
             }
+            // All other types, such as a status or a double, become their text, or an empty text if they have none.
             other => Self::Text(redis::from_redis_value::<String>(other).unwrap_or_default().into_bytes()),
         }
     }

@@ -11,6 +11,9 @@
 //!
 //! A cluster hashes only the part in braces, so all keys of a lock are in one slot. Braces, control characters and `%` in a
 //! name are percent-encoded.
+//!
+//! A *clock* is a Redis stream, whose rising entry ids give the fences. *Plain names* are the option `names=plain`. A store is *sharded*
+//! if its keys are spread over slots, in a cluster or behind a proxy.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -20,7 +23,7 @@ use std::sync::LazyLock;
 use bytes::Bytes;
 use percent_encoding::percent_decode_str;
 
-use super::url::{Config, PREFIX, Place};
+use super::url::{Config, PREFIX, Topology};
 use crate::base::error::{Result, invalid};
 use crate::base::key::Key;
 use crate::record::Txid;
@@ -46,7 +49,7 @@ impl Keys {
 
     /// The keys that the options ask for.
     pub(super) fn of(config: &Config) -> Self {
-        let is_sharded = matches!(config.place, Place::Cluster { .. });
+        let is_sharded = matches!(config.topology, Topology::Cluster { .. });
         Self { is_plain: config.has_plain_names, is_sharded, ..Self::new(&config.prefix) }
     }
 
@@ -99,9 +102,11 @@ impl Keys {
         Self::new(format!("{}:note", self.prefix))
     }
 
-    /// With plain names, clients of all prefixes share their locks. So they need a common clock: that of the default prefix. They
-    /// keep their own one too, because older clients use only that.
-    pub(super) fn common(&self) -> Option<Self> {
+    /// The keys for a second clock, which all prefixes have in common. `None` if this store needs no second clock.
+    ///
+    /// With plain names, clients of all prefixes share their locks, so their fences have to come from one clock: that of the default
+    /// prefix. They keep their own clock too, because older clients use only that.
+    pub(super) fn for_common_clock(&self) -> Option<Self> {
         if !self.is_plain || self.prefix == PREFIX {
             return None;
         }
@@ -109,14 +114,14 @@ impl Keys {
     }
 
     /// The key of a transaction's outcome, in the slot of its lock: `prefix:tx:{name}:id`.
-    pub(super) fn outcome(&self, txid: &Txid) -> String {
+    pub(super) fn outcome_key(&self, txid: &Txid) -> String {
         let in_braces = self.in_braces(&txid.lock);
         let after_prefix = &in_braces[self.prefix.len()..];
         format!("{}:tx{after_prefix}:{:032x}", self.prefix, txid.bits)
     }
 
     /// The key of the clock for a lock's fences. A cluster has one clock in each slot.
-    pub(super) fn clock(&self, lock: &str) -> Cow<'_, str> {
+    pub(super) fn clock_key(&self, lock: &str) -> Cow<'_, str> {
         if self.is_sharded {
             Cow::Owned(self.clock_of_slot(slot_of(lock.as_bytes())))
         } else {
@@ -129,12 +134,12 @@ impl Keys {
         if self.is_sharded { slot_of(lock.as_bytes()) } else { 0 }
     }
 
-    /// The key `prefix:clock:{n}`, with a number that puts the key into that slot.
+    /// The key `prefix:clock:{n}`. A cluster hashes only `n`, so this chooses an `n` that hashes to the given slot.
     pub(super) fn clock_of_slot(&self, slot: u16) -> String {
-        /// Each slot has at least one of the numbers below this.
+        /// The numbers below this limit are enough to hit each slot at least once.
         const ENOUGH_NUMBERS: u32 = 110_000;
-        /// For each slot, the smallest number that is in it.
-        static NUMBERS: LazyLock<Vec<u32>> = LazyLock::new(|| {
+        /// For each slot, the smallest number whose digits hash to that slot.
+        static NUMBER_OF_SLOT: LazyLock<Vec<u32>> = LazyLock::new(|| {
             let mut numbers = vec![0; usize::from(SLOTS)];
             // The loop counts down, so the smallest number of each slot is written last.
             for number in (0..ENOUGH_NUMBERS).rev() {
@@ -143,10 +148,10 @@ impl Keys {
             }
             numbers
         });
-        format!("{}:clock:{{{}}}", self.prefix, NUMBERS[usize::from(slot)])
+        format!("{}:clock:{{{}}}", self.prefix, NUMBER_OF_SLOT[usize::from(slot)])
     }
 
-    /// Checks the keys of a commit. The first one is that of its outcome, and the second one that of its first lock.
+    /// Checks that all keys of a commit are in one slot. `keys[0]` stores the outcome of the commit, and `keys[1]` is its first lock.
     ///
     /// # Errors
     ///
@@ -155,9 +160,10 @@ impl Keys {
         if !self.is_sharded {
             return Ok(());
         }
-        let slot = slot_of(&keys[0]);
-        let Some(key) = keys.iter().find(|key| slot_of(key) != slot) else { return Ok(()) };
-        let key = Shown(key);
+        // The key of the outcome is always in the slot of the first lock.
+        let slot_of_lock = slot_of(&keys[0]);
+        let Some(stray_key) = keys.iter().find(|key| slot_of(key) != slot_of_lock) else { return Ok(()) };
+        let key = Shown(stray_key);
         let lock = Shown(&keys[1]);
         Err(invalid(format!(
             "the key {key:?} is not in the slot of the lock {lock:?}, and a cluster commits only in one slot. Put the lock's name in \
@@ -166,12 +172,12 @@ impl Keys {
     }
 
     /// The key of the marker of a quorum's node.
-    pub(super) fn marker(&self) -> String {
+    pub(super) fn marker_key(&self) -> String {
         format!("{}:quorum", self.prefix)
     }
 
     /// Whether the key is that of a lock, of a transaction's outcome, of a note, or of a clock.
-    pub(super) fn is_ours(&self, key: &[u8]) -> bool {
+    pub(super) fn is_reserved(&self, key: &[u8]) -> bool {
         let Some(after_prefix) = key.strip_prefix(self.prefix.as_bytes()) else { return false };
         self.decode(key).is_some()
             || after_prefix.starts_with(b":tx:{")
@@ -195,7 +201,8 @@ fn push_percent_encoded(encoded: &mut String, name: &str) {
     }
     for character in name.chars() {
         if character.is_control() || matches!(character, '{' | '}' | '%') {
-            for byte in character.encode_utf8(&mut [0; 4]).bytes() {
+            let mut utf8_buffer = [0; 4];
+            for byte in character.encode_utf8(&mut utf8_buffer).bytes() {
                 // Writing to a string cannot fail.
                 let _ = write!(encoded, "%{byte:02X}");
             }
@@ -230,6 +237,7 @@ fn crc16(bytes: &[u8]) -> u16 {
     for &byte in bytes {
         crc ^= u16::from(byte) << 8;
         for _bit in 0..8 {
+            // This is one step of a polynomial division, in which XOR is the subtraction.
             let subtracted = if crc & HIGHEST_BIT == 0 { 0 } else { POLYNOMIAL };
             crc = (crc << 1) ^ subtracted;
         }
@@ -263,15 +271,15 @@ mod tests {
         for name in ["a", "}{", "{b}", "{}", "a{", "é}"] {
             let key = Key::new(name).unwrap();
             let record = keys.encode(&key);
-            let clock = keys.clock(&record);
-            let outcome = keys.outcome(&Txid { lock: key, until: 1, bits: 7 });
+            let clock = keys.clock_key(&record);
+            let outcome = keys.outcome_key(&Txid { lock: key, until: 1, bits: 7 });
             let [slot, others @ ..] = [&*record, &clock, &outcome].map(|key| slot_of(key.as_bytes()));
             assert_eq!(others, [slot; 2], "{record} {clock} {outcome}");
-            assert!(keys.is_ours(clock.as_bytes()) && keys.decode(clock.as_bytes()).is_none());
-            assert!(keys.is_ours(record.as_bytes()) && keys.is_ours(outcome.as_bytes()));
+            assert!(keys.is_reserved(clock.as_bytes()) && keys.decode(clock.as_bytes()).is_none());
+            assert!(keys.is_reserved(record.as_bytes()) && keys.is_reserved(outcome.as_bytes()));
             assert_eq!(keys.decode(outcome.as_bytes()), None, "it is not a lock");
         }
-        assert!(!keys.is_ours(b"tenure:a") && !keys.is_ours(b"tenure:tx:a") && !keys.is_ours(b"a"));
+        assert!(!keys.is_reserved(b"tenure:a") && !keys.is_reserved(b"tenure:tx:a") && !keys.is_reserved(b"a"));
         let slots: BTreeSet<_> = (0..100).map(|n| slot_of(format!("tenure:{{{n}}}").as_bytes())).collect();
         assert!(slots.len() > 90, "{}", slots.len());
     }

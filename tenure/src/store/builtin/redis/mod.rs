@@ -9,6 +9,9 @@
 //!
 //! `apply.rs` chooses the way of each operation, and `keys.rs` names the keys and channels. `open.rs` connects, and has `probe.rs` check
 //! the servers.
+//!
+//! The *hub* passes notifications on to the waiters and holders in this process. A *clock* is the Redis stream whose entry ids give the
+//! fences. A store *has shards* if its keys are spread over slots, in a cluster or behind a proxy.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -173,8 +176,8 @@ pub struct Redis(Arc<Inner>);
 struct Inner {
     server: String,
     keys: Keys,
-    /// The keys of a second clock; see [`Keys::common`].
-    common: Option<Keys>,
+    /// The keys of a second clock, which clients of all prefixes share; see [`Keys::for_common_clock`].
+    common_clock_keys: Option<Keys>,
     probed: Probed,
     contended: Contended,
     hub: Hub,
@@ -300,6 +303,7 @@ impl Store for Redis {
     }
 
     async fn notify(&self, key: &Key, notification: Notification) {
+        // The inbox is the channel of the client to notify. It is empty if that client gets no notifications.
         if !notification.inbox.is_empty()
             && let Some(master) = self.0.servers.master_of(&self.0.keys.encode(key))
         {
@@ -315,15 +319,17 @@ impl Store for Redis {
     }
 
     async fn read_many(&self, keys: &[Key]) -> Vec<Result<Snapshot>> {
-        // With shards, each lock is read alone: the locks share no clock, and each may be on its way to another node.
+        // The locks of a batch are read at the same time, and the locks of a group with one write. With shards, each lock is a
+        // group of its own, because the locks share no clock, and each may be on its way to another node.
         let group_size = if self.0.keys.is_sharded { 1 } else { locks::read::BATCH };
         let mut snapshots = Vec::with_capacity(keys.len());
         for batch in keys.chunks(locks::read::BATCH) {
+            // A holder's fence may have to be looked up in the clock. To save work, we only search near the time of its grant.
             let reads = batch.chunks(group_size).map(|group| locks::read::read(self, group, Search::NearTheGrants));
             let results = join_all(reads).await;
             for (group, result) in batch.chunks(group_size).zip(results) {
                 match result {
-                    Ok(of_group) => snapshots.extend(of_group),
+                    Ok(group_snapshots) => snapshots.extend(group_snapshots),
                     Err(error) => snapshots.extend(vec![Err(error); group.len()]),
                 }
             }
@@ -355,7 +361,8 @@ impl Store for Redis {
     async fn mark(&self, is_new: bool) -> Result<()> {
         match &self.0.servers {
             Servers::One { master, .. } => master.mark(is_new).await,
-            // A cluster gets no marker. So its data only counts as complete since the client has connected.
+            // The marker is a key by whose absence a quorum notices that a node has lost its data. A cluster gets no marker, so its
+            // data only counts as complete since this client has connected.
             Servers::Cluster(_) => Ok(()),
         }
     }

@@ -1,4 +1,5 @@
-//! Notes. Each is a string without an expiry: `n:`, the version in 32 hex digits, a space, and the value.
+//! Notes, which are small values with a version, such as the state of a job. Each is a string without an expiry: `n:`, the version in
+//! 32 hex digits, a space, and the value.
 
 use async_trait::async_trait;
 use futures_util::future::try_join_all;
@@ -19,19 +20,20 @@ impl NoteStore for Redis {
     async fn get(&self, key: &Key) -> Result<Option<Note>> {
         let redis_key = self.0.keys.notes().encode(key);
         let get = [redis::cmd("GET").arg(&redis_key).take()];
-        // `GET` calls no script. But it goes the way of one, because there only a master answers.
+        // Only the master may answer, and `servers.run` ensures that. It expects a script, but never loads `NOTE` for a plain `GET`.
         let answers = self.0.servers.run(&redis_key, ScriptCalls::new(&NOTE, &get)).await;
-        match answers.map_err(errors::of_reading)?.pop().unwrap_or_default() {
+        match answers.map_err(errors::no_reply_as_unavailable)?.pop().unwrap_or_default() {
             Value::Nil => Ok(None),
             value => decode(self, &redis_key, value).map(Some),
         }
     }
 
+    /// Stores the note, unless the stored one has the same or a higher version. Returns the note that is stored afterwards.
     async fn raise(&self, key: &Key, note: &Note) -> Result<Note> {
         let redis_key = self.0.keys.notes().encode(key);
         let value = [format!("n:{:032x} ", note.version).as_bytes(), &note.value].concat();
-        // `WAIT` only asks the replicas for the connection's last write. So with `replicas=k`, the script also writes a note that
-        // does not change.
+        // With `replicas=k`, a `WAIT` follows, which only waits for this connection's last write. So the script then writes the stored
+        // note again even if it does not change.
         let always_writes = self.0.replicas.is_some();
         let key_count = 1;
         let mut command = redis::cmd("EVALSHA");
@@ -41,15 +43,16 @@ impl NoteStore for Redis {
     }
 
     async fn list(&self) -> Result<Vec<Key>> {
-        let notes = self.0.keys.notes();
+        let note_keys = self.0.keys.notes();
         let masters = self.0.servers.masters();
-        let pattern = notes.pattern().unwrap_or_default();
+        // The keys of notes always have the prefix, so there always is a pattern.
+        let pattern = note_keys.pattern().unwrap_or_default();
         let found = try_join_all(masters.iter().map(|master| master.scan("listing the notes", &pattern))).await;
         if found.is_err() {
             self.0.servers.look_for_new_master();
         }
         let redis_keys = found?.into_iter().flatten().collect();
-        Ok(notes.decode_all(redis_keys))
+        Ok(note_keys.decode_all(redis_keys))
     }
 
     async fn remove(&self, key: &Key) -> Result<()> {
@@ -78,6 +81,7 @@ fn decode(store: &Redis, redis_key: &str, answer: Value) -> Result<Note> {
     if let Some(note) = parse(&text) {
         return Ok(note);
     }
+    // A value that begins like a note is a damaged note. Any other value belongs to another program.
     let kind = if text.starts_with(b"n:") { ErrorKind::Corrupt } else { ErrorKind::Foreign };
     let server = &store.0.server;
     let message = format!(

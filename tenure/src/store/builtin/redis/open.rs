@@ -1,4 +1,8 @@
 //! Connects to the servers of a configuration, and finds out what they support.
+//!
+//! A server *has shards* if it spreads its keys over slots, as a cluster does. With *plain names* (`names=plain`), the key of a lock is
+//! its name, without the prefix. Clients of all prefixes then share their locks, so they take their fences from one *common clock*,
+//! the stream `tenure:clock`.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -12,7 +16,7 @@ use super::locks::take_free::Contended;
 use super::probe::probe;
 use super::topologies::Servers;
 use super::topologies::server::ServerConnection;
-use super::url::{Address, Config, Place};
+use super::url::{Address, Config, Topology};
 use super::{Inner, Redis, RedisConnection, Replicas, errors};
 use crate::base::env::{self, Env, Executor};
 use crate::base::error::{Error, ErrorKind, Result};
@@ -28,8 +32,9 @@ impl Redis {
             Ok(store) => return Ok(store),
             Err(error) => error,
         };
-        // Some providers have shards behind one address, and no command `CLUSTER`.
-        if let Place::Cluster { seeds } = &config.place
+        // Some providers have shards behind one address, and no command `CLUSTER`. So if a cluster URL with one address has failed
+        // for good, we try that address as a single server.
+        if let Topology::Cluster { seeds } = &config.topology
             && let [address] = &seeds[..]
             && !error.is_transient()
         {
@@ -57,7 +62,9 @@ impl Redis {
             let env = Env::system();
             let hub = Hub::new();
             let mut keys = Keys::of(&config);
+            // A connection of the program works on the program's runtime. Our own connections work on tenure's thread.
             let executor = if user_connection.is_some() { Executor::Caller } else { Executor::Thread };
+            // The inbox is the channel on which this client gets its notifications. Random bits make its name unique.
             let inbox = Arc::<str>::from(keys.inbox(env.bits()));
             let connect_to_master = {
                 let env = env.clone();
@@ -76,20 +83,22 @@ impl Redis {
                 }
             };
             let servers = Servers::open(&config, env, connect_to_master).await?;
-            let probed = probe(&servers, &config, &keys, &inbox).await.map_err(errors::of_reading)?;
+            let probed = probe(&servers, &config, &keys, &inbox).await.map_err(errors::no_reply_as_unavailable)?;
             keys.is_sharded = probed.is_sharded;
-            let may_take_locks = probed.read_only.is_none();
+            // A user who may only read gets no fences, and so needs no warning about them.
+            let may_take_locks = probed.read_only_reason.is_none();
             if probed.lacks_common_clock && may_take_locks {
-                let line = "with names=plain, fences only rise among clients of one prefix until this Redis user gets ~tenure:clock*";
-                env::log(Level::WARN, move || tracing::warn!("{line}"));
+                let warning = "with names=plain, fences only rise among clients of one prefix until this Redis user gets ~tenure:clock*";
+                env::log(Level::WARN, move || tracing::warn!("{warning}"));
             }
             let replicas = replicas(&config);
             Ok(Self(Arc::new(Inner {
                 server: config.server,
-                common: if probed.lacks_common_clock { None } else { keys.common() },
+                common_clock_keys: if probed.lacks_common_clock { None } else { keys.for_common_clock() },
                 contended: Contended::new(),
                 keys,
                 hub,
+                // An empty inbox means that the store has no notifications, because the server cannot push them.
                 inbox: if probed.has_pushes { inbox } else { Arc::from("") },
                 notifies_holders: AtomicBool::new(false),
                 servers,
@@ -103,11 +112,12 @@ impl Redis {
     }
 }
 
-/// The option `replicas=k`, if it asks for any.
+/// The `WAIT` command and the count for the option `replicas=k`. `None` if the option asks for no replicas.
 fn replicas(config: &Config) -> Option<Replicas> {
     if config.replicas == 0 {
         return None;
     }
+    // The server has to end its wait well before this client gives up on the reply.
     let limit = LONGEST_WAIT.min(config.response_timeout / 2);
     // With a limit of zero, the server would wait for ever.
     let limit_in_millis = limit.as_millis().max(1) as u64;

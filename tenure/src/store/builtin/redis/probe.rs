@@ -1,4 +1,8 @@
 //! Checks the servers when a store is opened: their version, their role, and the rights of the user.
+//!
+//! A server *has shards* if it spreads its keys over slots. It may be a node of a cluster, or a proxy that hides its shards behind one
+//! address. A *clock* is the Redis stream whose entry ids give the fences. With `names=plain`, clients of all prefixes also write to a
+//! *common clock*.
 
 use futures_util::future::join_all;
 use redis::{Cmd, Value};
@@ -22,11 +26,11 @@ pub(super) struct Probed {
     pub(super) is_sharded: bool,
     pub(super) has_pushes: bool,
     /// The user may call `GETRANGE` and `SETRANGE`; see `crowd.lua`.
-    pub(super) has_ranges: bool,
-    /// The store needs the [common clock](Keys::common), but the user may not use it.
+    pub(super) may_use_ranges: bool,
+    /// The store needs the [common clock](Keys::for_common_clock), but the user may not use it.
     pub(super) lacks_common_clock: bool,
     /// The user may only read, and this is the first right that locks would need.
-    pub(super) read_only: Option<Error>,
+    pub(super) read_only_reason: Option<Error>,
 }
 
 /// A master to check.
@@ -39,15 +43,17 @@ struct Shard {
 /// What the user may do at one master.
 struct Rights {
     /// As in [`Probed`].
-    has_ranges: bool,
+    may_use_ranges: bool,
     /// As in [`Probed`].
-    read_only: Option<Error>,
+    read_only_reason: Option<Error>,
 }
 
-/// Checks that all masters can store locks, and that the user may either run all commands for it, or only read. Of a cluster, one
-/// master that can be reached is enough.
+/// Checks that all masters can store locks, and that the user may either run all commands for locks, or only read. In a cluster, one
+/// master that can be reached is enough. `channel` is the channel of this client's notifications.
 pub(super) async fn probe(servers: &Servers, config: &Config, keys: &Keys, channel: &str) -> Result<Probed> {
+    // Rights depend on the key, so the check uses the key of an example lock. Nothing is written to it.
     let lock = keys.in_braces(&Key::new("rights")?);
+    // The script `probe.lua` only asks whether the user may run these commands, and does not run them.
     let mut commands = commands_of_locks(&lock, channel);
     if config.replicas > 0 {
         commands += ", WAIT 0 1";
@@ -55,8 +61,9 @@ pub(super) async fn probe(servers: &Servers, config: &Config, keys: &Keys, chann
     let mut shards = Vec::new();
     match servers {
         Servers::One { master, .. } => {
-            // These keys are in two slots. So a server that hides shards refuses them together, which shows that it has shards.
-            let script_keys = vec![lock.clone(), keys.clock(&lock).into_owned()];
+            // The example lock and the clock are in different slots. A server with shards refuses a script with both keys, and
+            // `probe_one` recognises such a server by that refusal.
+            let script_keys = vec![lock.clone(), keys.clock_key(&lock).into_owned()];
             shards.push(Shard { master: master.clone(), script_keys });
         }
         Servers::Cluster(cluster) => {
@@ -65,6 +72,7 @@ pub(super) async fn probe(servers: &Servers, config: &Config, keys: &Keys, chann
                 commands += ", READONLY";
             }
             for (master, slot) in cluster.shards() {
+                // A master only runs a script whose keys are in its own slots.
                 shards.push(Shard { master, script_keys: vec![keys.clock_of_slot(slot)] });
             }
         }
@@ -75,12 +83,13 @@ pub(super) async fn probe(servers: &Servers, config: &Config, keys: &Keys, chann
     })
 }
 
-/// The result for two masters together. A master that cannot be reached is left out, but a lasting failure counts.
+/// The result for two masters together. A lasting failure of either one is the result. A transient failure only is if both have failed.
 fn combine(first: Result<Probed>, second: Result<Probed>) -> Result<Probed> {
     match (first, second) {
         (Ok(first), Ok(second)) => Ok(Probed {
-            has_ranges: first.has_ranges && second.has_ranges,
+            may_use_ranges: first.may_use_ranges && second.may_use_ranges,
             lacks_common_clock: first.lacks_common_clock || second.lacks_common_clock,
+            // The other facts are taken from the first master.
             ..first
         }),
         (Err(error), _) if !error.is_transient() => Err(error),
@@ -98,12 +107,13 @@ fn commands_of_locks(key: &str, channel: &str) -> String {
     )
 }
 
-/// Checks one master. `commands` has those that the user needs, separated by commas.
+/// Checks one master. `commands` lists the commands that the user needs, separated by commas.
 async fn probe_one(shard: &Shard, keys: &Keys, commands: &str) -> Result<Probed> {
     let server = &shard.master;
     let (identity, has_pushes) = server.identity().await?;
     identity.check(server.server())?;
     let mut commands: Vec<&str> = commands.split(", ").collect();
+    // Without pushes there are no notifications, so the user needs no rights for them.
     if !has_pushes {
         commands.retain(|command| !is_for_notifications(command));
     }
@@ -114,29 +124,31 @@ async fn probe_one(shard: &Shard, keys: &Keys, commands: &str) -> Result<Probed>
     let does_not_serve_slot = ["MOVED", "ASK", "CLUSTERDOWN"].iter().any(|code| has_code(&answer, code));
     let has_shards = has_code(&answer, "CROSSSLOT") || identity.mode == "cluster";
     if keys.is_sharded && does_not_serve_slot {
-        // A script without keys runs on any node.
+        // This node does not serve the slot of the key now. So we ask again without keys, which any node accepts.
         let no_keys = [];
         answer = ask_rights(server, &no_keys, &commands).await?;
     } else if !keys.is_sharded && has_shards {
         // The URL names a single server, but that one has shards. So the store needs a clock in each slot.
         check_serves_all_slots(server, &keys).await?;
         keys.is_sharded = true;
-        answer = ask_rights(server, &[key.clone(), keys.clock(key).into_owned()], &commands).await?;
+        answer = ask_rights(server, &[key.clone(), keys.clock_key(key).into_owned()], &commands).await?;
     }
 
-    let Rights { has_ranges, read_only } = rights_in(answer, server, key).await?;
+    let Rights { may_use_ranges, read_only_reason } = rights_in(answer, server, key).await?;
     let mut lacks_common_clock = false;
-    if let Some(common) = keys.common() {
-        let [may_add] = may_run(server, &common.clock(key), [&["XADD", "0-0", "", ""]]).await?;
+    if let Some(common_keys) = keys.for_common_clock() {
+        // The id `0-0` is invalid, so this `XADD` only tests the right, and adds nothing.
+        let [may_add] = may_run(server, &common_keys.clock_key(key), [&["XADD", "0-0", "", ""]]).await?;
         lacks_common_clock = !may_add;
     }
     Ok(Probed {
+        // With shards, the role of the one node that has answered does not count for the whole store.
         is_replica: identity.is_replica && !keys.is_sharded,
         is_sharded: keys.is_sharded,
         has_pushes,
-        has_ranges,
+        may_use_ranges,
         lacks_common_clock,
-        read_only,
+        read_only_reason,
     })
 }
 
@@ -148,9 +160,11 @@ fn is_for_notifications(command: &str) -> bool {
 async fn check_serves_all_slots(server: &ServerConnection, keys: &Keys) -> Result<()> {
     let last_slot = SLOTS - 1;
     let slots = (0..SLOTS).step_by(1_024).chain([last_slot]);
+    // `PTTL` serves as a harmless command with a key in the slot.
     let questions: Vec<Cmd> = slots.map(|slot| redis::cmd("PTTL").arg(keys.clock_of_slot(slot)).take()).collect();
     for answer in server.send(&questions).await? {
         if has_code(&answer, "MOVED") {
+            // The slot is on another node. This always fails, with the advice to use `redis-cluster://`.
             check(server, answer)?;
         }
     }
@@ -161,15 +175,17 @@ async fn check_serves_all_slots(server: &ServerConnection, keys: &Keys) -> Resul
 async fn rights_in(answer: Value, server: &ServerConnection, key: &str) -> Result<Rights> {
     let refusal = match check(server, answer) {
         // The script answers 1 if the user may also call `GETRANGE` and `SETRANGE`.
-        Ok(answer) => return Ok(Rights { has_ranges: answer == Value::Int(1), read_only: None }),
+        Ok(answer) => return Ok(Rights { may_use_ranges: answer == Value::Int(1), read_only_reason: None }),
         Err(error) if error.kind() == ErrorKind::Denied => error,
         Err(error) => return Err(error),
     };
+    // A right is missing, so we find out whether the user is one who may only read. The empty expiry makes both writes invalid, so
+    // they change nothing.
     let commands: [&[&str]; 4] = [&["GET"], &["SET", "", "PX", ""], &["PEXPIRE", ""], &["GETRANGE", "0", "0"]];
     let [may_get, may_set, may_expire, may_get_range] = may_run(server, key, commands).await?;
     let may_write = may_set || may_expire;
     if may_get && !may_write {
-        Ok(Rights { has_ranges: may_get_range, read_only: Some(refusal) })
+        Ok(Rights { may_use_ranges: may_get_range, read_only_reason: Some(refusal) })
     } else {
         Err(refusal)
     }
@@ -190,21 +206,25 @@ async fn may_run<const N: usize>(server: &ServerConnection, key: &str, commands:
 
 /// The answer of `probe.lua`, which checks that the user may run `commands`.
 ///
-/// This also loads the other scripts, because a program that ends has no time for that in its last release.
+/// This also loads the scripts for locks and commits. Otherwise the release at the end of a program might have to load one, and would
+/// have no time for that.
 async fn ask_rights(server: &ServerConnection, keys: &[String], commands: &[&str]) -> Result<Value> {
     let mut call = redis::cmd("EVALSHA");
     call.arg(&PROBE.sha).arg(keys.len()).arg(keys).arg(commands);
     let mut answers = server.send(&[LOCK.load(), COMMIT.load(), RESOLVE.load(), PROBE.load(), call.clone()]).await?;
     let answer = answers.pop().unwrap_or_default();
-    // Only the first script shows whether the user may load scripts, because Redis before 7.0 refuses the scripts of commits.
+    // The answer to loading `LOCK` shows whether the user may load scripts. The answers for `COMMIT` and `RESOLVE` do not, because
+    // Redis before 7.0 refuses those scripts for every user.
     let may_load = !matches!(answers[0], Value::ServerError(_));
     if may_load && !has_code(&answer, "NOSCRIPT") {
         return Ok(answer);
     }
     if !may_load {
-        // Without `SCRIPT LOAD` the store needs `EVAL`, even if the server has our scripts for now. So the probe checks that too.
+        // Without `SCRIPT LOAD`, the store has to send the text of a missing script with `EVAL`. So we add `EVAL` to the commands whose
+        // rights the probe checks. `-` and `0` are placeholders for the script and the number of keys.
         call.arg("EVAL - 0");
     }
+    // Unlike the call above, `scripts::run` sends the text of the script if the server lacks it.
     let mut answers = scripts::run(&AnyRole(server), ScriptCalls::new(&PROBE, &[call])).await?;
     Ok(answers.pop().unwrap_or_default())
 }

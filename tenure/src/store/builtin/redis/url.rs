@@ -41,7 +41,7 @@ const TLS: &Conventions = &Conventions {
 pub(crate) struct Config {
     /// The server or servers, as error messages name them.
     pub(super) server: String,
-    pub(super) place: Place,
+    pub(super) topology: Topology,
     pub(super) tls: Option<Tls>,
     /// User, password and database at the servers that store the locks.
     pub(super) login: Login,
@@ -60,7 +60,7 @@ pub(crate) struct Config {
 
 /// Where the locks are stored.
 #[derive(Clone)]
-pub(super) enum Place {
+pub(super) enum Topology {
     Server(ConnectionAddr),
     /// The Sentinels know where the master is.
     Sentinel {
@@ -92,7 +92,7 @@ pub(super) const PREFIX: &str = "tenure";
 const PORT: u16 = 6379;
 const SENTINEL_PORT: u16 = 26_379;
 /// The shortest and the longest time limit that an option may give.
-const TIMEOUTS: (Duration, Duration) = (Duration::from_millis(1), Duration::from_secs(3600));
+const TIMEOUT_RANGE: (Duration, Duration) = (Duration::from_millis(1), Duration::from_secs(3600));
 /// Options for the pools, retries and replies of other clients. None of them decides where a lock lives, or who is trusted.
 const IGNORED: [&str; 17] = [
     "client_name",
@@ -122,7 +122,8 @@ impl Config {
     pub(super) fn new(server: &str) -> Self {
         Self {
             server: server.to_owned(),
-            place: Place::Server(ConnectionAddr::Tcp(String::new(), 0)),
+            // This address is a placeholder. A configuration that is used to connect replaces it.
+            topology: Topology::Server(ConnectionAddr::Tcp(String::new(), 0)),
             tls: None,
             login: Login::default(),
             prefix: PREFIX.into(),
@@ -153,14 +154,14 @@ impl Config {
                 return Err(Error::new(ErrorKind::Unsupported, message));
             }
         };
-        let place = Place::Server(info.addr().clone());
+        let topology = Topology::Server(info.addr().clone());
         let settings = info.redis_settings();
         let login = Login {
             user: settings.username().map(str::to_owned),
             password: settings.password().map(Password::new),
             database: settings.db(),
         };
-        Ok(Self { place, tls, login, ..Self::new(&info.addr().to_string()) })
+        Ok(Self { topology, tls, login, ..Self::new(&info.addr().to_string()) })
     }
 
     /// Parses a URL.
@@ -170,20 +171,22 @@ impl Config {
     /// [`ErrorKind::Invalid`], with the part that is wrong and what is expected.
     pub(super) fn parse(text: &str) -> Result<Self> {
         let mut url = parse_url(text)?;
-        let Location { place, server, database } = location(&mut url)?;
-        let mut config = Self { place, ..Self::new(&server) };
+        let Location { topology, server, database } = location(&mut url)?;
+        let mut config = Self { topology, ..Self::new(&server) };
         config.take_options(&mut url.options)?;
         config.login = login(&mut url, database)?;
         config.tls = tls(&mut url)?;
-        if matches!(config.place, Place::Cluster { .. }) && config.login.database != 0 {
+        if matches!(config.topology, Topology::Cluster { .. }) && config.login.database != 0 {
             return Err(invalid("a cluster has only one database: remove its number from the URL"));
         }
-        // The error for an unknown option lists all names that we have asked for. So we only ask for those that are in the URL.
+        // This discards the options of other clients. `options` remembers each name that we ask for, and its error for an unknown option
+        // lists those names as valid. To keep that list short, we only ask for names that occur in the URL.
         for name in IGNORED {
             if text.contains(name) {
                 url.options.take_all(name);
             }
         }
+        // This fails if the URL has an option that nobody has taken.
         url.options.finish()?;
         Ok(config)
     }
@@ -206,13 +209,13 @@ impl Config {
         if let Some(count) = options.read("replicas", &format!("0 to {MAX_REPLICAS}"), parse_count)? {
             self.replicas = count;
         }
-        // For a single server, `read` stays an unknown option, because its URL names no replica.
-        let knows_replicas = !matches!(self.place, Place::Server(_));
+        // The URL of a single server names no replica. So there we do not take the option `read`, and `parse` refuses it as unknown.
+        let knows_replicas = !matches!(self.topology, Topology::Server(_));
         if knows_replicas && let Some(is_replica) = options.choice("read", &[("master", false), ("replica", true)])? {
             self.read_replica = is_replica;
         }
-        let protocols = [("2", true), ("3", false), ("resp2", true), ("resp3", false)];
-        if let Some(is_resp2) = options.choice("protocol", &protocols)? {
+        let is_resp2_by_value = [("2", true), ("3", false), ("resp2", true), ("resp3", false)];
+        if let Some(is_resp2) = options.choice("protocol", &is_resp2_by_value)? {
             self.is_resp2 = is_resp2;
         }
         Ok(())
@@ -220,8 +223,8 @@ impl Config {
 
     /// The same configuration for a single server.
     pub(super) fn at(&self, address: &Address) -> Self {
-        let place = Place::Server(ConnectionAddr::Tcp(address.host.clone(), address.port));
-        Self { server: address.to_string(), place, ..self.clone() }
+        let topology = Topology::Server(ConnectionAddr::Tcp(address.host.clone(), address.port));
+        Self { server: address.to_string(), topology, ..self.clone() }
     }
 
     /// The address of the server.
@@ -230,7 +233,7 @@ impl Config {
     ///
     /// [`ErrorKind::Unsupported`] if the URL names several servers.
     pub(super) fn address(&self) -> Result<&ConnectionAddr> {
-        let Place::Server(address) = &self.place else {
+        let Topology::Server(address) = &self.topology else {
             let message = format!("{} is not a single server. Use tenure::open", self.server);
             return Err(Error::new(ErrorKind::Unsupported, message));
         };
@@ -240,15 +243,17 @@ impl Config {
 
 /// What the hosts and the path of a URL say.
 struct Location {
-    place: Place,
+    topology: Topology,
     /// The name of the servers in messages.
     server: String,
     /// The database in the path, which is not checked yet.
     database: Option<String>,
 }
 
+/// Reads the hosts and the path of a URL. For Sentinels, it also takes the options of their login.
 fn location(url: &mut Url<'_>) -> Result<Location> {
     let path: Vec<&str> = url.path.split('/').filter(|part| !part.is_empty()).collect();
+    // A family has the name of its main scheme: "redis" also stands for `rediss`, `valkey` and `valkeys`.
     match url.scheme.family.name() {
         "redis" => {
             let [address] = &addresses(url, PORT)?[..] else {
@@ -256,15 +261,15 @@ fn location(url: &mut Url<'_>) -> Result<Location> {
                     "a redis URL names one host. For several use redis-sentinel:// or redis-cluster://",
                 ));
             };
-            let place = Place::Server(ConnectionAddr::Tcp(address.host.clone(), address.port));
-            Ok(Location { place, server: address.to_string(), database: database_in(&path) })
+            let topology = Topology::Server(ConnectionAddr::Tcp(address.host.clone(), address.port));
+            Ok(Location { topology, server: address.to_string(), database: database_in(&path) })
         }
         "redis+unix" => location_of_socket(url),
         "redis-sentinel" => location_behind_sentinels(url, &path),
         "redis-cluster" => {
             let seeds = addresses(url, PORT)?;
             let server = format!("the cluster of {}", join(&seeds));
-            Ok(Location { place: Place::Cluster { seeds }, server, database: database_in(&path) })
+            Ok(Location { topology: Topology::Cluster { seeds }, server, database: database_in(&path) })
         }
         _ => {
             Err(invalid(format!("a {} URL names no Redis server. Use redis://host, or tenure::open", url.scheme.name)))
@@ -277,13 +282,14 @@ fn location_of_socket(url: &Url<'_>) -> Result<Location> {
         return Err(no_unix_sockets("redis://host:port"));
     }
     let path = decode(url.path, "path")?;
+    // In `redis+unix://run/redis.sock`, with only two slashes, `run` would be a host.
     let is_local = matches!(url.hosts, None | Some("" | "localhost"));
     let is_absolute_file = path.starts_with('/') && path != "/";
     if !is_local || !is_absolute_file {
         return Err(invalid("the URL of a socket needs three slashes: redis+unix:///run/redis.sock"));
     }
-    let place = Place::Server(ConnectionAddr::Unix(PathBuf::from(&path)));
-    Ok(Location { place, server: path, database: None })
+    let topology = Topology::Server(ConnectionAddr::Unix(PathBuf::from(&path)));
+    Ok(Location { topology, server: path, database: None })
 }
 
 /// `path` has the parts of the URL's path: the master's name, and perhaps the database.
@@ -300,9 +306,10 @@ fn location_behind_sentinels(url: &mut Url<'_>, path: &[&str]) -> Result<Locatio
     let master = decode(master, "master's name")?;
     let login = Box::new(sentinel_login(&mut url.options)?);
     let server = format!("{master} (Sentinels {})", join(&sentinels));
-    Ok(Location { place: Place::Sentinel { sentinels, login, master }, server, database })
+    Ok(Location { topology: Topology::Sentinel { sentinels, login, master }, server, database })
 }
 
+/// Takes the options for the login at the Sentinels.
 fn sentinel_login(options: &mut Options<'_>) -> Result<Login> {
     let text = options.take("sentinel_password")?;
     let file = options.take("sentinel_password_file")?;
@@ -334,7 +341,7 @@ fn addresses(url: &Url<'_>, default_port: u16) -> Result<Vec<Address>> {
 }
 
 /// The value that a URL gives in any of several ways. Other clients differ in which way wins, so all have to agree.
-fn agreed<T: PartialEq>(what: &str, values: impl IntoIterator<Item = Option<T>>) -> Result<Option<T>> {
+fn agreed_value<T: PartialEq>(what: &str, values: impl IntoIterator<Item = Option<T>>) -> Result<Option<T>> {
     let mut given = values.into_iter().flatten();
     let Some(first) = given.next() else { return Ok(None) };
     if given.any(|other| other != first) {
@@ -343,26 +350,27 @@ fn agreed<T: PartialEq>(what: &str, values: impl IntoIterator<Item = Option<T>>)
     Ok(Some(first))
 }
 
-/// The login at the servers that store the locks. Options may give it too.
+/// The login at the servers that store the locks. The URL may give each part of it in its usual position, or as an option.
 fn login(url: &mut Url<'_>, database_in_path: Option<String>) -> Result<Login> {
     let user = url.user()?;
     let password = url.password()?;
     let options = &mut url.options;
-    let database: u16 = match agreed("the database", [database_in_path, options.take("db")?])? {
+    let database: u16 = match agreed_value("the database", [database_in_path, options.take("db")?])? {
         Some(number) => number.parse().map_err(|_| invalid("invalid database number: expected 0 to 65535"))?,
         None => 0,
     };
-    let user = agreed("the user", [user, options.take("user")?, options.take("username")?])?;
-    let password = agreed("the password", [password, options.take("password")?, options.take("pass")?])?;
+    let user = agreed_value("the user", [user, options.take("user")?, options.take("username")?])?;
+    let password = agreed_value("the password", [password, options.take("password")?, options.take("pass")?])?;
+    // `Password::of_url` also takes the option `password_file`.
     Ok(Login { user, password: Password::of_url(password, options)?, database: i64::from(database) })
 }
 
-/// Our options for TLS, and those of redis-py, redis-rs and go-redis.
+/// Takes the options for TLS: ours, and those of redis-py, redis-rs and go-redis. `None` if the URL does not ask for TLS.
 fn tls(url: &mut Url<'_>) -> Result<Option<Tls>> {
-    // A scheme without TLS does not contradict `ssl=true`.
+    // A scheme without TLS gives `None` instead of `Some(false)`, so that `redis://host?ssl=true` is no contradiction.
     let by_scheme = if url.scheme.is_tls { Some(true) } else { None };
     let by_option = url.options.choice("ssl", &YES_NO)?;
-    let uses_tls = agreed("the use of TLS", [by_scheme, by_option])?.unwrap_or(false);
+    let uses_tls = agreed_value("the use of TLS", [by_scheme, by_option])?.unwrap_or(false);
     if !uses_tls {
         if url.is_insecure {
             return Err(invalid("#insecure is for TLS: use rediss://, or remove it"));
@@ -380,7 +388,8 @@ fn tls(url: &mut Url<'_>) -> Result<Option<Tls>> {
     tls.verify = if skips_all_checks {
         Verify::Nothing
     } else if skips_host_name && tls.ca.is_some() {
-        // This needs an authority of the user's own, because anybody can get a certificate for some name from a public one.
+        // This checks who has signed the certificate, but not the name in it. That is only safe with the user's own authority (`ca`),
+        // because anybody can get a certificate for some name from a public one.
         Verify::Authority
     } else {
         Verify::Full
@@ -391,34 +400,37 @@ fn tls(url: &mut Url<'_>) -> Result<Option<Tls>> {
 /// The path of a PEM file, which our own option or the one with `other_name` may give.
 fn agreed_file(ours: Option<PathBuf>, other_name: &'static str, options: &mut Options<'_>) -> Result<Option<PathBuf>> {
     let other = options.read(other_name, "the path of a PEM file", |path| std::path::absolute(path).ok())?;
-    agreed(other_name, [ours, other])
+    agreed_value(other_name, [ours, other])
 }
 
 /// Whether the URL turns the check of certificates off, in any of three ways.
 fn skips_check_of_certificates(url: &mut Url<'_>) -> Result<bool> {
-    let requires_nothing = |text: &str| match text.to_ascii_lowercase().trim_start_matches("cert_") {
+    // This parses the option `ssl_cert_reqs` of redis-py, which is `none`, `optional` or `required`, perhaps as `CERT_NONE`.
+    let parse_skips_check = |text: &str| match text.to_ascii_lowercase().trim_start_matches("cert_") {
         "none" => Some(true),
         // For a client, `optional` is the same as `required`.
         "optional" | "required" => Some(false),
         _ => None,
     };
+    // The fragment is `#insecure`. If it is missing, the options may still turn the check off.
     let by_fragment = if url.is_insecure { Some(true) } else { None };
-    let by_cert_reqs = url.options.read("ssl_cert_reqs", "required, optional or none", requires_nothing)?;
+    let by_cert_reqs = url.options.read("ssl_cert_reqs", "required, optional or none", parse_skips_check)?;
     let by_skip_verify = url.options.choice("skip_verify", &YES_NO)?;
-    let skips = agreed("the check of certificates", [by_fragment, by_cert_reqs, by_skip_verify])?;
+    let skips = agreed_value("the check of certificates", [by_fragment, by_cert_reqs, by_skip_verify])?;
     Ok(skips.unwrap_or(false))
 }
 
 /// A time limit by our name, or by that of redis-py, which counts seconds. If the URL has both, ours wins.
 fn timeout(options: &mut Options<'_>, our_name: &'static str, their_name: &'static str) -> Result<Option<Duration>> {
-    let ours = options.duration(our_name, TIMEOUTS)?;
+    let ours = options.duration(our_name, TIMEOUT_RANGE)?;
     let parse_time = |text: &str| match text.parse::<f64>() {
         Ok(seconds) => Duration::try_from_secs_f64(seconds).ok(),
         Err(_) => crate::base::duration::parse(text).ok(),
     };
     let theirs = options.read(their_name, "a number of seconds, or a time such as 500ms", parse_time)?;
     if let Some(time) = theirs {
-        within(their_name, time, TIMEOUTS)?;
+        // This fails if the time is outside the allowed range.
+        within(their_name, time, TIMEOUT_RANGE)?;
     }
     Ok(ours.or(theirs))
 }
@@ -449,9 +461,9 @@ mod tests {
     }
 
     fn one(config: &Config) -> &ConnectionAddr {
-        match &config.place {
-            Place::Server(addr) => addr,
-            Place::Sentinel { .. } | Place::Cluster { .. } => panic!("{config:?} has several servers"),
+        match &config.topology {
+            Topology::Server(addr) => addr,
+            Topology::Sentinel { .. } | Topology::Cluster { .. } => panic!("{config:?} has several servers"),
         }
     }
 
@@ -529,7 +541,7 @@ mod tests {
     fn every_host_of_several_arrives() {
         let url = "redis-sentinel://al%40ice:p%2Fw@a,b:7000,[::1],[::2]:7001/my%20master/3?sentinel_user=s&sentinel_password=x%26";
         let config = Config::parse(url).unwrap();
-        let Place::Sentinel { sentinels, login, master } = &config.place else { panic!("{config:?}") };
+        let Topology::Sentinel { sentinels, login, master } = &config.topology else { panic!("{config:?}") };
         assert_eq!(*sentinels, [address("a", 26379), address("b", 7000), address("::1", 26379), address("::2", 7001)]);
         assert_eq!(
             (&**master, login.user.as_deref(), password(login).as_deref(), login.database),
@@ -541,7 +553,7 @@ mod tests {
         assert!(config.tls.is_none() && !config.read_replica && config.replicas == 0);
 
         let config = Config::parse("rediss-cluster://:pw@a,b:7000?read=replica&ca=/etc/ca.pem").unwrap();
-        let Place::Cluster { seeds } = &config.place else { panic!("{config:?}") };
+        let Topology::Cluster { seeds } = &config.topology else { panic!("{config:?}") };
         assert_eq!(*seeds, [address("a", 6379), address("b", 7000)]);
         assert!(config.read_replica && config.at(&seeds[0]).tls.unwrap().ca.is_some());
 

@@ -7,6 +7,9 @@
 //! | start with an empty disk | the *marker* is missing, a key that each node of a quorum has | everything |
 //! | failover | the server was a replica, and has the marker of another one; or it started before this client's last connection | the last writes |
 //!
+//! A *run* is the life of one server process, from its start to its end. The marker's value says since when the server's data is
+//! complete, and which run wrote the marker.
+//!
 //! A restart ends all connections, so the answers at the beginning of a connection are valid for all of it.
 
 use redis::{Cmd, Value};
@@ -30,7 +33,7 @@ pub(crate) struct Run {
     is_durable: bool,
     marker: Option<Marker>,
     /// When this client noticed a failover to this run; zero without one.
-    taken_over: Micros,
+    taken_over_at: Micros,
 }
 
 /// The value of the marker: since when the data is complete, and the `run_id` of the server that wrote the marker.
@@ -41,7 +44,7 @@ struct Marker {
 }
 
 impl Run {
-    /// The questions for a new connection.
+    /// The commands whose answers describe the run, for [`of`](Self::of). With `marker_key`, the last one reads the marker.
     pub(crate) fn questions(marker_key: Option<&str>) -> Vec<Cmd> {
         let mut questions = vec![
             redis::cmd("TIME"),
@@ -57,18 +60,21 @@ impl Run {
         questions
     }
 
-    /// Reads the answers of `server` to the [`questions`](Self::questions). If this user may not ask, the server counts as one that has just lost everything.
+    /// Reads the answers of `server` to the [`questions`](Self::questions). An answer that is refused or missing gets a default, with
+    /// which the server counts as one that has just lost everything.
     ///
     /// # Errors
     ///
     /// If the server is loading its data, or busy with a script. Then it refuses the questions.
     pub(crate) fn of(server: &str, answers: &[Value]) -> Result<Self> {
+        // A server that is loading its data still answers the first questions, such as `INFO`. So we look at the last answer.
         if let Some(Value::ServerError(error)) = answers.last()
             && matches!(error.code(), "LOADING" | "BUSY")
         {
             return Err(errors::refused(server, "connecting", error));
         }
-        let [time, server_info, persistence_info, replication_info, fsync_settings, marker @ ..] = answers else {
+        let [time, server_info, persistence_info, replication_info, fsync_settings, marker_answer @ ..] = answers
+        else {
             return Ok(Self::default());
         };
         let (seconds, micros): (u64, u64) = redis::from_redis_value_ref(time).unwrap_or_default();
@@ -77,7 +83,9 @@ impl Run {
         let uptime: u64 = field(server_info, "uptime_in_seconds").and_then(|text| text.parse().ok()).unwrap_or(0);
         // The server counts whole seconds, so it may have run for up to a second less than it says.
         let certain_uptime = uptime.saturating_sub(1) * SECOND;
-        let marker = marker.first().and_then(Marker::read);
+        // `marker_answer` is empty if the questions did not ask for the marker.
+        let marker = marker_answer.first().and_then(Marker::read);
+        // A replica copies the marker of its master. So a former replica with the marker of another run has taken over in a failover.
         let has_marker_of_other_run = marker.as_ref().is_some_and(|marker| marker.run_id != id);
         let has_taken_over = may_have_been_replica(replication_info) && has_marker_of_other_run;
         Ok(Self {
@@ -86,19 +94,22 @@ impl Run {
             started: now.saturating_sub(certain_uptime),
             is_durable: is_durable(persistence_info, fsync_settings),
             marker,
-            taken_over: if has_taken_over { now } else { 0 },
+            taken_over_at: if has_taken_over { now } else { 0 },
         })
     }
 
-    /// Gives this run a new marker if it has none, or one that is older than a failover. Then it returns the command that stores
-    /// the marker. A server that `is_new` has lost nothing, so its marker says 0.
+    /// Gives this run a new marker if it needs one, and returns the command that stores that marker under `key`. A marker is needed if
+    /// the server `is_new`, has no marker, or has one from before a failover. Otherwise this changes nothing, and returns `None`.
     pub(crate) fn update_marker(&mut self, key: &str, is_new: bool) -> Option<Cmd> {
         let since = if is_new {
+            // A new server has never granted a lock, so its data has always been complete.
             0
         } else {
             match &self.marker {
+                // The server has lost its marker, and so perhaps everything before now.
                 None => self.now,
-                Some(marker) if marker.since < self.taken_over => self.taken_over,
+                // The failover may have lost the last writes before it.
+                Some(marker) if marker.since < self.taken_over_at => self.taken_over_at,
                 Some(_) => return None,
             }
         };
@@ -125,27 +136,32 @@ impl Run {
         self.id == other.id
     }
 
-    /// Compares this run with the one of the client's last connection, to notice a failover.
-    pub(crate) fn after(self, before: &Self) -> Self {
+    /// Returns this run, with the time of a failover if the comparison with `before` shows one. `before` is the run that the client's last
+    /// connection reached.
+    pub(crate) fn compared_with(self, before: &Self) -> Self {
         if self.is_same_as(before) {
-            return Self { taken_over: before.taken_over, ..self };
+            return Self { taken_over_at: before.taken_over_at, ..self };
         }
-        // A process that was already running during the last connection is no restart of that server. So it has taken over.
+        // The client has reached another process. After a restart, that process would have started after the last connection began. If it
+        // started earlier, it is another server, which has taken over.
         let is_last_run_known = !before.id.is_empty();
         let has_taken_over = is_last_run_known && self.started < before.now;
-        if has_taken_over { Self { taken_over: self.now, ..self } } else { self }
+        if has_taken_over { Self { taken_over_at: self.now, ..self } } else { self }
     }
 
     /// Since when the server has kept everything, by its own clock.
     pub(crate) fn kept_since(&self) -> Micros {
+        // Without a marker, the server may have lost everything just now.
         let Some(marker) = &self.marker else { return self.now };
         let since = match self.marked_since() {
+            // This run wrote the marker, so there was no restart since.
             Some(since) => since,
-            // An earlier run wrote the marker. Only a durable server has lost nothing in the restart.
+            // An earlier run wrote the marker, but the server syncs each write to its disk, and so has lost nothing in the restart.
             None if self.is_durable => marker.since,
+            // The restart may have lost writes.
             None => self.started,
         };
-        since.max(self.taken_over)
+        since.max(self.taken_over_at)
     }
 }
 
@@ -215,7 +231,7 @@ mod tests {
             ("a restart without a disk", run("b", 5, 0, "always", new), &before, NOW - 4_000_000),
             ("a failover", run("b", 30, 1, "always", new), &before, NOW),
         ] {
-            assert_eq!(run.after(before).kept_since(), since, "{what}");
+            assert_eq!(run.compared_with(before).kept_since(), since, "{what}");
         }
     }
 

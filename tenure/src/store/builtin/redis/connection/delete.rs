@@ -12,7 +12,7 @@ use crate::base::sync::{Mutex, MutexGuard};
 use crate::record::RequestId;
 
 /// A longer value is not remembered.
-const LONGEST: usize = 512;
+const LONGEST_VALUE: usize = 512;
 /// The table has one entry for each value of the last byte of a request's id.
 const ENTRIES: usize = 256;
 
@@ -35,6 +35,7 @@ struct Entry {
 impl Delete {
     pub(crate) fn of(server: &Identity) -> Self {
         let version: Vec<u32> = server.version.split('.').map_while(|number| number.parse().ok()).collect();
+        // Valkey has `DELIFEQ` since 9.0, and Redis has `DELEX` since 8.4. Vectors compare number by number, as versions do.
         let first_version_with_command = if server.is_valkey { vec![9, 0] } else { vec![8, 4] };
         let has_command = version >= first_version_with_command;
         let mut table = Vec::new();
@@ -59,7 +60,7 @@ impl Delete {
 
     /// Remembers the value with which a request takes a lock.
     pub(crate) fn remember(&self, id: RequestId, value: &[u8]) {
-        if value.len() > LONGEST {
+        if value.len() > LONGEST_VALUE {
             return;
         }
         if let Some(mut entry) = self.entry(id) {
@@ -80,10 +81,12 @@ impl Delete {
     /// The command that releases a lock, if its value is known. This forgets the value.
     pub(crate) fn take_command(&self, lock: &str, id: RequestId) -> Option<Cmd> {
         let mut entry = self.entry(id)?;
+        // Requests share the entries of the table, so a later request may have overwritten this one's value.
         if entry.id != Some(id) {
             return None;
         }
         entry.id = None;
+        // The command has at most 4 words, and 16 bytes are enough for those besides the key and the value.
         let mut command = Cmd::with_capacity(4, 16 + lock.len() + entry.value.len());
         if self.is_valkey {
             command.arg("DELIFEQ").arg(lock).arg(&entry.value);
@@ -94,7 +97,7 @@ impl Delete {
     }
 
     /// Stops using the command if its reply shows that the server lacks the command, or that the user lacks the right.
-    pub(crate) fn notice_refusal(&self, reply: &Value) {
+    pub(crate) fn disable_if_refused(&self, reply: &Value) {
         let Value::ServerError(error) = reply else { return };
         let detail = error.details().unwrap_or_default();
         // If only this key has another type, or is denied to the user, the command still works for other locks.

@@ -1,4 +1,7 @@
 //! Connects to a server and logs in.
+//!
+//! The *greeting* is the first commands on a new connection. They choose the protocol, log in, and select the database. Only the
+//! protocol RESP3 has *pushes*, the messages by which the server delivers notifications.
 
 use std::io;
 use std::sync::Arc;
@@ -25,14 +28,16 @@ use crate::store::shared::net::server::KnownServer;
 pub(crate) fn connect(config: &Config, env: &Env, on_event: OnEvent) -> BoxFuture<'static, Result<(Socket, Identity)>> {
     let config = config.clone();
     let env = env.clone();
-    // A socket belongs to the runtime that has opened it, so tenure's thread has to open it.
+    // A socket only works while the runtime that has opened it runs. So we open it on tenure's own thread, not on the caller's runtime.
     Box::pin(Executor::Thread.run(async move {
         let limit = config.connect_timeout;
         let password = read_password(&config, &env).await?;
-        let timed_out = errors::unreachable(&config, io::Error::from(io::ErrorKind::TimedOut));
+        let timeout_error = errors::unreachable(&config, io::Error::from(io::ErrorKind::TimedOut));
+        // The process remembers how slow each server has been. `server.connect` runs the attempt, lengthens the limit for a slow server,
+        // and returns `None` if the limit passes.
         let server = KnownServer::named(&config.server);
         let attempt = Box::pin(open_and_log_in(config, env, password, on_event));
-        server.connect(limit, attempt).await.unwrap_or(Err(timed_out))
+        server.connect(limit, attempt).await.unwrap_or(Err(timeout_error))
     }))
 }
 
@@ -62,6 +67,7 @@ async fn open_and_log_in(
 ) -> Result<(Socket, Identity)> {
     let stream = open_stream(&config, &env).await?;
     let mut socket = Socket::new(env.clone(), &config.server, stream, config.response_timeout, on_event);
+    // This makes `greet` try RESP3, unless the URL asks for RESP2.
     socket.has_pushes = !config.is_resp2;
 
     let user = config.login.user.as_deref();
@@ -71,25 +77,25 @@ async fn open_and_log_in(
     let mut greeted = greet(&mut socket, &config, Credentials { user, password }).await;
     let is_login_refused = greeted.as_ref().is_err_and(|error| error.cause() == Cause::WrongLogin);
     if is_user_without_password && is_login_refused {
-        // To redis-cli, the word in `redis://word@host` is the password. So we try that too.
+        // We took the word in `redis://word@host` for a user, but redis-cli takes it for the password. So we try that too.
         greeted = greet(&mut socket, &config, Credentials { user: None, password: user }).await;
     }
     Ok((socket, greeted?))
 }
 
-/// Replaces an error of [`connect`] by its cause, if a proxy has hung up on the greeting. Other errors stay as they are.
+/// Improves an error of [`connect`] if the server is a proxy that hangs up on the greeting. Other errors stay as they are.
 ///
-/// A server with TLS hangs up too, and so does one that shuts down. Only such a proxy first answers `PING`. This takes another
-/// connection, so it is not for attempts that are repeated.
+/// A server that expects TLS, or that is shutting down, also hangs up. But only the proxy answers `PING` before. To test that, this
+/// function opens another connection, so do not call it for each attempt to reconnect.
 pub(crate) async fn explain(config: &Config, env: &Env, error: Error) -> Error {
     let cause = std::error::Error::source(&error).and_then(|cause| cause.downcast_ref::<io::Error>());
     if !cause.is_some_and(is_hang_up) {
         return error;
     }
     let greeting: &[&str] = if config.is_resp2 { &["INFO"] } else { &["HELLO", "3"] };
-    let test = answers_ping_but_hangs_up_on(greeting, config, env);
-    let is_such_a_proxy = env.timeout(config.response_timeout, test).await.unwrap_or(false);
-    if !is_such_a_proxy {
+    let test_for_proxy = answers_ping_but_hangs_up_on(greeting, config, env);
+    let is_proxy = env.timeout(config.response_timeout, test_for_proxy).await.unwrap_or(false);
+    if !is_proxy {
         return error;
     }
     let message = format!(
@@ -105,7 +111,8 @@ async fn answers_ping_but_hangs_up_on(greeting: &[&str], config: &Config, env: &
     let socket = Socket::new(env.clone(), &config.server, stream, config.response_timeout, ignore_events());
     let Ok(mut replies) = socket.send(&[redis::cmd("PING")]).await else { return false };
     let Some(pong) = replies.pop() else { return false };
-    // A proxy may want a password first. A server that turns all clients away also answers, but with another error.
+    // `NOAUTH` counts as an answer to `PING`, because a proxy may want a password first. Any other error comes from a server that turns
+    // all clients away, and that would hang up on any command.
     let turns_clients_away = matches!(pong, Value::ServerError(_)) && !errors::has_code(&pong, "NOAUTH");
     if turns_clients_away {
         return false;
@@ -131,6 +138,7 @@ async fn greet(socket: &mut Socket, config: &Config, credentials: Credentials<'_
     }
     let mut commands = vec![hello];
     commands.extend(select_database(config));
+    // This names our library in the server's list of clients.
     commands.push(redis::cmd("CLIENT").arg("SETINFO").arg("LIB-NAME").arg("tenure").take());
     let mut replies = send_greeting(socket, config, password, &commands).await?;
     // The last reply is ignored: an old server does not know `CLIENT SETINFO`, and this user may not be allowed to use it.
@@ -141,6 +149,7 @@ async fn greet(socket: &mut Socket, config: &Config, credentials: Credentials<'_
         socket.has_pushes = false;
         return greet_with_resp2(socket, config, credentials).await;
     }
+    // In RESP3, the reply to `HELLO` is a map. Any other reply means that the server has not switched to RESP3.
     socket.has_pushes = matches!(reply_to_hello, Value::Map(_));
     for reply in &replies {
         errors::check_greeting(config, password, reply)?;
@@ -148,11 +157,12 @@ async fn greet(socket: &mut Socket, config: &Config, credentials: Credentials<'_
     Ok(Identity::of(reply_to_hello))
 }
 
+/// Logs in with `AUTH`, selects the database, and asks with `INFO` what the server is.
 async fn greet_with_resp2(socket: &Socket, config: &Config, credentials: Credentials<'_>) -> Result<Identity> {
     let Credentials { user, password } = credentials;
     let mut commands = Vec::new();
     if let Some(password) = password {
-        // Many proxies know no users, so the name of the default user is left out.
+        // Many proxies know no users, so we leave out the name of the default user. `arg(None)` adds no argument.
         let user = user.filter(|user| *user != "default");
         commands.push(redis::cmd("AUTH").arg(user).arg(password).take());
     }
@@ -188,32 +198,35 @@ async fn send_greeting(
         Ok(replies) => return Ok(replies),
         Err(error) => error,
     };
-    // A server that turns a client away says why. But words that we do not know give `Unsupported`, which would make the caller
-    // give up. So such words are ignored.
-    if let Some(last_words) = socket.last_words()
-        && let Err(refusal) = errors::check_greeting(config, password, &last_words)
+    // A server that turns a client away sends an error before it hangs up, and that error is the best reason. But `check_greeting`
+    // classes an error that it does not know as `Unsupported`, which would make the caller give up for good. So we ignore such an error.
+    if let Some(unclaimed_reply) = socket.unclaimed_reply()
+        && let Err(refusal) = errors::check_greeting(config, password, &unclaimed_reply)
         && refusal.kind() != ErrorKind::Unsupported
     {
         return Err(refusal);
     }
     // An error of TLS says more than the end of the connection that follows it.
-    Err(errors::unreachable(config, socket.alert().unwrap_or(error)))
+    Err(errors::unreachable(config, socket.tls_error().unwrap_or(error)))
 }
 
 /// Opens a Unix or TCP connection, with TLS if the configuration asks for it.
 async fn open_stream(config: &Config, env: &Env) -> Result<Box<dyn Stream>> {
-    let unreachable = |error| errors::unreachable(config, error);
+    let to_error = |error| errors::unreachable(config, error);
     let (host, port) = match config.address()? {
         #[cfg(unix)]
         ConnectionAddr::Unix(path) => {
-            return Ok(Box::new(tokio::net::UnixStream::connect(path).await.map_err(unreachable)?));
+            return Ok(Box::new(tokio::net::UnixStream::connect(path).await.map_err(to_error)?));
         }
         ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. } => (host, *port),
+        // This is the address of a Unix socket on a system that has none.
         _ => return Err(net::no_unix_sockets("redis://host:port")),
     };
-    let stream = net::dial::tcp(env, host, port).await.map_err(unreachable)?;
+    let stream = net::dial::tcp(env, host, port).await.map_err(to_error)?;
+    // The operating system then notices if the server's host is gone.
     system::keep_alive(&stream, config.response_timeout);
     let Some(tls) = &config.tls else { return Ok(Box::new(stream)) };
     let connector = TlsConnector::from(Arc::new(tls.config().await?));
-    Ok(Box::new(connector.connect(tls.name(host)?, stream).await.map_err(unreachable)?))
+    let name_in_certificate = tls.name(host)?;
+    Ok(Box::new(connector.connect(name_in_certificate, stream).await.map_err(to_error)?))
 }

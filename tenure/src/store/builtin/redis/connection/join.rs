@@ -5,7 +5,9 @@
 //!   EVALSHA renew c       EVALSHA release d      ──▶  EVALSHA joined c d
 //! ```
 //!
-//! An `XADD` to the clock is a *tick*: the id of its entry gives the fence.
+//! The *clock* is a Redis stream. An `XADD` to it is a *tick*, and the id of the new entry gives the fence. A *part* is the commands of
+//! one operation: a *take* is the `SET` and the tick that take a free lock, and a *call* runs the script for a renewal or a release.
+//! `T` stands for the task that waits for the replies to an operation.
 //!
 //! Each operation gets the replies that it would get alone. `locks/` makes the single commands, and `scripts/joined.lua` answers
 //! a joined call.
@@ -25,18 +27,22 @@ pub(crate) const LOCKS_PER_CALL: usize = 64;
 /// reads a hundred entries.
 const LOCKS_PER_TICK: usize = 16;
 /// How many operations are sorted into calls and ticks at a time.
-const BATCH: usize = 256;
+const MAX_BATCH_SIZE: usize = 256;
+/// The room that is reserved for a new command, so that it seldom has to grow.
+const USUAL_WORDS: usize = 10;
+const USUAL_BYTES: usize = 256;
 
 thread_local! {
     /// The memory of commands that were written. The allocator itself keeps too few blocks at hand for a batch.
-    static UNUSED: RefCell<Vec<Cmd>> = const { RefCell::new(Vec::new()) };
+    static SPARE_COMMANDS: RefCell<Vec<Cmd>> = const { RefCell::new(Vec::new()) };
 }
 
 /// An empty command. It uses the memory of an earlier one if possible.
 pub(crate) fn empty_command() -> Cmd {
-    match UNUSED.try_with(|unused| unused.borrow_mut().pop()) {
+    match SPARE_COMMANDS.try_with(|spare| spare.borrow_mut().pop()) {
         Ok(Some(command)) => command,
-        Ok(None) | Err(_) => Cmd::with_capacity(10, 256),
+        // No command is left over, or the thread is ending and its list is gone.
+        Ok(None) | Err(_) => Cmd::with_capacity(USUAL_WORDS, USUAL_BYTES),
     }
 }
 
@@ -84,13 +90,14 @@ impl Drop for Part {
             Self::Take(commands) => commands,
             Self::Call(commands) => commands,
         };
-        // This fails while the thread is ending. Then the memory is freed as usual.
-        let _ = UNUSED.try_with(|unused| {
-            let mut unused = unused.borrow_mut();
+        // `try_with` fails while the thread is ending. Then the memory is freed as usual.
+        let _ = SPARE_COMMANDS.try_with(|spare| {
+            let mut spare = spare.borrow_mut();
             for command in commands {
-                if unused.len() < BATCH {
+                // The list keeps at most as many commands as a batch has operations.
+                if spare.len() < MAX_BATCH_SIZE {
                     command.clear();
-                    unused.push(command.take());
+                    spare.push(command.take());
                 }
             }
         });
@@ -154,7 +161,7 @@ impl<T> Batch<T> {
     /// Whether the part may be added before the batch is written. If the batch takes a lock, it must not get another operation on
     /// that lock: a call would overtake the `SET`, and a second holder would get the same fence.
     pub(super) fn has_room_for(&self, part: &Part) -> bool {
-        self.operations.len() < BATCH && !self.taken.contains(&part.lock_hash())
+        self.operations.len() < MAX_BATCH_SIZE && !self.taken.contains(&part.lock_hash())
     }
 
     /// Adds an operation. Only those of the same `slot` are joined.
@@ -165,10 +172,11 @@ impl<T> Batch<T> {
         self.operations.push(Operation { slot, part, task });
     }
 
-    /// Empties the batch into `out`: first all calls, and then the commands that take locks. For each set of joined operations,
-    /// in their order, `expect` gets the number of replies and the tasks that wait for them.
-    pub(super) fn write(&mut self, out: &mut Vec<u8>, mut expect: impl FnMut(usize, Tasks<T>)) {
+    /// Empties the batch, and appends its encoded commands to `out`: first all calls, and then all takes. For each set of operations that
+    /// share their commands, it calls `expect_replies` with the number of replies to those commands, and the tasks that wait for them.
+    pub(super) fn write(&mut self, out: &mut Vec<u8>, mut expect_replies: impl FnMut(usize, Tasks<T>)) {
         self.taken.clear();
+        // Sorting brings the operations together that may be joined: those of the same kind and slot.
         self.operations.sort_by_key(Operation::group);
         let mut operations = self.operations.drain(..).peekable();
         while let Some(first) = operations.next() {
@@ -179,7 +187,7 @@ impl<T> Batch<T> {
                 for command in first.part.commands() {
                     command.write_packed_command(out);
                 }
-                expect(first.part.commands().len(), Tasks::One(first.task));
+                expect_replies(first.part.commands().len(), Tasks::One(first.task));
                 continue;
             }
 
@@ -187,6 +195,8 @@ impl<T> Batch<T> {
                 Kind::Call => LOCKS_PER_CALL,
                 Kind::Take => LOCKS_PER_TICK,
             };
+            // This takes further operations of the same group out of `operations`, up to the limit. The rest of the group is left for
+            // the next round of the loop.
             let followers = std::iter::from_fn(|| operations.next_if(is_in_group));
             let joined = std::iter::once(first).chain(followers).take(limit);
             let (parts, tasks): (Vec<Part>, Vec<T>) = joined.map(|operation| (operation.part, operation.task)).unzip();
@@ -194,13 +204,13 @@ impl<T> Batch<T> {
                 Kind::Call => {
                     write_calls(&parts, out);
                     let reply_count = 1;
-                    expect(reply_count, Tasks::Call(tasks));
+                    expect_replies(reply_count, Tasks::Call(tasks));
                 }
                 Kind::Take => {
                     write_takes(&parts, out);
                     // Each `SET` has a reply, and the tick has one more.
                     let reply_count = tasks.len() + 1;
-                    expect(reply_count, Tasks::Tick(tasks));
+                    expect_replies(reply_count, Tasks::Tick(tasks));
                 }
             }
         }
@@ -231,12 +241,14 @@ impl<T> Tasks<T> {
         match self {
             Self::One(task) => give(task, replies),
             Self::Tick(tasks) => {
+                // The replies are one for the `SET` of each task, and then that of the shared tick, which each task gets too.
                 let reply_to_tick = replies.pop().unwrap_or_default();
                 for (task, reply_to_set) in tasks.into_iter().zip(replies) {
                     give(task, smallvec![reply_to_set, reply_to_tick.clone()]);
                 }
             }
             Self::Call(tasks) => {
+                // The joined call has a single reply, which contains an answer for each task.
                 let answers = split_reply(replies.pop().unwrap_or_default(), tasks.len());
                 for (task, answer) in tasks.into_iter().zip(answers) {
                     give(task, smallvec![answer]);
@@ -248,6 +260,7 @@ impl<T> Tasks<T> {
 
 /// One `XADD` in place of several. They differ only in their last word, the request's id. The joined one has all ids in that word.
 fn join_ticks(ticks: &[&Cmd]) -> Cmd {
+    // The capacity is an estimate: the 8 words of an `XADD`, with 34 bytes for each id and 128 for the rest.
     let mut joined = Cmd::with_capacity(8, 128 + 34 * ticks.len());
     let words_before_id = ticks[0].args_iter().len() - 1;
     for word in words(ticks[0]).take(words_before_id) {
@@ -264,21 +277,26 @@ fn join_ticks(ticks: &[&Cmd]) -> Cmd {
 ///   EVALSHA sha key_count locks… clocks… joined lock_count heads… ttls…
 /// ```
 ///
-/// The *head* of an operation is how the lock's value begins if its holder is alone. Only renewals have a ttl.
+/// The *head* of an operation is the text with which the lock's value begins if its holder is alone: `id fence ` for a renewal, and `id `
+/// for a release. The script tells the two apart by the length of the head. Only renewals have a ttl.
 pub(crate) fn join_calls(calls: &[&Cmd]) -> Cmd {
     let first_call: Vec<&[u8]> = words(calls[0]).collect();
     let [evalsha, sha, _key_count, _lock, ref clocks @ .., _name, _id, _fence, _ttl] = first_call[..] else {
         unreachable!("a call has the form of `Part::Call`")
     };
+    // The capacity is an estimate. Each call adds up to three words: its lock, its head and its ttl.
     let mut joined = Cmd::with_capacity(8 + 3 * calls.len(), 128 + 96 * calls.len());
-    joined.arg(evalsha).arg(sha).arg(calls.len() + clocks.len());
+    let key_count = calls.len() + clocks.len();
+    joined.arg(evalsha).arg(sha).arg(key_count);
     for lock in calls.iter().filter_map(|call| lock_of_call(call)) {
         joined.arg(lock);
     }
     joined.arg(clocks).arg("joined").arg(calls.len());
+    // Each call has its own lock and the clocks as its keys.
+    let keys_per_call = 1 + clocks.len();
     let mut ttls = Vec::new();
     for call in calls {
-        let mut after_keys = words(call).skip(WORDS_BEFORE_LOCK + 1 + clocks.len());
+        let mut after_keys = words(call).skip(WORDS_BEFORE_LOCK + keys_per_call);
         let name = after_keys.next().unwrap_or_default();
         let id = after_keys.next().unwrap_or_default();
         let fence = after_keys.next().unwrap_or_default();
@@ -303,9 +321,9 @@ fn lock_of_call(call: &Cmd) -> Option<&[u8]> {
 
 /// The answer for each of the `count` operations of a joined call.
 ///
-/// An answer is `Nil` if the server has not run the operation, which then has to be sent alone. That happens to all operations if
-/// the server refuses the call because of one of its keys, or of their combination. It also happens to a lock whose key the server
-/// lacks, because another shard may have it.
+/// An answer is `Nil` if the server has not run the operation, which then has to be sent alone. All answers are `Nil` if the user may
+/// not use one of the keys (`NOPERM`), or if the keys are in different slots (`CROSSSLOT`). The script also answers `Nil` for a lock whose
+/// key is missing, because behind a proxy another shard may have that key.
 pub(crate) fn split_reply(reply: Value, count: usize) -> Vec<Value> {
     let is_refused_for_keys = errors::has_code(&reply, "NOPERM") || errors::has_code(&reply, "CROSSSLOT");
     if is_refused_for_keys {
@@ -313,8 +331,9 @@ pub(crate) fn split_reply(reply: Value, count: usize) -> Vec<Value> {
     }
     match reply {
         Value::Array(answers) if answers.len() == count => answers.into_iter().map(restore_error).collect(),
+        // The whole call has failed, so each operation gets that error.
         Value::ServerError(_) => vec![reply; count],
-        // The reply is unexpected. No operation expects an empty array either, so all of them fail as corrupt.
+        // The reply is unexpected. Each operation gets an empty array, which is no valid answer, so that it fails as `Corrupt`.
         _ => vec![Value::Array(Vec::new()); count],
     }
 }

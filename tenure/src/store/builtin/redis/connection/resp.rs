@@ -12,12 +12,16 @@ const LINE_END: &[u8] = b"\r\n";
 pub(super) fn parse(bytes: &[u8]) -> io::Result<Option<(Value, usize)>> {
     let Some(lengths) = measure(bytes) else { return Ok(None) };
     // The most frequent types are read here, because the parser of the `redis` crate takes several times as long for them.
-    let value = match (bytes[0], number(&bytes[..lengths.first_line])) {
-        (b'$', Some(count)) if count >= 0 => {
+    let type_byte = bytes[0];
+    let value = match (type_byte, number(&bytes[..lengths.first_line])) {
+        // A string. A negative length means that the string is missing, which the last arm handles.
+        (b'$', Some(length)) if length >= 0 => {
             let end_of_string = lengths.whole - LINE_END.len();
             Value::BulkString(bytes[lengths.first_line..end_of_string].to_vec())
         }
+        // An integer.
         (b':', Some(number)) => Value::Int(number),
+        // The status `OK`.
         (b'+', _) if bytes.starts_with(b"+OK\r\n") => Value::Okay,
         _ => redis::parse_redis_value(&bytes[..lengths.whole])
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?,
@@ -33,10 +37,12 @@ struct Lengths {
 
 /// The lengths of the first value in `bytes`; `None` if it is incomplete.
 fn measure(bytes: &[u8]) -> Option<Lengths> {
-    let first_line = bytes.iter().position(|byte| *byte == b'\n')? + 1;
-    // RESP2 gives a missing string or array the count -1. Then nothing follows the line.
+    let newline_at = bytes.iter().position(|byte| *byte == b'\n')?;
+    let first_line = newline_at + 1;
+    // `count` is `None` if the line has no number, or -1, by which RESP2 means a missing string or array.
     let count = number(&bytes[..first_line]).and_then(|count| usize::try_from(count).ok());
-    let items = match (bytes[0], count) {
+    let type_byte = bytes[0];
+    let nested_values = match (type_byte, count) {
         // A string, an error, or a text with a format: the count is that of its bytes.
         (b'$' | b'!' | b'=', Some(count)) => {
             let whole = first_line + count + LINE_END.len();
@@ -46,13 +52,15 @@ fn measure(bytes: &[u8]) -> Option<Lengths> {
         (b'*' | b'~' | b'>', Some(count)) => count,
         // A map has a key and a value for each entry.
         (b'%', Some(count)) => 2 * count,
-        // Attributes are a map, which is followed by the value that they are about.
+        // Attributes are a map, and one more value follows them: the one that they describe.
         (b'|', count) => 2 * count.unwrap_or(0) + 1,
+        // All other values, also a missing string or array, consist of their first line.
         _ => 0,
     };
     let mut whole = first_line;
-    for _ in 0..items {
-        whole += measure(bytes.get(whole..)?)?.whole;
+    for _ in 0..nested_values {
+        let nested = measure(bytes.get(whole..)?)?;
+        whole += nested.whole;
     }
     Some(Lengths { first_line, whole })
 }

@@ -9,10 +9,11 @@ use redis::{Cmd, Value};
 use crate::base::env::Moment;
 use crate::base::error::{Cause, Error, ErrorKind, Result};
 
-/// How long a master's role is not asked again if the server would refuse writes as a replica. Somebody may change that setting.
-const IF_READ_ONLY: Duration = Duration::from_secs(1);
+/// How long we trust that a server is the master, if it would refuse writes as a replica. We still ask again, because somebody may
+/// change that setting.
+const PERIOD_IF_READ_ONLY: Duration = Duration::from_secs(1);
 /// The same if the server does not tell that setting.
-const IF_UNKNOWN: Duration = Duration::from_millis(100);
+const PERIOD_IF_UNKNOWN: Duration = Duration::from_millis(100);
 
 /// What a server says about itself. A proxy may say nothing.
 #[derive(Clone, Debug, Default)]
@@ -44,16 +45,23 @@ impl Identity {
         }
     }
 
+    /// Reads the answer to `INFO`, which has a line `name:value` for each field. A missing field counts as empty.
     fn of_info(answer: &Value) -> Self {
         let info: String = redis::from_redis_value_ref(answer).unwrap_or_default();
         let field = |names: &[&str]| -> &str {
-            let mut fields = info.lines().filter_map(|line| line.split_once(':'));
-            fields.find(|(name, _)| names.contains(name)).map_or("", |(_, value)| value)
+            for line in info.lines() {
+                if let Some((name, value)) = line.split_once(':')
+                    && names.contains(&name)
+                {
+                    return value;
+                }
+            }
+            ""
         };
         Self {
             version: field(&["redis_version"]).to_owned(),
             is_valkey: false,
-            // Valkey 8 and later use the second name.
+            // Valkey 8 and later call this field `server_mode`.
             mode: field(&["redis_mode", "server_mode"]).to_owned(),
             is_replica: is_replica(field(&["role"])),
         }
@@ -62,6 +70,7 @@ impl Identity {
     /// Refuses a server that can store no locks. `name` is its address.
     pub(crate) fn check(&self, name: &str) -> Result<()> {
         let Self { version, mode, .. } = self;
+        // A proxy may tell no version. Such a server is accepted.
         let major_version: Option<u32> = version.split('.').next().and_then(|major| major.parse().ok());
         let (cause, problem) = if mode == "sentinel" {
             (Cause::Other, format!("is a Sentinel, which grants no locks. Use redis-sentinel://{name}/master-name"))
@@ -93,7 +102,7 @@ fn is_replica(role: &str) -> bool {
 /// The role of the server behind one connection.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Role {
-    /// The server was a master after `since`. That counts for `period`.
+    /// The server was a master when we asked at `since`. We trust that for `period`, and then ask again with the next write.
     Master {
         since: Moment,
         period: Duration,
@@ -109,8 +118,9 @@ impl Role {
         redis::cmd("CONFIG").arg("GET").arg("replica-read-only").take()
     }
 
-    /// The role of a server that was asked at `since`.
+    /// The role of a server that was asked at `since`. `read_only_setting` is its answer to `CONFIG GET replica-read-only`.
     pub(crate) fn new(identity: &Identity, read_only_setting: &Value, since: Moment) -> Self {
+        // A server without a version has told nothing about itself. In a cluster no check is needed, because replicas redirect writes.
         if identity.version.is_empty() || identity.mode == "cluster" {
             return Self::Unchecked;
         }
@@ -118,11 +128,13 @@ impl Role {
             return Self::Replica;
         }
         let setting: HashMap<String, String> = redis::from_redis_value_ref(read_only_setting).unwrap_or_default();
+        // The map has the one setting that we have asked for, or is empty if the server has refused to tell it.
         let period = match setting.values().next() {
-            Some(is_read_only) if is_read_only == "yes" => IF_READ_ONLY,
+            // As a replica, the server would refuse our writes. So a rare check is enough.
+            Some(is_read_only) if is_read_only == "yes" => PERIOD_IF_READ_ONLY,
             // As a replica, the server would carry out our writes. So each write has to be checked.
             Some(_) => Duration::ZERO,
-            None => IF_UNKNOWN,
+            None => PERIOD_IF_UNKNOWN,
         };
         Self::Master { since, period }
     }

@@ -4,6 +4,9 @@
 //!   a reply is due ├─── SILENT ───┤ look for another connection
 //!                  ├─── response_timeout, or longer on a slow server ───┤ overdue
 //! ```
+//!
+//! The *standing* of a connection is one of three states: answering, silent, or overdue. This file also measures the round trip of one
+//! request at a time, the *timed* request.
 
 use std::time::Duration;
 
@@ -30,7 +33,7 @@ pub(super) struct Silence {
     /// How many tasks wait for their replies.
     under_way: usize,
     /// Since when the server has sent nothing although a reply is due.
-    since: Moment,
+    quiet_since: Moment,
     timed: Option<TimedRequest>,
 }
 
@@ -45,7 +48,7 @@ struct TimedRequest {
 impl Silence {
     pub(super) fn new(response_timeout: Duration) -> Self {
         let silent_after = response_timeout.min(SILENT);
-        Self { silent_after, standing: Standing::Answering, under_way: 0, since: Moment::default(), timed: None }
+        Self { silent_after, standing: Standing::Answering, under_way: 0, quiet_since: Moment::default(), timed: None }
     }
 
     pub(super) fn standing(&self) -> Standing {
@@ -56,50 +59,57 @@ impl Silence {
         self.under_way
     }
 
-    /// A task has sent its commands. `now` is a function, because most calls do not need the time.
-    pub(super) fn sent(&mut self, now: impl FnOnce() -> Moment) {
+    /// Counts a request that a task has sent, and times it unless another request is being timed. `now` is a function, because most calls
+    /// do not need the time.
+    pub(super) fn record_request(&mut self, now: impl FnOnce() -> Moment) {
         self.under_way += 1;
         if self.timed.is_none() {
             let sent = now();
             self.timed = Some(TimedRequest { sent, position: self.under_way });
+            // No reply was due before this request, so the wait for the server begins now.
             if self.under_way == 1 {
-                self.since = sent;
+                self.quiet_since = sent;
             }
         }
     }
 
-    /// The server has sent something, and with it that many `tasks` have got all their replies. Returns how long the timed request
-    /// took, if it is one of them.
-    pub(super) fn heard(&mut self, tasks: usize, now: Moment) -> Option<Duration> {
-        // Our timer would have noticed so long a silence. If it has not, this process stood still, and the server was not slow.
-        let was_frozen = self.standing == Standing::Answering && now - self.since > 2 * self.silent_after;
+    /// Records that the server has sent something, which has completed the replies of `answered_tasks` tasks. Returns the round trip of
+    /// the timed request, if that is among them.
+    pub(super) fn record_replies(&mut self, answered_tasks: usize, now: Moment) -> Option<Duration> {
+        // After `silent_after`, our timer changes the standing to silent. If twice that time has passed without such a change, this
+        // process was suspended. The measured time then says nothing about the server, so we drop it.
+        let was_process_suspended =
+            self.standing == Standing::Answering && now - self.quiet_since > 2 * self.silent_after;
         self.standing = Standing::Answering;
-        self.since = now;
-        self.under_way -= tasks;
+        self.quiet_since = now;
+        self.under_way -= answered_tasks;
         let timed = self.timed.take()?;
-        if was_frozen {
+        if was_process_suspended {
             return None;
         }
-        let is_still_unanswered = timed.position > tasks;
+        // Replies come in the order of the requests, so the timed request moves up by the number of answered tasks.
+        let is_still_unanswered = timed.position > answered_tasks;
         if is_still_unanswered {
-            self.timed = Some(TimedRequest { position: timed.position - tasks, ..timed });
+            self.timed = Some(TimedRequest { position: timed.position - answered_tasks, ..timed });
             return None;
         }
         Some(now - timed.sent)
     }
 
     /// Updates the standing. Returns when to call this again, or `None` if no reply is due.
-    pub(super) fn time_passed(&mut self, overdue_after: Duration, now: Moment) -> Option<Moment> {
+    pub(super) fn update_standing(&mut self, overdue_after: Duration, now: Moment) -> Option<Moment> {
         if self.under_way == 0 {
             return None;
         }
-        let silent_at = self.since + self.silent_after;
-        let overdue_at = self.since + overdue_after;
+        let silent_at = self.quiet_since + self.silent_after;
+        let overdue_at = self.quiet_since + overdue_after;
         if now < silent_at {
             return Some(silent_at);
         }
-        // The server may answer at any moment, and then fall silent again. The next check must come in time for that silence too.
+        // The server is silent now. It may answer at any moment and then fall silent again, and an answer does not wake the timer. So the
+        // next check has to come within `silent_after`, to notice such a new silence in time.
         let latest_check = now + self.silent_after;
+        // `overdue_after` may have grown since the last call, but an overdue connection stays overdue until the server answers.
         let is_overdue = now >= overdue_at || self.standing == Standing::Overdue;
         if is_overdue {
             self.standing = Standing::Overdue;
@@ -124,11 +134,11 @@ mod tests {
     fn a_freeze_is_not_taken_for_a_slow_answer() {
         for (is_noticed, expected) in [(true, Some(20_000 * MS)), (false, None)] {
             let mut silence = Silence::new(SILENT);
-            silence.sent(Moment::default);
+            silence.record_request(Moment::default);
             if is_noticed {
-                silence.time_passed(SILENT, Moment::default() + SILENT);
+                silence.update_standing(SILENT, Moment::default() + SILENT);
             }
-            assert_eq!(silence.heard(1, Moment::default() + 20_000 * MS), expected);
+            assert_eq!(silence.record_replies(1, Moment::default() + 20_000 * MS), expected);
         }
     }
 
@@ -148,7 +158,7 @@ mod tests {
                 let now = Moment::default() + step * 50 * MS;
                 while replies_at.front().is_some_and(|at| *at <= now) {
                     replies_at.pop_front();
-                    silence.heard(1, now);
+                    silence.record_replies(1, now);
                     owed_since = now;
                 }
                 if env.bits().is_multiple_of(40) && silence.standing() != Standing::Overdue {
@@ -156,11 +166,11 @@ mod tests {
                         owed_since = now;
                     }
                     replies_at.push_back(now + draw(&[50, 50, 1_000, 3_000, 20_000]));
-                    silence.sent(|| now);
+                    silence.record_request(|| now);
                     timer.get_or_insert(now);
                 }
                 if timer.is_some_and(|at| at <= now) {
-                    timer = silence.time_passed(overdue_after, now);
+                    timer = silence.update_standing(overdue_after, now);
                 }
                 let owed_for = if replies_at.is_empty() { Duration::ZERO } else { now - owed_since };
                 let expected = if owed_for >= overdue_after {

@@ -6,6 +6,10 @@
 //!   task ──┘                     └──── replies, in the order of the commands; messages that the server pushes
 //! ```
 //!
+//! A *request* is the commands of one calling task, and is *under way* until that task has all its replies. The *socket's task* runs in
+//! the background. It reads all replies, and writes what the calling tasks have not written themselves. The *standing* says whether the
+//! server is answering, has been silent for a while, or is overdue with a reply.
+//!
 //! The `redis` crate encodes the commands and decodes rare replies, but its connection is not used: for a lock and its release
 //! it takes two to three times as much processor time, measured with 128 tasks on one connection. And it confuses the replies
 //! if a server ends a subscription by itself, as a node of a cluster does.
@@ -47,7 +51,7 @@ struct Shared {
     /// Wakes the task that writes.
     wake_writer: Notify,
     /// Wakes the timer for a silent server.
-    wake_timer: Notify,
+    wake_silence_timer: Notify,
     server: Arc<KnownServer>,
     response_timeout: Duration,
     /// The standing of `State::silence`, for those who wait for a change.
@@ -61,7 +65,7 @@ struct State {
     /// `None` while the socket's task writes.
     writer: Option<Writer>,
     /// The socket's task has a timer for a silent server.
-    is_watched: bool,
+    is_silence_timer_running: bool,
     waiting: VecDeque<Waiting>,
     /// It counts the tasks in `waiting` and `batch`.
     silence: Silence,
@@ -72,15 +76,18 @@ struct State {
     /// Why the connection has ended.
     ended: Option<io::ErrorKind>,
     /// The error of TLS that ended it, such as a refused certificate.
-    alert: Option<rustls::Error>,
+    tls_error: Option<rustls::Error>,
     /// The server's last reply, if no task has got it. A server that turns a client away says why, and hangs up.
-    last_words: Option<Value>,
+    unclaimed_reply: Option<Value>,
 }
 
 type Writer = WriteHalf<Box<dyn Stream>>;
 
 /// With no more requests under way than this, a task writes itself. With more, one write for several of them is faster.
-const FEW: usize = 2;
+const FEW_REQUESTS: usize = 2;
+
+/// The first size of the buffer for replies. It grows if a reply is larger.
+const READ_BUFFER_BYTES: usize = 16 * 1024;
 
 /// Where a task gets its replies.
 type ReplyTo = oneshot::Sender<Replies>;
@@ -98,7 +105,7 @@ enum Until {
     Count(usize),
     /// A successful subscription has no reply, only a push. So we send `HELLO` after it, and the reply to that, a map, marks the
     /// end. A server may refuse `PING`, but never `HELLO`.
-    Map,
+    ReplyToHello,
 }
 
 /// A TCP or Unix connection, perhaps with TLS.
@@ -153,7 +160,7 @@ impl Socket {
             env,
             state: Mutex::new(State::new(response_timeout)),
             wake_writer: Notify::new(),
-            wake_timer: Notify::new(),
+            wake_silence_timer: Notify::new(),
             server: KnownServer::named(server),
             response_timeout,
             standing: watch::Sender::default(),
@@ -181,7 +188,8 @@ impl Socket {
     ///
     /// As [`send`](Self::send).
     pub(crate) async fn subscribe(&self, command: &Cmd) -> io::Result<Subscribed> {
-        let replies = self.exchange(&[command.clone(), redis::cmd("HELLO").arg(3).take()], Until::Map).await?;
+        // A successful subscription has no reply. So `HELLO` follows, whose reply shows that the server has handled both commands.
+        let replies = self.exchange(&[command.clone(), redis::cmd("HELLO").arg(3).take()], Until::ReplyToHello).await?;
         for reply in replies {
             if let Value::ServerError(error) = reply {
                 return Ok(Subscribed::Refused(error));
@@ -190,54 +198,57 @@ impl Socket {
         Ok(Subscribed::Yes)
     }
 
-    /// Sends the commands of an operation. If others of the same `slot` are waiting for the same write, it joins them.
+    /// Sends the commands of one operation on a lock, which `part` holds. If they cannot be written at once, they wait in the batch,
+    /// where they are joined with the operations of the same cluster `slot` into fewer commands.
     ///
     /// # Errors
     ///
     /// As [`send`](Self::send).
     pub(crate) fn join(&self, slot: u16, part: Part) -> impl Future<Output = io::Result<Replies>> {
-        self.request(move |state, task| {
+        self.request(move |state, reply_to| {
+            // The commands are written at once, so there is nothing to join them with.
             if state.may_write_now() {
                 let commands = part.commands();
-                state.push(commands, Until::Count(commands.len()), task);
+                state.enqueue(commands, Until::Count(commands.len()), reply_to);
                 return;
             }
             if !state.batch.has_room_for(&part) {
-                state.close_batch();
+                state.enqueue_batch();
             }
-            state.batch.add(slot, part, task);
+            state.batch.add(slot, part, reply_to);
         })
     }
 
     /// Whether so little is under way that a further operation would be written alone.
     pub(crate) fn is_quiet(&self) -> bool {
-        self.shared.state.lock().silence.under_way() < FEW
+        self.shared.state.lock().silence.under_way() < FEW_REQUESTS
     }
 
     async fn exchange(&self, commands: &[Cmd], until: Until) -> io::Result<Vec<Value>> {
-        self.request(|state, task| state.push(commands, until, task)).await.map(Replies::into_vec)
+        self.request(|state, reply_to| state.enqueue(commands, until, reply_to)).await.map(Replies::into_vec)
     }
 
-    /// Waits for the replies to the commands that `add` puts into the state.
-    async fn request(&self, add: impl FnOnce(&mut State, ReplyTo)) -> io::Result<Replies> {
+    /// Sends a request, and waits for its replies. `add_commands` puts the commands into the state, with the sender for their replies.
+    async fn request(&self, add_commands: impl FnOnce(&mut State, ReplyTo)) -> io::Result<Replies> {
         let (reply_to, replies) = oneshot::channel();
         {
             let mut state = self.shared.state.lock();
             if state.is_closed || state.silence.standing() == Standing::Overdue {
                 return Err(io::Error::from(io::ErrorKind::NotConnected));
             }
-            state.silence.sent(|| self.shared.env.now());
-            if !state.is_watched {
-                state.is_watched = true;
-                self.shared.wake_timer.notify_one();
+            state.silence.record_request(|| self.shared.env.now());
+            if !state.is_silence_timer_running {
+                state.is_silence_timer_running = true;
+                self.shared.wake_silence_timer.notify_one();
             }
-            add(&mut state, reply_to);
+            add_commands(&mut state, reply_to);
             let is_all_written = state.write_now();
             if !is_all_written {
                 self.shared.wake_writer.notify_one();
             }
         }
-        // A caller with a timer of its own decides itself when to give up.
+        // If the caller limits the time of the whole operation, it decides when to give up. Otherwise we give up as soon as the server
+        // is overdue.
         let replies = if caller_has_timer() {
             replies.await
         } else {
@@ -247,6 +258,7 @@ impl Socket {
                 () = Box::pin(self.until_overdue()) => return Err(io::Error::from(io::ErrorKind::TimedOut)),
             }
         };
+        // The channel only fails if the connection has ended, which drops the senders.
         replies.map_err(|_| self.why_unanswered())
     }
 
@@ -283,13 +295,13 @@ impl Socket {
     }
 
     /// The error of TLS that ended the connection, if there was one.
-    pub(super) fn alert(&self) -> Option<io::Error> {
-        self.shared.state.lock().alert.clone().map(io::Error::other)
+    pub(super) fn tls_error(&self) -> Option<io::Error> {
+        self.shared.state.lock().tls_error.clone().map(io::Error::other)
     }
 
     /// The last reply before the connection ended, if no task has got it.
-    pub(super) fn last_words(&self) -> Option<Value> {
-        self.shared.state.lock().last_words.clone()
+    pub(super) fn unclaimed_reply(&self) -> Option<Value> {
+        self.shared.state.lock().unclaimed_reply.clone()
     }
 
     /// Ends the connection. All tasks that wait for a reply get an error.
@@ -315,6 +327,7 @@ struct Task {
 
 impl Task {
     async fn run(self, stream: Box<dyn Stream>) {
+        // The connection ends when `write_and_read` returns. The timer for a silent server runs beside it, and never completes.
         let result = tokio::select! {
             biased;
             result = self.shared.write_and_read(stream, &self.on_event) => result,
@@ -322,7 +335,8 @@ impl Task {
         };
         if let Err(error) = result {
             let mut state = self.shared.state.lock();
-            state.alert = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>()).cloned();
+            state.tls_error = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>()).cloned();
+            // If the connection was closed before, that first reason stays.
             state.ended.get_or_insert(error.kind());
             drop(state);
             env::log(Level::DEBUG, move || tracing::debug!(%error, "a connection to Redis has ended"));
@@ -332,7 +346,8 @@ impl Task {
 
 impl Drop for Task {
     fn drop(&mut self) {
-        // The owner learns of the end first. Otherwise it would give this socket to tasks that could wait for the next one.
+        // The owner learns of the end before the socket refuses requests. Otherwise the owner would still hand out this socket, and
+        // requests would fail that could have waited for the next connection.
         (self.on_event)(Event::Ended);
         self.shared.close();
     }
@@ -344,35 +359,36 @@ impl State {
             unsent: Vec::new(),
             batch: Batch::default(),
             writer: None,
-            is_watched: false,
+            is_silence_timer_running: false,
             waiting: VecDeque::new(),
             silence: Silence::new(response_timeout),
             is_retired: false,
             is_closed: false,
             ended: None,
-            alert: None,
-            last_words: None,
+            tls_error: None,
+            unclaimed_reply: None,
         }
     }
 
-    /// Adds commands after all that came before.
-    fn push(&mut self, commands: &[Cmd], until: Until, task: ReplyTo) {
-        self.close_batch();
+    /// Appends commands to `unsent`. The operations in the batch came earlier, so they are appended first.
+    fn enqueue(&mut self, commands: &[Cmd], until: Until, reply_to: ReplyTo) {
+        self.enqueue_batch();
         for command in commands {
             command.write_packed_command(&mut self.unsent);
         }
         self.waiting.push_back(Waiting {
             replies: Replies::with_capacity(commands.len()),
             until,
-            tasks: Tasks::One(task),
+            tasks: Tasks::One(reply_to),
         });
     }
 
     /// Joins the operations of the batch, and moves their commands to `unsent`.
-    fn close_batch(&mut self) {
+    fn enqueue_batch(&mut self) {
         if self.batch.is_empty() {
             return;
         }
+        // The batch calls the closure for each set of joined operations, with the number of replies that the set will get.
         self.batch.write(&mut self.unsent, |reply_count, tasks| {
             self.waiting.push_back(Waiting {
                 replies: Replies::with_capacity(reply_count),
@@ -383,11 +399,11 @@ impl State {
     }
 
     fn may_write_now(&self) -> bool {
-        self.writer.is_some() && self.silence.under_way() <= FEW
+        self.writer.is_some() && self.silence.under_way() <= FEW_REQUESTS
     }
 
-    /// Writes from the calling task if little else is under way, because waking the socket's task takes longer. Returns whether
-    /// all is written. If not, the socket's task has to write the rest.
+    /// Writes `unsent` from the calling task if few requests are under way, because waking the socket's task takes longer. Returns
+    /// whether all is written. If not, the socket's task has to write the rest, and that task also handles a failure of the stream.
     fn write_now(&mut self) -> bool {
         if !self.may_write_now() {
             return false;
@@ -405,16 +421,21 @@ impl State {
         matches!(flushed, Poll::Ready(Ok(())))
     }
 
-    /// Adds a reply to those of the oldest request. If the request has all its replies then, its tasks get them. Returns how many
-    /// tasks that were.
+    /// Adds a reply to the oldest entry of `waiting`. If that entry has all its replies then, this removes it, and sends the replies to
+    /// its tasks. Returns the number of tasks that got their replies, which is 0 while the entry needs more.
     fn add_reply(&mut self, reply: Value) -> io::Result<usize> {
         let Some(oldest) = self.waiting.front_mut() else {
-            self.last_words = Some(reply);
+            // A server that turns a client away sends an error unasked. We keep it, to explain the end of the connection.
+            self.unclaimed_reply = Some(reply);
             return Err(io::Error::new(io::ErrorKind::InvalidData, "a reply that nobody waits for"));
         };
         let is_last = match oldest.until {
-            Until::Count(count) => oldest.replies.len() + 1 >= count,
-            Until::Map => matches!(&reply, Value::Map(_)),
+            Until::Count(count) => {
+                let count_with_this_reply = oldest.replies.len() + 1;
+                count_with_this_reply >= count
+            }
+            // `HELLO` answers with a map, and the command before it never does.
+            Until::ReplyToHello => matches!(&reply, Value::Map(_)),
         };
         oldest.replies.push(reply);
         if !is_last {
@@ -422,10 +443,11 @@ impl State {
         }
         let mut answered_tasks = 0;
         if let Some(Waiting { replies, tasks, .. }) = self.waiting.pop_front() {
-            tasks.answer(replies, |task, its_replies| {
+            // Tasks whose operations were joined share these replies. `answer` calls the closure with the share of each task.
+            tasks.answer(replies, |reply_to, its_replies| {
                 answered_tasks += 1;
                 // Sending fails if the task has given up.
-                let _ = task.send(its_replies);
+                let _ = reply_to.send(its_replies);
             });
         }
         Ok(answered_tasks)
@@ -433,15 +455,17 @@ impl State {
 }
 
 impl Shared {
+    /// Refuses further requests, fails those that wait, and ends the socket's task.
     fn close(&self) {
         let mut state = self.state.lock();
         state.is_closed = true;
         state.ended.get_or_insert(io::ErrorKind::ConnectionAborted);
-        // A request with only some of its replies never gets them, but the last one may say why the server has hung up.
+        // The oldest request may have got some of its replies, which its task will never see. We keep the last of them, because it may
+        // say why the server has hung up.
         if let Some(oldest) = state.waiting.front_mut()
             && let Some(reply) = oldest.replies.pop()
         {
-            state.last_words = Some(reply);
+            state.unclaimed_reply = Some(reply);
         }
         // This drops the senders of the replies, so all waiting tasks get an error.
         state.waiting.clear();
@@ -457,22 +481,23 @@ impl Shared {
         loop {
             match self.check_silence() {
                 Some(next_check) => self.env.sleep_until(next_check).await,
-                None => self.wake_timer.notified().await,
+                None => self.wake_silence_timer.notified().await,
             }
         }
     }
 
     /// Updates the standing. Returns when to do that again, or `None` if no reply is due.
     fn check_silence(&self) -> Option<Moment> {
+        // The limit is `response_timeout`, or longer if this server has been slow lately.
         let overdue_after = self.server.limit(self.response_timeout);
         let mut state = self.state.lock();
-        let next_check = state.silence.time_passed(overdue_after, self.env.now());
-        state.is_watched = next_check.is_some();
-        self.publish(state.silence.standing());
+        let next_check = state.silence.update_standing(overdue_after, self.env.now());
+        state.is_silence_timer_running = next_check.is_some();
+        self.publish_standing(state.silence.standing());
         next_check
     }
 
-    fn publish(&self, standing: Standing) {
+    fn publish_standing(&self, standing: Standing) {
         self.standing.send_if_modified(|published| {
             let has_changed = *published != standing;
             *published = standing;
@@ -480,15 +505,16 @@ impl Shared {
         });
     }
 
-    /// Writes and reads until the connection ends.
+    /// Writes and reads until the connection ends. Returns `Ok` if our side has closed it.
     async fn write_and_read(&self, stream: Box<dyn Stream>, on_event: &OnEvent) -> io::Result<()> {
         let (mut reader, writer) = tokio::io::split(stream);
         self.state.lock().writer = Some(writer);
-        let mut received = Vec::with_capacity(16 * 1024);
+        let mut received = Vec::with_capacity(READ_BUFFER_BYTES);
         let mut unsent = Vec::new();
         loop {
             tokio::select! {
                 biased;
+                // The server has sent something, or has hung up.
                 read = reader.read_buf(&mut received) => {
                     if read? == 0 {
                         return Err(io::Error::from(io::ErrorKind::UnexpectedEof));
@@ -496,8 +522,9 @@ impl Shared {
                     let delivered = self.deliver(&received, on_event)?;
                     received.drain(..delivered);
                 }
+                // A task has left commands for us to write, or has closed the connection.
                 () = self.wake_writer.notified() => {
-                    // While several replies are due, other tasks may soon have commands for the same write.
+                    // With several requests under way, other tasks may soon add commands. Yielding lets those share this write.
                     let under_way = self.state.lock().silence.under_way();
                     if under_way > 1 {
                         tokio::task::yield_now().await;
@@ -508,7 +535,7 @@ impl Shared {
                         return Err(io::Error::from(io::ErrorKind::TimedOut));
                     };
                     if let Err(error) = written {
-                        // The server may have said why it hung up, so we read once more.
+                        // The write has failed. The server may have said why before it hung up, so we read once more.
                         if let Some(read) = self.env.timeout(limit, reader.read_buf(&mut received)).await {
                             read?;
                         }
@@ -520,6 +547,7 @@ impl Shared {
                     if state.is_closed {
                         return Ok(());
                     }
+                    // Now the calling tasks may write again.
                     state.writer = Some(writer);
                 }
             }
@@ -530,12 +558,13 @@ impl Shared {
     /// `None` if the connection was closed.
     fn begin_write(&self, buffer: &mut Vec<u8>) -> Option<Writer> {
         let mut state = self.state.lock();
-        state.close_batch();
+        state.enqueue_batch();
         std::mem::swap(&mut state.unsent, buffer);
         state.writer.take()
     }
 
-    /// Gives the complete replies in `received` to their tasks, and the pushes to `on_event`. Returns how many bytes those had.
+    /// Gives the complete replies in `received` to their tasks, and the pushes to `on_event`. Returns how many bytes those had. It also
+    /// records that the server is answering, and closes a retired connection after its last reply.
     fn deliver(&self, received: &[u8], on_event: &OnEvent) -> io::Result<usize> {
         let mut delivered = 0;
         let mut pushes = Vec::new();
@@ -551,17 +580,18 @@ impl Shared {
 
         let now = self.env.now();
         let was_silent = state.silence.standing() != Standing::Answering;
-        let round_trip = state.silence.heard(answered_tasks, now);
+        let round_trip = state.silence.record_replies(answered_tasks, now);
         if let Some(round_trip) = round_trip {
+            // The measured round trips lengthen the time limits for a slow server.
             self.server.health.took(round_trip, now);
         }
         if was_silent {
-            self.publish(Standing::Answering);
+            self.publish_standing(Standing::Answering);
         }
-        let has_ended = state.is_retired && state.silence.under_way() == 0;
+        let is_retired_and_idle = state.is_retired && state.silence.under_way() == 0;
         drop(state);
 
-        if has_ended {
+        if is_retired_and_idle {
             self.close();
         }
         for push in pushes {

@@ -37,7 +37,7 @@ pub(crate) trait Transport: Send + Sync {
     /// Sends a command that only reads. Errors call it `what`.
     fn ask(&self, what: &str, command: &Cmd) -> impl Future<Output = Result<Value>> + Send {
         async move {
-            let value = self.send_one(command).await.map_err(errors::of_reading)?;
+            let value = self.send_one(command).await.map_err(errors::no_reply_as_unavailable)?;
             errors::check(self.server(), || what.to_owned(), value)
         }
     }
@@ -56,19 +56,24 @@ pub(crate) trait Transport: Send + Sync {
         }
     }
 
-    /// One step of `SCAN`.
+    /// One step of `SCAN`. `filter` is an option of that command with its value, such as `["MATCH", pattern]`. Errors call the step `what`.
     fn scan_page(&self, what: &str, cursor: &[u8], filter: [&str; 2]) -> impl Future<Output = Result<Page>> + Send {
         async move {
-            let answer = self.ask(what, redis::cmd("SCAN").arg(cursor).arg(&filter).arg("COUNT").arg(1_000)).await?;
+            let answer =
+                self.ask(what, redis::cmd("SCAN").arg(cursor).arg(&filter).arg("COUNT").arg(KEYS_PER_PAGE)).await?;
             let (next_cursor, keys): (Vec<u8>, _) = redis::from_redis_value(answer).map_err(|error| {
                 let message = format!("{what}: unexpected answer from Redis at {}", self.server());
                 Error::with_source(ErrorKind::Corrupt, message, error)
             })?;
+            // The server ends a scan by returning the cursor with which it began.
             let is_last_page = next_cursor == FIRST_CURSOR;
             Ok(Page { keys, next_cursor: if is_last_page { None } else { Some(next_cursor) } })
         }
     }
 }
+
+/// About how many keys the server looks at in one step of `SCAN`.
+const KEYS_PER_PAGE: i32 = 1_000;
 
 /// A scan begins with this cursor, and ends when the server returns it again.
 pub(crate) const FIRST_CURSOR: &[u8] = b"0";

@@ -59,13 +59,13 @@ impl<C: ConnectionLike + Clone + Send + Sync + 'static> RedisConnection for C {
 pub(crate) async fn send(connection: &dyn RedisConnection, server: &str, commands: &[Cmd]) -> Result<Vec<Value>> {
     let results = join_all(commands.iter().map(|command| connection.send(command))).await;
     let results: Vec<RedisResult<Value>> = results.into_iter().map(server_error_as_reply).collect();
-    // If only some commands were not sent, the server may have carried out the others.
+    // `Unavailable` promises the caller that the server has run nothing. So we only report it if no command at all was sent.
     let are_all_unsent = results.iter().all(|result| result.as_ref().is_err_and(is_unsent));
     let mut replies = Vec::with_capacity(results.len());
     for result in results {
         match result {
             Ok(mut reply) => {
-                errors::reveal(&mut reply);
+                errors::unwrap_script_error(&mut reply);
                 replies.push(reply);
             }
             Err(error) if are_all_unsent => {
@@ -78,12 +78,14 @@ pub(crate) async fn send(connection: &dyn RedisConnection, server: &str, command
     Ok(replies)
 }
 
-/// The `redis` crate reports an error of the server either as a reply or as an `Err`. This always makes it a reply.
+/// The `redis` crate reports an error of the server either as a reply or as an `Err`. This always makes it a reply. An error of the
+/// connection stays an `Err`.
 fn server_error_as_reply(result: RedisResult<Value>) -> RedisResult<Value> {
     let error = match result {
         Ok(reply) => return Ok(reply),
         Err(error) => error,
     };
+    // The crate returns a list, because a pipeline may have several errors. We have sent one command, so we take the first.
     match error.clone().into_server_errors().as_deref() {
         Some([(_position, server_error), ..]) => Ok(Value::ServerError(server_error.clone())),
         _ => Err(error),

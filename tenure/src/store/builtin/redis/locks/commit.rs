@@ -1,4 +1,7 @@
 //! Commits of a transaction: the arguments for `commit.lua`, and its answer.
+//!
+//! A transaction writes the user's keys in several *steps*, but only if its locks are still held. The server stores the *outcome*, which
+//! says whether the transaction was committed, under a key of its own. So a commit may be sent again.
 
 use bytes::Bytes;
 use redis::{Cmd, Value};
@@ -15,14 +18,14 @@ use crate::store::shared::commit::{Commit, CommitStep, CommitStore, Shown, Verdi
 const MAX_STEPS: usize = 1_000;
 const MAX_BYTES: usize = 4 << 20;
 /// The longest expiry, in milliseconds: a hundred years.
-const LONGEST: u64 = 100 * 366 * 24 * 3600 * 1000;
+const LONGEST_EXPIRY: u64 = 100 * 366 * 24 * 3600 * 1000;
 
 /// The command that resolves a transaction. With `always_writes`, the server writes an earlier decision again, so that replicas can
 /// acknowledge it.
 pub(crate) fn resolve_command(keys: &Keys, txid: &Txid, always_writes: bool) -> Cmd {
     let key_count = 1;
     let mut cmd = redis::cmd("EVALSHA");
-    cmd.arg(&RESOLVE.sha).arg(key_count).arg(keys.outcome(txid)).arg(txid.until).arg(always_writes);
+    cmd.arg(&RESOLVE.sha).arg(key_count).arg(keys.outcome_key(txid)).arg(txid.until).arg(always_writes);
     cmd
 }
 
@@ -37,7 +40,7 @@ pub fn command_for(prefix: &str, commit: &Commit) -> Result<Cmd> {
     commit_command(&Keys::new(prefix), commit, always_writes)
 }
 
-/// The command that commits. For `always_writes` see [`resolve_command`].
+/// The command that commits. With `always_writes`, the server writes an earlier outcome again, so that replicas can acknowledge it.
 ///
 /// # Errors
 ///
@@ -46,9 +49,9 @@ pub(crate) fn commit_command(keys: &Keys, commit: &Commit, always_writes: bool) 
     let Commit { txid, holds, steps, retention } = commit;
     check_size(steps)?;
     // The script's keys are the outcome, the locks, and then the key of each step.
-    let mut own_keys = vec![Bytes::from(keys.outcome(txid))];
-    own_keys.extend(holds.iter().map(|hold| Bytes::from(keys.encode(&hold.lock))));
-    let mut all_keys = own_keys.clone();
+    let mut outcome_and_lock_keys = vec![Bytes::from(keys.outcome_key(txid))];
+    outcome_and_lock_keys.extend(holds.iter().map(|hold| Bytes::from(keys.encode(&hold.lock))));
+    let mut all_keys = outcome_and_lock_keys.clone();
     all_keys.extend(steps.iter().map(|step| step.key().clone()));
     keys.check_slots(&all_keys)?;
 
@@ -57,21 +60,29 @@ pub(crate) fn commit_command(keys: &Keys, commit: &Commit, always_writes: bool) 
     for key in &all_keys {
         cmd.arg(&key[..]);
     }
+    // The first arguments are the latest time for the commit, how long the server keeps the outcome, `always_writes`, and the number
+    // of locks. Redis accepts no expiry of 0 ms.
     let retention_in_millis = retention.as_millis().max(1) as u64;
     cmd.arg(txid.until).arg(retention_in_millis).arg(always_writes).arg(holds.len());
+    // For each lock follow the holder's request id, which a record stores as `t:<id>`, and its fence.
     for hold in holds {
         cmd.arg(format!("t:{}", hold.id)).arg(hold.fence);
     }
+    // For each step follow its command, the number of its arguments, and those arguments.
     for step in steps {
-        // With plain names, `is_ours` cannot recognise the key of a lock. So the keys of this commit's locks are compared too.
-        if keys.is_ours(step.key()) || own_keys.contains(step.key()) {
+        // A step must not use one of tenure's keys. `is_reserved` recognises those by their prefix. With `names=plain` the key of a
+        // lock has no prefix, so we also compare with the locks of this commit.
+        if keys.is_reserved(step.key()) || outcome_and_lock_keys.contains(step.key()) {
             let key = Shown(step.key());
             let message =
                 format!("a transaction cannot write the key {key:?}, which belongs to a lock. Use another key");
             return Err(invalid(message));
         }
         let (command, args) = match step {
-            CommitStep::Expect { value, .. } => ("EXPECT", value.as_slice()),
+            // The script itself carries out `EXPECT`. With an argument it compares the key's value, and without one it checks that
+            // the key does not exist.
+            CommitStep::Expect { value: Some(value), .. } => ("EXPECT", std::slice::from_ref(value)),
+            CommitStep::Expect { value: None, .. } => ("EXPECT", &[][..]),
             CommitStep::Write { command, key, args } => {
                 check_args(command, key, args)?;
                 (*command, &args[..])
@@ -104,6 +115,7 @@ fn check_size(steps: &[CommitStep]) -> Result<()> {
 /// Checks the arguments that the script does not check.
 fn check_args(command: &str, key: &Bytes, args: &[Bytes]) -> Result<()> {
     let problem = match (command, args) {
+        // The arguments come after the key, so those of `SET` are the value, `PX`, and the expiry.
         ("PEXPIRE", [millis]) | ("SET", [_, _, millis]) if !is_valid_expiry(millis) => {
             "the expiry is out of range: expected 1 ms to 100 years"
         }
@@ -115,7 +127,7 @@ fn check_args(command: &str, key: &Bytes, args: &[Bytes]) -> Result<()> {
 
 fn is_valid_expiry(millis: &[u8]) -> bool {
     let millis: Option<u64> = std::str::from_utf8(millis).ok().and_then(|text| text.parse().ok());
-    millis.is_some_and(|millis| (1..=LONGEST).contains(&millis))
+    millis.is_some_and(|millis| (1..=LONGEST_EXPIRY).contains(&millis))
 }
 
 /// Whether a score in the arguments of `ZADD` is not a number. Each score is followed by its member.
@@ -123,7 +135,7 @@ fn has_nan(scores_and_members: &[Bytes]) -> bool {
     scores_and_members.iter().step_by(2).any(|score| &score[..] == b"NaN")
 }
 
-/// Decodes the answer to either command.
+/// Decodes the answer of the script that commits, or of the one that resolves.
 ///
 /// # Errors
 ///
@@ -134,7 +146,8 @@ pub(crate) fn verdict(server: &str, keys: &Keys, txid: &Txid, value: Value) -> R
     let Value::BulkString(answer) = errors::check(server, || name.clone(), value)? else {
         return Err(damaged("sent an unexpected answer"));
     };
-    // The letter `B` means that a write has failed after all checks had passed. The server's error follows the letter.
+    // The answer begins with a letter for the outcome. `B` means that a write has failed after all checks had passed, and is followed
+    // by the server's error.
     if let Some((b'B', why)) = answer.split_first() {
         let why = String::from_utf8_lossy(why);
         let problem = "refused a command that it had approved, so only a part was written. Check the keys";
@@ -143,7 +156,8 @@ pub(crate) fn verdict(server: &str, keys: &Keys, txid: &Txid, value: Value) -> R
     decode(keys, &answer).ok_or_else(|| damaged("has a damaged outcome"))
 }
 
-/// Reads an outcome of the scripts. It is a letter, and for some letters the key that is to blame follows.
+/// Reads an outcome, as `commit.lua` and `resolve.lua` return it. It begins with a letter. If one key has prevented the commit, that key
+/// follows the letter. `None` if the outcome is damaged.
 fn decode(keys: &Keys, answer: &[u8]) -> Option<Verdict> {
     let (letter, rest) = answer.split_first()?;
     Some(match letter {
@@ -153,12 +167,14 @@ fn decode(keys: &Keys, answer: &[u8]) -> Option<Verdict> {
         b'W' => Verdict::WrongType { key: Bytes::copy_from_slice(rest) },
         b'N' => Verdict::NotANumber { key: Bytes::copy_from_slice(rest) },
         b'P' => {
-            // The denied command and a space come before the key.
+            // The user lacks a permission. The rest is the denied command, a space, and the key.
             let space = rest.iter().position(|&byte| byte == b' ')?;
             let command = String::from_utf8_lossy(&rest[..space]).into_owned();
             Verdict::Denied { command, key: Bytes::copy_from_slice(&rest[space + 1..]) }
         }
+        // `resolve.lua` has aborted the transaction before a commit arrived.
         b'A' => Verdict::Resolved,
+        // The latest time for a commit has passed. `resolve.lua` then answers `F`, and `commit.lua` answers `T`.
         b'F' | b'T' => Verdict::TooLate,
         _ => return None,
     })
@@ -182,7 +198,7 @@ impl CommitStore for Redis {
 /// Runs one of the scripts that decide a transaction. The verdict only counts if enough replicas acknowledge it.
 async fn decide(store: &Redis, txid: &Txid, script: &Script, command: Cmd) -> Result<Verdict> {
     let Inner { server, keys, .. } = &*store.0;
-    let mut answers = store.run(&keys.outcome(txid), script, &[command]).await?;
+    let mut answers = store.run(&keys.outcome_key(txid), script, &[command]).await?;
     let verdict = verdict(server, keys, txid, answers.take_next())?;
     answers.acknowledged.check()?;
     Ok(verdict)

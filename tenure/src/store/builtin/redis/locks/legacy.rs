@@ -1,4 +1,4 @@
-//! Reads the record of the first release. `scripts/legacy.lua` changes it.
+//! Reads the record of a lock in the format of tenure 0.0.1. `scripts/legacy.lua` changes such records.
 //!
 //! ```text
 //!   header   'tenure2'  number of entries (1 byte)  retention  fence  ticket  limit  next expiry  expires
@@ -19,14 +19,15 @@ use crate::store::builtin::redis::errors;
 use crate::store::builtin::redis::topologies::Servers;
 
 /// How many bytes the header has.
-const HEADER: usize = 56;
+const HEADER_LENGTH: usize = 56;
 
 /// Whether a string, or the field `h` of a hash, begins with such a header.
 pub(crate) fn is_record(value: &[u8]) -> bool {
-    value.len() >= HEADER && value.starts_with(b"tenure2")
+    value.len() >= HEADER_LENGTH && value.starts_with(b"tenure2")
 }
 
-/// The whole stored value, if the lock has such a record. `value` is the answer to `GET`.
+/// The whole stored value, if the lock has a record in the old format. `value` is the answer to `GET`. For a large record, this reads
+/// the hash from the server.
 pub(super) async fn find(servers: &Servers, lock: &str, value: &Value) -> Result<Option<Value>> {
     let begins_record = |value: &Value| matches!(value, Value::BulkString(text) if is_record(text));
     // `GET` refuses a key that is no string. Then the key may be the hash of a large record.
@@ -51,7 +52,7 @@ pub(super) fn decode(value: Value, _expires: Micros) -> Option<Record> {
 
 /// Reads a large record. Its header and its entries together are the string of a small one.
 fn of_hash(fields: HashMap<Vec<u8>, Vec<u8>>) -> Option<Record> {
-    let header = fields.get(b"h".as_slice())?.get(..HEADER)?;
+    let header = fields.get(b"h".as_slice())?.get(..HEADER_LENGTH)?;
     let mut bytes = header.to_vec();
     for (name, entry) in fields {
         if name.starts_with(b"e") {
@@ -61,6 +62,7 @@ fn of_hash(fields: HashMap<Vec<u8>, Vec<u8>>) -> Option<Record> {
     of_string(Bytes::from(bytes))
 }
 
+/// Reads a small record: the header, and then the entries.
 fn of_string(mut bytes: Bytes) -> Option<Record> {
     let _name_and_count = take(&mut bytes, "tenure2".len() + 1)?;
     let retention = take_number(&mut bytes)? as u64;
@@ -75,9 +77,10 @@ fn of_string(mut bytes: Bytes) -> Option<Record> {
     while !bytes.is_empty() {
         entries.push(take_entry(&mut bytes)?);
     }
-    // This orders the holders by their fences, and the waiters by their tickets.
+    // Waiters all have the fence 0, so this orders them by their tickets. It orders the holders by their fences.
     entries.sort_by_key(|TicketedEntry { ticket, entry }| (entry.fence, *ticket));
     for TicketedEntry { entry, .. } in entries {
+        // An entry without permits is a tombstone, and one without a fence is a waiter.
         match entry {
             Entry { permits: 0, id, until, .. } => record.tombstones.push(Tombstone { id, until }),
             Entry { fence: 0, .. } => record.queue.push(entry),
@@ -92,7 +95,7 @@ struct TicketedEntry {
     entry: Entry,
 }
 
-/// Reads the next entry. It gets no inbox, because its client would not understand our notifications.
+/// Reads the next entry. It drops the entry's inbox, the channel for notifications, because a client of 0.0.1 would not understand ours.
 fn take_entry(bytes: &mut Bytes) -> Option<TicketedEntry> {
     let until = take_number(bytes)? as u64;
     let since = take_number(bytes)? as u64;
@@ -103,13 +106,14 @@ fn take_entry(bytes: &mut Bytes) -> Option<TicketedEntry> {
 
     let owner_length = bytes.try_get_u16_le().ok()?;
     let owner = take(bytes, usize::from(owner_length))?;
-    // The name of an owner follows the letter `o`.
+    // The text is the letter `o` and the name of the owner, or empty if the entry has no owner.
     let owner = std::str::from_utf8(&owner).ok()?.strip_prefix('o').map(Owner::new);
 
     let rest_length = bytes.try_get_u32_le().ok()?;
     let mut rest = take(bytes, rest_length as usize)?;
     let inbox_length = rest.try_get_u16_le().ok()?;
     let _inbox = take(&mut rest, usize::from(inbox_length))?;
+    // After the inbox, only the metadata is left in `rest`.
     let entry = Entry { id, owner, permits, since, until, fence, inbox: Inbox::from(""), meta: rest };
     Some(TicketedEntry { ticket, entry })
 }

@@ -1,4 +1,7 @@
 //! The script `lock.lua`: its arguments, its answers, and the records that it stores.
+//!
+//! A *clock* is a Redis stream whose entry ids, `milliseconds-number`, give the fences: `milliseconds * 1000 + number`. An *inbox* is the
+//! channel on which a client gets its notifications. All times of the type `Micros` are microseconds on the server's clock.
 
 use std::time::Duration;
 
@@ -14,6 +17,10 @@ use crate::store::builtin::redis::connection::join;
 pub use crate::store::builtin::redis::scripts::LOCK;
 use crate::store::shared::Snapshot;
 
+/// The room that is reserved for a call that acquires, so that the command seldom has to grow.
+const MAX_WORDS_OF_ACQUIRE: usize = 19;
+const USUAL_BYTES_OF_ACQUIRE: usize = 512;
+
 /// The command that carries out an operation. Notifications to the request go to the channel `inbox`, unless that is empty.
 /// Without a clock, nobody new is granted the lock.
 #[cfg(feature = "internals")]
@@ -21,12 +28,15 @@ pub fn command(lock: &str, clock: Option<&str>, op: &Op, inbox: &str) -> Cmd {
     command_with_clocks(lock, clock.as_slice(), op, inbox)
 }
 
-/// The same with any number of clocks.
+/// The call of the script that carries out an operation on `lock`. Notifications to the request go to the channel `inbox`, unless that
+/// is empty. New fences come from `clocks`, so without a clock nobody new is granted the lock. `scripts/alone.lua` lists the arguments.
 pub(crate) fn command_with_clocks(lock: &str, clocks: &[&str], op: &Op, inbox: &str) -> Cmd {
     let mut cmd = match op {
-        Op::Acquire(_) => Cmd::with_capacity(19, 512),
+        Op::Acquire(_) => Cmd::with_capacity(MAX_WORDS_OF_ACQUIRE, USUAL_BYTES_OF_ACQUIRE),
+        // These calls are small, so they can reuse the memory of an earlier command.
         Op::Renew(_) | Op::Release(_) => join::empty_command(),
     };
+    // The keys are the lock and the clocks.
     let key_count = 1 + clocks.len();
     cmd.arg("EVALSHA").arg(&LOCK.sha).arg(key_count).arg(lock).arg(clocks);
     match op {
@@ -36,7 +46,7 @@ pub(crate) fn command_with_clocks(lock: &str, clocks: &[&str], op: &Op, inbox: &
             add_request(&mut cmd, "acquire", acquire.id, acquire.fence, acquire.ttl);
             cmd.arg(inbox).arg(&acquire.meta[..]).arg(millis(acquire.queue_ttl));
             cmd.arg(acquire.permits.count()).arg(acquire.permits.limit());
-            // The letter `o` distinguishes an owner with an empty name from no owner.
+            // The script takes an empty text for "no owner". The letter `o` before the name keeps an owner with an empty name apart from that.
             let owner = match &acquire.owner {
                 Some(owner) => format!("o{owner}"),
                 None => String::new(),
@@ -47,7 +57,7 @@ pub(crate) fn command_with_clocks(lock: &str, clocks: &[&str], op: &Op, inbox: &
     cmd
 }
 
-/// Adds the four arguments with which each operation begins.
+/// Adds the four arguments with which each operation begins. `time` is the ttl, or for a release the life of its tombstone.
 fn add_request(cmd: &mut Cmd, operation: &str, id: RequestId, fence: u64, time: Duration) {
     cmd.arg(operation).write_arg(&request_text(id));
     // The script takes a fence in the form of the clock, `milliseconds-number`.
@@ -91,7 +101,8 @@ pub fn reply(op: &Op, answer: &Value) -> Result<Reply> {
     reply.ok_or_else(|| Error::new(ErrorKind::Corrupt, "unexpected answer of the script"))
 }
 
-/// The answer in the usual cases: the milliseconds that a renewed hold has left, or the number of deleted keys.
+/// Reads the single number with which the script answers a holder that is alone: after a renewal, the milliseconds that the hold has
+/// left, and after a release, the number of deleted keys.
 ///
 /// Such an answer lacks the server's time. So `now` is 0, and the times in the outcome count from the answer.
 fn short_reply(op: &Op, answer: &Value) -> Option<Reply> {
@@ -106,7 +117,7 @@ fn short_reply(op: &Op, answer: &Value) -> Option<Reply> {
     Some(Reply { outcome, now: 0 })
 }
 
-/// The answer in all other cases: a word for the outcome, the numbers of that outcome, and at last the server's time.
+/// Reads an answer that is a list: a word for the outcome, the numbers of that outcome, and at last the server's time.
 fn full_reply(words: &[Value]) -> Option<Reply> {
     let [Value::BulkString(kind), numbers @ ..] = words else { return None };
     let outcome = match (&kind[..], numbers) {
@@ -116,6 +127,7 @@ fn full_reply(words: &[Value]) -> Option<Reply> {
         (b"busy", [ahead, retry_in, ..]) => {
             Outcome::Busy { ahead: number(ahead)? as u32, retry_in: Duration::from_micros(number(retry_in)?) }
         }
+        // After these three words the request does not hold the lock. The word says what it was before the operation.
         (b"holder", _) => Outcome::NotHeld { was: Role::Holder },
         (b"waiter", _) => Outcome::NotHeld { was: Role::Waiter },
         (b"none", _) => Outcome::NotHeld { was: Role::None },
@@ -221,12 +233,13 @@ const NO_KEY: i64 = -2;
 
 fn read_snapshot(answers: Vec<Value>, decode: Decode) -> Option<Snapshot> {
     let [value, millis_left, time] = <[Value; 3]>::try_from(answers).ok()?;
-    let (seconds, fraction): (u64, u64) = redis::from_redis_value(time).ok()?;
-    let now = seconds * 1_000_000 + fraction;
+    let (seconds, microseconds): (u64, u64) = redis::from_redis_value(time).ok()?;
+    let now = seconds * 1_000_000 + microseconds;
     let millis_left: i64 = redis::from_redis_value(millis_left).ok()?;
-    // The key may also have been deleted between `GET` and `PTTL`.
+    // `GET` may still have found a key that was deleted before `PTTL`. So either answer can show that the lock is free.
     let is_free = value == Value::Nil || millis_left == NO_KEY;
     let record = if is_free { Record::default() } else { decode(value, expiry(now, millis_left))? };
+    // `snapshot_at` leaves out the entries that have expired.
     Some(Snapshot { record: record.snapshot_at(now), now })
 }
 
@@ -240,7 +253,7 @@ fn expiry(now: Micros, millis_left: i64) -> Micros {
 }
 
 /// How many bytes of a value [`is_ours`] needs: a request, and the space after it.
-pub(super) const HEAD: usize = REQUEST_LENGTH + 1;
+pub(super) const HEAD_LENGTH: usize = REQUEST_LENGTH + 1;
 
 /// Whether a value that begins like this is a lock of tenure.
 pub(crate) fn is_ours(head: &[u8]) -> bool {
@@ -248,11 +261,12 @@ pub(crate) fn is_ours(head: &[u8]) -> bool {
 }
 
 fn sole_holder_in(head: &[u8]) -> Option<RequestId> {
-    let request_and_space = std::str::from_utf8(head.get(..HEAD)?).ok()?;
+    let request_and_space = std::str::from_utf8(head.get(..HEAD_LENGTH)?).ok()?;
     parse_request(request_and_space.strip_suffix(' ')?)
 }
 
-/// The record of a lock with one exclusive holder. The text of another library's lock becomes the metadata.
+/// The record for a value that is a plain string, which means one exclusive holder. If the value is not in tenure's form, another library
+/// holds the lock. Its holder gets 0 as its id, time of grant and fence, which are unknown, and the whole value as its metadata.
 fn record_of_sole_holder(text: Bytes, until: Micros) -> Record {
     let holder = our_sole_holder(&text, until).unwrap_or_else(|| Entry {
         id: RequestId::new(0),
@@ -267,7 +281,8 @@ fn record_of_sole_holder(text: Bytes, until: Micros) -> Record {
     Record { fence: holder.fence, limit: Permits::ALL, expires: until, holders: vec![holder], ..Record::default() }
 }
 
-/// Reads `t:<id> <ttl> <inbox> <meta>`. After the first renewal, the value has the fence in place of the ttl.
+/// Reads `t:<id> <ttl> <inbox> <meta>`. After the first renewal, the value has the fence, as `milliseconds-number`, in place of the ttl.
+/// `until` is when the key expires. `None` if the value has another form.
 fn our_sole_holder(text: &Bytes, until: Micros) -> Option<Entry> {
     let mut words = text.splitn(4, |byte| *byte == b' ');
     let id = parse_request(std::str::from_utf8(words.next()?).ok()?)?;
@@ -276,12 +291,13 @@ fn our_sole_holder(text: &Bytes, until: Micros) -> Option<Entry> {
     let meta = text.slice_ref(words.next()?);
     let mut holder = Entry { id, owner: None, permits: Permits::ALL, since: 0, until, fence: 0, inbox, meta };
     if let Ok(ttl_in_millis) = ttl_or_fence.parse::<u64>() {
-        // The fence is still unknown. The key was set one ttl before its last millisecond.
-        let lifetime = ttl_in_millis.saturating_add(1).saturating_mul(1_000);
-        holder.since = until.saturating_sub(lifetime);
+        // The value has no fence yet, so the fence stays 0, and we compute the time of the grant from the expiry. A key lives for its
+        // ttl, and then until the end of that millisecond, which adds one more.
+        let lifetime_in_micros = ttl_in_millis.saturating_add(1).saturating_mul(1_000);
+        holder.since = until.saturating_sub(lifetime_in_micros);
     } else {
         holder.fence = fence_of(ttl_or_fence.as_bytes())?;
-        // A fence is also the time of its grant.
+        // A fence is about the time of its grant in microseconds, so it serves as that time.
         holder.since = holder.fence;
     }
     Some(holder)

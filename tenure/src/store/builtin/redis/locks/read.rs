@@ -1,11 +1,17 @@
 //! Finds locks, and reads their records. It runs no script, so it works on a replica, and for a user who may only read.
+//!
+//! A *clock* is the Redis stream whose entry ids give the fences. A client that takes a free lock with `SET NX` stores the value before
+//! it knows its fence. Until the first renewal, the record then has the fence 0, and only the clock's entry with the id of the request
+//! shows the real one.
+//!
+//! With *plain names* (`names=plain`), the key of a lock is its name, without the prefix. A *legacy* record is one of tenure 0.0.1.
 
 use std::collections::{BTreeSet, HashMap};
 
 use futures_util::future::try_join_all;
 use redis::{Cmd, Value};
 
-use super::lock_script::{Decode, HEAD, REQUEST_LENGTH, fence_of, read_commands, request_text};
+use super::lock_script::{Decode, HEAD_LENGTH, REQUEST_LENGTH, fence_of, read_commands, request_text};
 use super::{legacy, lock_script};
 use crate::base::env::Env;
 use crate::base::error::Result;
@@ -19,7 +25,9 @@ use crate::store::shared::Snapshot;
 /// How many locks are read at a time. Renewals share the connection, and wait for them.
 pub(crate) const BATCH: usize = 500;
 /// How far the estimated time of a grant may be from its entry in the clock, in milliseconds.
-const SLACK: u64 = 1_000;
+const SLACK_MILLIS: u64 = 1_000;
+const MICROS_PER_MILLI: u64 = 1_000;
+/// What errors call a scan.
 const LISTING: &str = "listing the locks";
 
 /// How much of the clock is searched for the fences of holders that have not renewed yet.
@@ -30,7 +38,7 @@ pub(crate) enum Search {
     NearTheGrants,
 }
 
-/// Reads locks that share a server and a clock. There is at least one.
+/// Reads locks that share a server and a clock. `keys` must not be empty.
 pub(crate) async fn read(store: &Redis, keys: &[Key], search: Search) -> Result<Vec<Result<Snapshot>>> {
     let locks: Vec<String> = keys.iter().map(|key| store.0.keys.encode(key)).collect();
     // All locks have the same server, so any of them leads to it.
@@ -44,24 +52,28 @@ pub(crate) async fn read(store: &Redis, keys: &[Key], search: Search) -> Result<
     commands.push(redis::cmd("TIME"));
     let mut answers = store.0.servers.read(any_lock, &commands).await?;
     let mut time = answers.pop().unwrap_or_default();
-    // The rights `+@read` do not include `TIME`.
+    // A user with only the rights `+@read` may not call `TIME`. Then we use the time of this machine.
     if errors::has_code(&time, "NOPERM") {
         time = own_time();
     }
 
+    // Each lock has two answers: that of `GET`, and that of `PTTL`.
     let mut answers = answers.into_iter();
     let mut snapshots = Vec::with_capacity(keys.len());
     for (key, lock) in keys.iter().zip(&locks) {
         let value = answers.next().unwrap_or_default();
         let millis_left = answers.next().unwrap_or_default();
         let snapshot = match legacy::find(&store.0.servers, lock, &value).await? {
-            Some(old_value) => snapshot(store, key, [old_value, millis_left, time.clone()], legacy::decode),
-            None => snapshot(store, key, [value, millis_left, time.clone()], lock_script::decode),
+            Some(legacy_value) => {
+                decode_snapshot(store, key, [legacy_value, millis_left, time.clone()], legacy::decode)
+            }
+            None => decode_snapshot(store, key, [value, millis_left, time.clone()], lock_script::decode),
         };
         snapshots.push(snapshot);
     }
 
-    if let Some(command) = fences_command(&store.0.keys.clock(any_lock), &snapshots, search) {
+    // If a holder has no fence in its record yet, we look the fence up in the clock.
+    if let Some(command) = fences_command(&store.0.keys.clock_key(any_lock), &snapshots, search) {
         let entries = store.0.servers.read(any_lock, &[command]).await?.pop().unwrap_or_default();
         add_fences(&mut snapshots, entries);
     }
@@ -75,7 +87,7 @@ fn own_time() -> Value {
 }
 
 /// The lock in the answers to [`read_commands`], unless one of them is an error.
-fn snapshot(store: &Redis, key: &Key, answers: [Value; 3], decode: Decode) -> Result<Snapshot> {
+fn decode_snapshot(store: &Redis, key: &Key, answers: [Value; 3], decode: Decode) -> Result<Snapshot> {
     let answers = answers.into_iter().map(|answer| store.check(key, answer)).collect::<Result<_>>()?;
     lock_script::snapshot_with(answers, decode).map_err(|error| store.explain(key, &error))
 }
@@ -86,40 +98,43 @@ fn fences_command(clock: &str, snapshots: &[Result<Snapshot>], search: Search) -
     let mut granted_at_millis = Vec::new();
     for snapshot in snapshots.iter().flatten() {
         for holder in &snapshot.record.holders {
-            // A holder of another library lacks a fence too, but its `since` is 0.
+            // The fence 0 means that the record lacks the fence. That is also so for a holder of another library, which has no entry in
+            // the clock. We recognise such a holder by its time of grant, `since`, which is 0.
             if holder.fence == 0 && holder.since > 0 {
-                granted_at_millis.push(holder.since / 1_000);
+                granted_at_millis.push(holder.since / MICROS_PER_MILLI);
             }
         }
     }
     let first = *granted_at_millis.iter().min()?;
     let last = *granted_at_millis.iter().max()?;
+    // `XRANGE` takes the first and the last entry id, which are times in milliseconds. `-` and `+` mean the whole stream.
     let mut command = redis::cmd("XRANGE");
     match search {
         Search::All => command.arg(clock).arg("-").arg("+"),
-        Search::NearTheGrants => command.arg(clock).arg(first.saturating_sub(SLACK)).arg(last + SLACK),
+        Search::NearTheGrants => command.arg(clock).arg(first.saturating_sub(SLACK_MILLIS)).arg(last + SLACK_MILLIS),
     };
     Some(command)
 }
 
-/// Adds the fences from the answer to [`fences_command`]. A fence remains unknown if there were many grants since.
+/// Fills in missing fences from the answer to [`fences_command`]. The clock only keeps its latest entries, so the fence of an older
+/// grant remains 0.
 fn add_fences(snapshots: &mut [Result<Snapshot>], answer: Value) {
-    // Each entry of the clock has a time, which gives the fence, and one field with its value.
+    // Each entry of the clock has an id, which gives the fence, and one field, whose value has the ids of the granted requests.
     let entries: Vec<(String, [String; 2])> = redis::from_redis_value(answer).unwrap_or_default();
-    let mut time_of_request = HashMap::new();
-    for (time, [_field, requests]) in &entries {
-        // Requests that shared an entry follow each other in its value.
+    let mut entry_id_by_request = HashMap::new();
+    for (entry_id, [_field, requests]) in &entries {
+        // Several requests may share an entry. Their ids have a fixed length, and follow each other without a separator.
         for request in requests.as_bytes().chunks(REQUEST_LENGTH) {
-            // The last entry of a request counts. Earlier ones are of attempts that failed.
-            time_of_request.insert(request, time);
+            // A later entry of the same request replaces an earlier one, which is from an attempt that has failed.
+            entry_id_by_request.insert(request, entry_id);
         }
     }
     for snapshot in snapshots.iter_mut().flatten() {
         let Record { fence: highest_fence, holders, .. } = &mut snapshot.record;
         for holder in holders {
             if holder.fence == 0
-                && let Some(time) = time_of_request.get(&request_text(holder.id)[..])
-                && let Some(fence) = fence_of(time.as_bytes())
+                && let Some(entry_id) = entry_id_by_request.get(&request_text(holder.id)[..])
+                && let Some(fence) = fence_of(entry_id.as_bytes())
             {
                 holder.fence = fence;
                 *highest_fence = fence.max(*highest_fence);
@@ -134,25 +149,26 @@ pub(crate) async fn scan(store: &Redis) -> Result<Vec<Key>> {
         let redis_keys = store.0.servers.scan(LISTING, &pattern).await?;
         return Ok(store.0.keys.decode_all(redis_keys));
     }
-    // With plain names, no pattern matches the locks.
+    // With plain names, the keys of locks have no prefix to search for. So we look at all keys of each master.
     let masters = store.0.servers.masters();
     let locks_of_masters = try_join_all(masters.iter().map(|master| scan_plain(store, master))).await?;
     let sorted: BTreeSet<Key> = locks_of_masters.into_iter().flatten().collect();
     Ok(Vec::from_iter(sorted))
 }
 
-/// With plain names any key may be a lock, so this looks at the beginning of each value that the user may read.
+/// The locks of one master, for a store with plain names. Any string key may be a lock then, so this reads the beginning of each value
+/// that the user may read, and keeps the keys whose value begins like a lock of tenure.
 async fn scan_plain(store: &Redis, master: &ServerConnection) -> Result<Vec<Key>> {
     let keys = &store.0.keys;
     let mut locks = Vec::new();
     let mut next_cursor = Some(FIRST_CURSOR.to_vec());
     while let Some(cursor) = next_cursor {
         let page = master.scan_page(LISTING, &cursor, ["TYPE", "string"]).await?;
-        // A key of the form `prefix:{name}` is the lock of a client without plain names.
+        // `decode` only accepts keys of the form `prefix:{name}`. Those belong to clients without plain names, so we skip them.
         let plain_keys = page.keys.iter().filter(|key| keys.decode(key).is_none());
         let candidates: Vec<Key> = plain_keys.filter_map(|key| keys.decode_known_lock(key)).collect();
         let commands: Vec<Cmd> = candidates.iter().map(|key| head_command(store, key)).collect();
-        let heads = master.send(&commands).await.map_err(errors::of_reading)?;
+        let heads = master.send(&commands).await.map_err(errors::no_reply_as_unavailable)?;
         for (key, head) in candidates.into_iter().zip(&heads) {
             if let Value::BulkString(head) = head
                 && lock_script::is_ours(head)
@@ -167,8 +183,8 @@ async fn scan_plain(store: &Redis, master: &ServerConnection) -> Result<Vec<Key>
 
 /// The command that reads the beginning of a value. If the user may not call `GETRANGE`, it reads the whole value.
 fn head_command(store: &Redis, key: &Key) -> Cmd {
-    if store.0.probed.has_ranges {
-        let last_byte = HEAD - 1;
+    if store.0.probed.may_use_ranges {
+        let last_byte = HEAD_LENGTH - 1;
         redis::cmd("GETRANGE").arg(key.as_str()).arg(0).arg(last_byte).take()
     } else {
         redis::cmd("GET").arg(key.as_str()).take()

@@ -5,8 +5,11 @@
 //!   XADD clock …                                          the fence
 //! ```
 //!
-//! If the lock is busy, the script follows. So that request takes one more round trip, and leaves an entry in the clock. Further
-//! requests for that lock go to the script at once, until one is granted with nobody waiting.
+//! The *clock* is a Redis stream: the id of the entry that `XADD` adds gives the fence. The *inbox* is the channel on which the client
+//! gets its notifications. A *session* is the open connection to the server.
+//!
+//! If the lock is busy, the caller runs the script next. So that request takes one more round trip, and leaves an entry in the clock.
+//! Further requests for that lock go to the script at once, until one is granted with nobody waiting.
 //!
 //! The clock comes second. So the fence is later than those of all earlier holders, whose locks had to end before the `SET`.
 //! Different locks of one write share the `XADD`; see `connection/join.rs`.
@@ -24,8 +27,8 @@ use crate::record::{Acquire, Micros, Op, Outcome, Permits, Reply, micros};
 use crate::store::builtin::redis::connection::join::{self, Part};
 use crate::store::builtin::redis::topologies::server::{Joining, Ready};
 
-/// How many of its latest ticks the clock remembers, with the ids of their requests.
-pub(super) const REMEMBERED: usize = 100;
+/// About how many of its latest entries the clock keeps.
+pub(super) const CLOCK_ENTRIES: usize = 100;
 
 /// The result of trying to take a lock without the script.
 pub(crate) enum TakeOutcome {
@@ -36,7 +39,8 @@ pub(crate) enum TakeOutcome {
     NotTaken,
 }
 
-/// Carries out an operation that takes a free lock for one exclusive holder. Others are for the script.
+/// Tries to take a free lock for one exclusive holder. For any other operation it sends nothing, and returns `NotTaken`. `slot` is the
+/// cluster slot of the lock, or 0 without shards.
 ///
 /// # Errors
 ///
@@ -50,17 +54,26 @@ pub(crate) async fn take(
     inbox: &str,
 ) -> Result<TakeOutcome> {
     let Op::Acquire(acquire) = op else { return Ok(TakeOutcome::NotTaken) };
+    // The value of `SET` has no room for permits, an owner, a retention, or a fence that the request proposes (0 means none). Those
+    // need the full record, which only the script writes.
     let needs_no_record = acquire.permits == Permits::EXCLUSIVE
         && acquire.owner.is_none()
         && acquire.retention.is_zero()
         && acquire.fence == 0;
-    if !needs_no_record || session.has_refused() {
+    if !needs_no_record {
+        return Ok(TakeOutcome::NotTaken);
+    }
+    // The server has denied the user a command in this session. If that was the script, `SET` would take a lock that the user cannot
+    // release.
+    if session.lacks_a_right() {
         return Ok(TakeOutcome::NotTaken);
     }
     let [set, xadd] = commands(lock, clock, inbox, acquire);
+    // The release can later delete the key without the script, but only if it knows the exact value.
     if let Some(value) = value_of(&set) {
         session.conditional_delete().remember(acquire.id, value);
     }
+    // Operations that are joined share one entry in the clock, but a candidate in an election needs an entry of its own.
     let joining = if is_candidate(&acquire.meta) { Joining::Never } else { Joining::InSlot(slot) };
     let replies = match session.write(joining, Part::Take([set, xadd])).await {
         Ok(replies) => replies,
@@ -69,12 +82,13 @@ pub(crate) async fn take(
         Err(error) => return Err(error),
     };
     let [Value::Okay, reply_to_xadd] = &replies[..] else {
-        // `SET` has not stored our value.
+        // `SET` has not answered `OK`, so it has not stored our value.
         session.conditional_delete().forget(acquire.id);
         return Ok(TakeOutcome::NotTaken);
     };
     let Value::BulkString(entry_id) = reply_to_xadd else { return Ok(TakeOutcome::WithoutFence) };
     let Some(fence) = fence_of(entry_id) else { return Ok(TakeOutcome::WithoutFence) };
+    // `now` is 0 if the fence does not show the time. The caller then counts `until` from the arrival of the reply.
     let now = server_time_in(fence);
     let outcome = Outcome::Held { fence, until: now + micros(acquire.ttl), waiting: 0 };
     Ok(TakeOutcome::Granted(Reply { outcome, now }))
@@ -133,6 +147,7 @@ pub fn commands(lock: &str, clock: &str, inbox: &str, acquire: &Acquire) -> [Cmd
     let mut set = join::empty_command();
     set.arg("SET").arg(lock);
     {
+        // The value is `t:<id> <ttl> <inbox> <meta>`. The argument is complete when this block drops its writer.
         let mut value = set.writer_for_next_arg();
         // Writing to memory cannot fail.
         let _ = value.write_all(&id);
@@ -141,15 +156,16 @@ pub fn commands(lock: &str, clock: &str, inbox: &str, acquire: &Acquire) -> [Cmd
     }
     set.arg("NX").arg("PX").arg(ttl);
 
-    // The entry has one field, whose value is the request. The field's name is for `tenure doctor`, which looks for clients that
-    // disagree on the option `names`.
+    // `MAXLEN ~` trims the stream, and `*` lets the server choose the entry's id. The entry has one field, whose value is the id of
+    // the request. The field's name is "plain" or "prefixed", so that `tenure doctor` can find clients that disagree on the option `names`.
     let mut xadd = join::empty_command();
-    xadd.arg("XADD").arg(clock).arg("MAXLEN").arg("~").arg(REMEMBERED).arg("*");
+    xadd.arg("XADD").arg(clock).arg("MAXLEN").arg("~").arg(CLOCK_ENTRIES).arg("*");
     xadd.arg(names_option(lock, clock)).write_arg(&id);
     [set, xadd]
 }
 
-/// The value of the option `names` that gives a lock this key. The key of the clock shows the store's prefix.
+/// Finds out from the keys which value the store's option `names` has: "prefixed" if the lock's key is `prefix:{name}`, and otherwise
+/// "plain". The prefix is taken from the clock's key, which is `prefix:clock`.
 fn names_option(lock: &str, clock: &str) -> &'static str {
     let prefix = match clock.strip_suffix("clock") {
         Some(prefix) => Some(prefix),

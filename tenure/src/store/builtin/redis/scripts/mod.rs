@@ -35,7 +35,7 @@ impl Script {
     }
 
     /// An `EVALSHA` as `EVAL`, after which the server has the script.
-    fn with_text(&self, command: &Cmd) -> Cmd {
+    fn to_eval(&self, command: &Cmd) -> Cmd {
         let mut eval = redis::cmd("EVAL").arg(self.source).take();
         // The first two words are `EVALSHA` and the hash.
         for arg in command.args_iter().skip(2) {
@@ -80,7 +80,7 @@ pub(super) static PROBE: LazyLock<Script> = LazyLock::new(|| Script::new(include
 pub static RESOLVE: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("resolve.lua")));
 
 /// How often a script is loaded for one command. Somebody may call `SCRIPT FLUSH` at any time.
-const FLUSHES: usize = 3;
+const MAX_LOADS: usize = 3;
 
 /// Commands that run a script, and that are sent in one write.
 #[derive(Clone, Copy)]
@@ -98,8 +98,8 @@ impl<'a> ScriptCalls<'a> {
     }
 }
 
-/// Sends the calls. If the server lacks the script, it has not run the call. Then this loads the script, or sends its text, and
-/// sends that call again.
+/// Sends the calls, and returns their replies. If the server lacks the script, it has not run a call. Then this loads the script, or
+/// sends its text, and sends that call again.
 ///
 /// # Errors
 ///
@@ -107,15 +107,16 @@ impl<'a> ScriptCalls<'a> {
 pub(super) async fn run(transport: &impl Transport, calls: ScriptCalls<'_>) -> Result<Vec<Value>> {
     let commands_and_wait = calls.wait.map(|wait| [calls.commands, std::slice::from_ref(wait)].concat());
     let mut replies = transport.write(commands_and_wait.as_deref().unwrap_or(calls.commands)).await?;
-    if !replies.iter().any(is_missing) {
+    if !replies.iter().any(is_script_missing) {
         return Ok(replies);
     }
-    // The box keeps the futures of all operations small.
-    let repeated = Box::pin(load_and_repeat(transport, calls, &mut replies)).await;
-    let has_run_some = replies[..calls.commands.len()].iter().any(|reply| !is_missing(reply));
-    match repeated {
+    // Loading is rare and its future is large. The box keeps it out of the future of each operation.
+    let result_of_repeat = Box::pin(load_and_repeat(transport, calls, &mut replies)).await;
+    // The slice leaves out the reply to `WAIT`.
+    let has_run_some = replies[..calls.commands.len()].iter().any(|reply| !is_script_missing(reply));
+    match result_of_repeat {
         Ok(()) => Ok(replies),
-        // Any other kind would tell the caller that the server has run nothing.
+        // The server has run some calls. Only the kind `NoReply` tells the caller that an operation may have had an effect.
         Err(error) if has_run_some => Err(error.with_kind(ErrorKind::NoReply)),
         Err(error) => Err(error),
     }
@@ -124,18 +125,20 @@ pub(super) async fn run(transport: &impl Transport, calls: ScriptCalls<'_>) -> R
 /// Loads the script, and repeats the calls that lacked it, and then the `WAIT`. Their new replies replace those in `replies`.
 async fn load_and_repeat(transport: &impl Transport, calls: ScriptCalls<'_>, replies: &mut [Value]) -> Result<()> {
     let ScriptCalls { script, commands, wait } = calls;
-    for attempt in 1..=FLUSHES {
-        let reply_to_load = transport.send_one(&script.load()).await.map_err(errors::of_reading)?;
+    for attempt in 1..=MAX_LOADS {
+        let reply_to_load = transport.send_one(&script.load()).await.map_err(errors::no_reply_as_unavailable)?;
         let is_load_refused = matches!(reply_to_load, Value::ServerError(_));
-        // The last attempt always sends the text, because a proxy may have loaded the script into another shard.
-        let sends_text = is_load_refused || attempt == FLUSHES;
+        // `EVAL` carries the text of the script, and so works without loading. The last attempt always uses it, because a proxy may
+        // load the script into another shard than the one that gets the call.
+        let sends_text = is_load_refused || attempt == MAX_LOADS;
 
+        // `positions[n]` is the index in `replies` where the reply to `repeated[n]` belongs.
         let mut positions = Vec::new();
         let mut repeated = Vec::new();
         for (position, command) in commands.iter().enumerate() {
-            if is_missing(&replies[position]) {
+            if is_script_missing(&replies[position]) {
                 positions.push(position);
-                repeated.push(if sends_text { script.with_text(command) } else { command.clone() });
+                repeated.push(if sends_text { script.to_eval(command) } else { command.clone() });
             }
         }
         if let Some(wait) = wait {
@@ -145,15 +148,15 @@ async fn load_and_repeat(transport: &impl Transport, calls: ScriptCalls<'_>, rep
 
         let new_replies = transport.write(&repeated).await?;
         for (position, new_reply) in positions.into_iter().zip(new_replies) {
-            // Users need no right to call `EVAL`. So if that is refused, the reason why we tried it says more: either the refusal
-            // to load the script, or the old reply that the script is missing.
+            // A refusal of `EVAL` would mislead, because the documented rights do not include that command. In its place we report
+            // the refusal of `SCRIPT LOAD` if there was one, and otherwise keep the old reply that the script is missing.
             if !is_refusal_of_eval(&new_reply) {
                 replies[position] = new_reply;
             } else if is_load_refused {
                 replies[position] = reply_to_load.clone();
             }
         }
-        if !replies.iter().any(is_missing) {
+        if !replies.iter().any(is_script_missing) {
             break;
         }
     }
@@ -166,6 +169,6 @@ fn is_refusal_of_eval(reply: &Value) -> bool {
 }
 
 /// Whether the reply says that the server lacks the script.
-fn is_missing(value: &Value) -> bool {
+fn is_script_missing(value: &Value) -> bool {
     matches!(value, Value::ServerError(error) if error.kind() == Some(ServerErrorKind::NoScript))
 }

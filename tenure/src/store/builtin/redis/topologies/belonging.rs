@@ -1,5 +1,7 @@
 //! Checks each new connection to a node of a cluster. A separate server at the node's address would grant the same locks.
 //!
+//! A *map* is a node's answer to `CLUSTER SLOTS`, which lists the nodes of its cluster with their ids. The *seeds* are the nodes in the URL.
+//!
 //! A node belongs to the cluster if its map has a node in common with the client's last map. Otherwise the cluster may have been
 //! created again. So the client accepts the node if most addresses of the URL agree with it, and none contradicts it.
 
@@ -45,35 +47,39 @@ impl KnownCluster {
         *self.ids.lock() = Some(ids);
     }
 
-    /// Checks the node behind a new connection.
+    /// Checks that the node behind a new connection belongs to the cluster that this client knows.
     pub(super) async fn check(&self, node: &Config, socket: &Socket) -> Result<()> {
-        // A proxy may leave the ids out of its map, and the servers in that map need not know of a cluster.
+        // If the client's last map came from a proxy, it may have no ids. Then there is nothing to compare, and the servers in that map
+        // may not even know `CLUSTER SLOTS`.
         let is_map_without_ids = self.ids.lock().as_ref().is_some_and(BTreeSet::is_empty);
         if is_map_without_ids {
             return Ok(());
         }
         let answer = ids_at(node, socket).await;
         let Some(our_ids) = self.ids.lock().clone() else {
-            // The client has no map yet, so any node with slots will do.
+            // The client has no map yet, so it accepts any node that has answered with one.
             return answer.map(drop);
         };
         let its_ids = match answer {
             Ok(ids) => ids,
+            // The node has refused `CLUSTER SLOTS` as a command that it does not support.
             Err(error) if error.kind() == ErrorKind::Unsupported => {
-                return Err(not_used(node, "is no longer in cluster mode"));
+                return Err(rejected_node_error(node, "is no longer in cluster mode"));
             }
             Err(error) => return Err(error),
         };
         let has_common_node = !its_ids.is_disjoint(&our_ids);
+        // A map without ids may have replaced the client's map while we waited for the answer.
         if has_common_node || our_ids.is_empty() {
             return Ok(());
         }
-        let was_created_again = self.url_leads_to(&its_ids).await;
-        if was_created_again { Ok(()) } else { Err(not_used(node, "belongs to a separate cluster")) }
+        // All ids are new to us. If the seeds belong to the same cluster as this node, the operator has created the cluster again.
+        let was_created_again = self.seeds_agree_with(&its_ids).await;
+        if was_created_again { Ok(()) } else { Err(rejected_node_error(node, "belongs to a separate cluster")) }
     }
 
     /// Whether most addresses of the URL answer, and each of those has one of these ids in its map.
-    async fn url_leads_to(&self, ids: &BTreeSet<String>) -> bool {
+    async fn seeds_agree_with(&self, ids: &BTreeSet<String>) -> bool {
         let ask_for_ids = async |seed| {
             let (socket, _) = dial::connect(seed, &self.env, ignore_events()).await?;
             ids_at(seed, &socket).await
@@ -87,7 +93,7 @@ impl KnownCluster {
 }
 
 /// The error for a node that has left the cluster. Waiting helps, because a replica may take over the node's slots.
-fn not_used(node: &Config, problem: &str) -> Error {
+fn rejected_node_error(node: &Config, problem: &str) -> Error {
     let message = format!(
         "Redis at {} is not used: it {problem}, and would grant the same locks. Stop it, or add it to the cluster again",
         node.server

@@ -7,6 +7,8 @@
 //! | any other error | no | return it: the caller tries again |
 //! | no reply | perhaps | the same: a command is never sent twice here |
 //!
+//! The *map* says which master has which slots, and the *owner* of a slot is its master. The *seeds* are the nodes in the URL.
+//!
 //! A node that fails, has become a replica, or no longer has a slot shows that the cluster has changed. Then its map is read again.
 //!
 //! The `redis` crate's cluster client stops all commands while it reads the map, and sends commands twice. So it is not used.
@@ -38,9 +40,9 @@ use crate::store::builtin::redis::url::{Address, Config};
 /// The pause after the map was read, because that asks all masters.
 const REFRESH_PAUSE: Duration = Duration::from_millis(200);
 /// After a node has sent its map, how long to wait for the map of the next node.
-const MORE_MAPS: Duration = Duration::from_millis(100);
+const WAIT_FOR_NEXT_MAP: Duration = Duration::from_millis(100);
 /// How many nodes are asked for one command.
-const HOPS: usize = 5;
+const MAX_HOPS: usize = 5;
 
 pub(crate) struct Cluster {
     env: Env,
@@ -106,7 +108,8 @@ impl Cluster {
         let cluster = Self { env, config, seeds, known, connect, map: Mutex::default() };
         cluster.read_map().await?;
         let cluster = Arc::new(cluster);
-        // The connection to a silent node calls this. The cluster owns that connection, so the reference is weak.
+        // The connection to a node calls this function when the node stops answering. The cluster owns that connection, so a strong
+        // reference would be a cycle.
         let weak = Arc::downgrade(&cluster);
         let refresh_map = move || {
             if let Some(cluster) = weak.upgrade() {
@@ -136,8 +139,11 @@ impl Cluster {
         let map = self.map.lock();
         let mut shards = Vec::new();
         for master in map.masters.values() {
-            let is_this_master = |owner: &Arc<Master>| Arc::ptr_eq(owner, master);
-            let first_slot = map.owners.iter().position(|owner| owner.as_ref().is_some_and(is_this_master));
+            // The index in `owners` is the slot, and `None` is a slot without a known master.
+            let first_slot = map.owners.iter().position(|owner| match owner {
+                Some(owner) => Arc::ptr_eq(owner, master),
+                None => false,
+            });
             if let Some(slot) = first_slot {
                 shards.push((master.connection.clone(), slot as u16));
             }
@@ -150,14 +156,16 @@ impl Cluster {
         self.map.lock().owners.get(usize::from(slot_of(key.as_bytes())))?.clone()
     }
 
-    /// Runs commands about one key at the master that has it. The first answer shows whether that was the right one.
+    /// Runs commands about one key at the master that has it, and follows redirections to other nodes. All commands are about the same
+    /// slot, so the answer to the first one shows whether the node was the right one.
     ///
     /// # Errors
     ///
     /// As [`Transport::send`].
     pub(crate) async fn run(self: &Arc<Self>, key: &str, calls: ScriptCalls<'_>) -> Result<Vec<Value>> {
         let mut next = self.owner(key).map(Hop::Owner);
-        for _ in 0..HOPS {
+        for _ in 0..MAX_HOPS {
+            // The map may have no owner for the slot.
             let Some(hop) = next else { break };
             let (Hop::Owner(master) | Hop::Receiver(master)) = &hop;
             let answers = match hop {
@@ -169,17 +177,19 @@ impl Cluster {
             }
             let answers = answers?;
             let Some(Value::ServerError(error)) = answers.first() else { return Ok(answers) };
-            let redirection = redirect(error, &master.address.host);
+            let redirection = redirection_address(error, &master.address.host);
             match (error.code(), redirection) {
+                // The slot has a new owner. We correct the map for this slot at once, and read the whole map in the background.
                 ("MOVED", Some(address)) => {
-                    let owner = self.master_at(&address);
+                    let owner = self.get_or_add_master(&address);
                     let slot = usize::from(slot_of(key.as_bytes()));
                     self.map.lock().owners[slot] = Some(owner.clone());
                     self.refresh_map();
                     next = Some(Hop::Owner(owner));
                 }
-                ("ASK", Some(address)) => next = Some(Hop::Receiver(self.master_at(&address))),
-                // Another node may have taken over.
+                // The slot is still moving, so only these commands go to the other node, and the map stays as it is.
+                ("ASK", Some(address)) => next = Some(Hop::Receiver(self.get_or_add_master(&address))),
+                // This node cannot serve the slot now, so a replica may have replaced it. The caller gets the error, and tries again.
                 ("CLUSTERDOWN" | "LOADING" | "READONLY" | "MASTERDOWN", _) => {
                     self.refresh_map();
                     return Ok(answers);
@@ -192,7 +202,7 @@ impl Cluster {
         Err(Error::new(ErrorKind::Unavailable, message))
     }
 
-    /// Sends commands that only read one key. A replica answers them, if there is one that does.
+    /// Sends commands that only read one key. With `read=replica` it asks a replica first, and the master only if the replica fails.
     pub(crate) async fn read(self: &Arc<Self>, key: &str, commands: &[Cmd]) -> Result<Vec<Value>> {
         if let Some(owner) = self.owner(key)
             && let Some(replica) = self.choose_replica(&owner)
@@ -204,7 +214,7 @@ impl Cluster {
                 return Ok(answers);
             }
         }
-        // The commands call no script, so `LOCK` is never loaded for them. They only need `run` to follow redirections.
+        // We use `run` because it follows redirections. It expects a script, but never loads `LOCK` for commands that do not call it.
         self.run(key, ScriptCalls::new(&LOCK, commands)).await
     }
 
@@ -238,7 +248,7 @@ impl Cluster {
             if let Err(error) = cluster.read_map().await {
                 env::log(Level::WARN, move || tracing::warn!(%error, "the map of the cluster could not be read"));
             }
-            // No other refresh begins while this task sleeps.
+            // A refresh counts as under way until this task ends. So this sleep keeps a pause between two refreshes.
             cluster.env.sleep(cluster.env.jitter(REFRESH_PAUSE)).await;
         });
     }
@@ -261,16 +271,19 @@ impl Cluster {
         let mut maps: Vec<NodeMap<'_>> = Vec::new();
         let mut failure = Error::new(ErrorKind::Unavailable, "no node of the cluster is known");
         loop {
+            // We wait for the first map without a limit of our own, and for each further one only briefly.
             let answer = if maps.is_empty() {
                 pending.next().await
             } else {
-                self.env.timeout(MORE_MAPS, pending.next()).await.flatten()
+                self.env.timeout(WAIT_FOR_NEXT_MAP, pending.next()).await.flatten()
             };
+            // All nodes have answered, or the remaining ones are too slow.
             let Some(answer) = answer else { break };
             match answer {
                 Ok(map) => maps.push(map),
                 Err(error) => {
-                    // A lasting failure is kept, because a refused login explains more than a node that cannot be reached.
+                    // We report the first lasting error, or else the last transient one. A refused login, for example, explains more than
+                    // a node that cannot be reached.
                     if failure.is_transient() {
                         failure = error;
                     }
@@ -285,9 +298,10 @@ impl Cluster {
 
     /// Asks one node for its map.
     async fn map_of<'a>(&self, address: &'a Address) -> Result<NodeMap<'a>> {
-        let node = self.master_at(address);
+        let node = self.get_or_add_master(address);
         let what = "reading the cluster's map";
         let info = node.connection.ask(what, redis::cmd("CLUSTER").arg("INFO")).await?;
+        // A map without an epoch counts as the oldest.
         let epoch = epoch_in(info).unwrap_or(0);
         let slots = node.connection.ask(what, redis::cmd("CLUSTER").arg("SLOTS")).await?;
         let ranges = ranges(&slots, &address.host).unwrap_or_default();
@@ -297,9 +311,10 @@ impl Cluster {
         Ok(NodeMap { address, epoch, ranges, ids: node_ids(&slots) })
     }
 
-    /// Replaces the client's map by these ranges. The connections to masters that remain are kept.
+    /// Replaces the client's map by these ranges. The connections to masters that remain are kept, and the other masters are dropped.
     fn adopt(&self, ranges: &[Range]) {
-        let masters: Vec<_> = ranges.iter().map(|range| self.master_at(&range.master)).collect();
+        // This has the master of each range, so a master with several ranges is there several times.
+        let masters: Vec<_> = ranges.iter().map(|range| self.get_or_add_master(&range.master)).collect();
         let connect_to_replica = |address| {
             ServerConnection::new(self.config.at(address), Target::Node(self.known.clone()), self.env.clone())
         };
@@ -312,7 +327,8 @@ impl Cluster {
                 *master.replicas.lock() = range.replicas.iter().map(connect_to_replica).collect();
             }
         }
-        // A new master has to notify this client's holders too, when somebody wants their locks.
+        // If the client has subscribed to notifications at any master, it subscribes at all masters of the new map. A new master may have
+        // taken over locks of this client, and has to notify their holders when somebody wants them.
         let wants_notifications = map.masters.values().any(|master| master.connection.is_subscribed());
         if wants_notifications {
             for master in &masters {
@@ -323,7 +339,7 @@ impl Cluster {
     }
 
     /// The master at an address. It is added to the map if it is new.
-    fn master_at(&self, address: &Address) -> Arc<Master> {
+    fn get_or_add_master(&self, address: &Address) -> Arc<Master> {
         let new_master = || {
             let connection = (self.connect)(self.config.at(address), Target::Node(self.known.clone()));
             Arc::new(Master { address: address.clone(), connection, replicas: Mutex::default() })
@@ -331,7 +347,8 @@ impl Cluster {
         self.map.lock().masters.entry(address.clone()).or_insert_with(new_master).clone()
     }
 
-    /// A random replica of a master, if replicas answer reads.
+    /// A random replica of a master. `None` without `read=replica`. Also `None` if the map has no replica, and then this starts to read
+    /// the map again.
     fn choose_replica(self: &Arc<Self>, master: &Master) -> Option<ServerConnection> {
         if !self.config.read_replica {
             return None;
@@ -371,7 +388,7 @@ impl Transport for Asking<'_> {
 }
 
 /// The address in `MOVED 3999 host:port`. A node that does not know its own host is reached at the host that was asked.
-fn redirect(error: &ServerError, asked_host: &str) -> Option<Address> {
+fn redirection_address(error: &ServerError, asked_host: &str) -> Option<Address> {
     let address = error.details()?.split_whitespace().nth(1)?;
     let (host, port) = address.rsplit_once(':')?;
     let host = if matches!(host, "" | "?") { asked_host } else { host };
@@ -380,8 +397,8 @@ fn redirect(error: &ServerError, asked_host: &str) -> Option<Address> {
 
 /// Refuses nodes of separate clusters, each of which would grant the same lock. Their maps have no node in common.
 fn check_one_cluster(maps: &[NodeMap<'_>]) -> Result<()> {
-    // Only whole maps with ids can be compared. While a cluster is being created, each node knows only itself and its own slots.
-    // And a proxy may leave the ids out.
+    // We only compare maps that cover all slots and have ids. While a cluster is being created, each node knows only itself and its own
+    // slots, and so would look like a separate cluster. And a proxy may leave the ids out.
     let mut comparable = maps.iter().filter(|map| map.has_all_slots() && !map.ids.is_empty());
     let Some(first) = comparable.next() else { return Ok(()) };
     let Some(other) = comparable.find(|map| map.ids.is_disjoint(&first.ids)) else { return Ok(()) };
@@ -426,7 +443,7 @@ fn parse_node(node: &Value, asked_host: &str) -> Option<Address> {
         // A node that does not know its own host is reached at the host that was asked.
         _ => asked_host.to_owned(),
     };
-    // The node is reached by a name that the asked node does not know.
+    // Redis gives the host `?` if the node has to be reached by its name, and the asked node does not know that name.
     if host == "?" {
         return None;
     }
@@ -440,7 +457,9 @@ mod tests {
     #[test]
     fn redirections_are_read() {
         let read = |line: &str| match redis::parse_redis_value(line.as_bytes()) {
-            Ok(Value::ServerError(error)) => redirect(&error, "here").map(|address| (address.host, address.port)),
+            Ok(Value::ServerError(error)) => {
+                redirection_address(&error, "here").map(|address| (address.host, address.port))
+            }
             other => panic!("{other:?}"),
         };
         assert_eq!(read("-MOVED 1 127.0.0.1:7000\r\n"), Some(("127.0.0.1".into(), 7000)));

@@ -17,7 +17,7 @@ use self::server::ServerConnection;
 use self::target::Target;
 use super::connection::transport::Transport;
 use super::scripts::ScriptCalls;
-use super::url::{Config, Place};
+use super::url::{Config, Topology};
 use super::{errors, scripts};
 use crate::base::env::Env;
 use crate::base::error::Result;
@@ -42,16 +42,18 @@ pub(super) enum Servers {
 }
 
 impl Servers {
-    /// Connects to them. `connect` makes the connection to a master.
+    /// Connects to the servers of the configuration. `connect` creates the handle for a master, which only connects when it is opened
+    /// or used.
     pub(super) async fn open(
         config: &Config,
         env: Env,
         connect: impl Fn(Config, Target) -> ServerConnection + Send + Sync + 'static,
     ) -> Result<Self> {
-        if let Place::Cluster { seeds } = &config.place {
+        if let Topology::Cluster { seeds } = &config.topology {
             let connect = Box::new(connect);
             return Ok(Self::Cluster(Cluster::open(config.clone(), seeds.clone(), env, connect).await?));
         }
+        // This is `None` if the URL names a single server.
         let sentinels = Sentinels::new(config, env.clone());
         let target = match &sentinels {
             Some(sentinels) => Target::Master(sentinels.clone()),
@@ -59,6 +61,7 @@ impl Servers {
         };
         let master = connect(config.clone(), target);
         master.open().await?;
+        // With `read=replica`, the Sentinels also name a replica. Its connection is made by the first read.
         let replica = match sentinels {
             Some(sentinels) if config.read_replica => {
                 Some(ServerConnection::new(config.clone(), Target::Replica(sentinels), env))
@@ -113,7 +116,7 @@ impl Servers {
         }
     }
 
-    /// Sends commands that only read a lock. With `read=replica` a replica answers them, if one does.
+    /// Sends commands that only read a lock. With `read=replica` it asks a replica first, and the master only if the replica fails.
     ///
     /// # Errors
     ///
@@ -130,7 +133,7 @@ impl Servers {
             }
             Self::Cluster(cluster) => cluster.read(lock, commands).await,
         };
-        answers.map_err(errors::of_reading)
+        answers.map_err(errors::no_reply_as_unavailable)
     }
 
     pub(super) fn disconnect(&self) {
@@ -152,7 +155,8 @@ impl Servers {
         }
     }
 
-    /// All keys that match a pattern. With `read=replica` replicas answer, if they do.
+    /// All keys that match a pattern. With `read=replica` it asks replicas first, and a master only if its replica fails. Errors call the
+    /// scan `what`.
     pub(super) async fn scan(&self, what: &str, pattern: &str) -> Result<BTreeSet<Vec<u8>>> {
         match self {
             Self::One { master, replica } => {

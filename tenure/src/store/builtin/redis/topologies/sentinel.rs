@@ -5,6 +5,9 @@
 //!   +switch-master                  ◀── any Sentinel                        ──▶ leave the old master at once
 //! ```
 //!
+//! A Sentinel's *vote* is the address that it gives for the master, with the *epoch*, a number that rises with each failover. A replica is
+//! *fit* if it is up and connected to its master.
+//!
 //! Unlike the `redis` crate's `SentinelClient`, this does not trust one Sentinel alone. That Sentinel may be cut off from the
 //! others. Or it may lead a failover: for about a second it then reports the new epoch with the old address. Any two majorities
 //! share a member, so as soon as a majority agrees on the new master, no majority agrees on the old one.
@@ -25,7 +28,7 @@ use crate::base::sync::Mutex;
 use crate::store::builtin::redis::connection::dial;
 use crate::store::builtin::redis::connection::socket::{Event, OnEvent, Socket};
 use crate::store::builtin::redis::errors;
-use crate::store::builtin::redis::url::{Address, Config, Login, Place};
+use crate::store::builtin::redis::url::{Address, Config, Login, Topology};
 
 /// How often to ask where the master is, in case the Sentinels' message was lost.
 const POLL: Duration = Duration::from_secs(2);
@@ -64,7 +67,7 @@ struct Answer<'a> {
 impl Sentinels {
     /// The Sentinels in the URL, if it names any. They are not connected yet.
     pub(crate) fn new(config: &Config, env: Env) -> Option<Arc<Self>> {
-        let Place::Sentinel { sentinels, login, master } = &config.place else { return None };
+        let Topology::Sentinel { sentinels, login, master } = &config.topology else { return None };
         let sentinel_at = |address: &Address| Sentinel {
             address: address.clone(),
             config: Config { login: Login::clone(login), ..config.at(address) },
@@ -95,27 +98,32 @@ impl Sentinels {
         while let Some(answer) = pending.next().await {
             answers.push(answer);
             let votes = answers.iter().map(|answer| &answer.vote);
-            if let Some(address) = agreed(self.all.len(), votes) {
+            if let Some(address) = majority_address(self.all.len(), votes) {
                 return Ok(address.clone());
             }
         }
-        Err(self.without_majority(&answers))
+        Err(self.no_majority_error(&answers))
     }
 
     /// The error if all Sentinels were asked, and no majority agrees.
-    fn without_majority(&self, answers: &[Answer<'_>]) -> Error {
+    fn no_majority_error(&self, answers: &[Answer<'_>]) -> Error {
         let count = self.all.len();
         let majority = count / 2 + 1;
         let errors: Vec<&Error> = answers.iter().filter_map(|answer| answer.vote.as_ref().err()).collect();
-        let most_failed_as = |kind| errors.iter().filter(|error| error.kind() == kind).count() >= majority;
-        let (kind, problem) = if most_failed_as(ErrorKind::Invalid) {
+        let majority_failed_with = |kind| {
+            let errors_of_kind = errors.iter().filter(|error| error.kind() == kind);
+            errors_of_kind.count() >= majority
+        };
+        // A Sentinel's answer has the kind `Invalid` if it does not know the master's name.
+        let (kind, problem) = if majority_failed_with(ErrorKind::Invalid) {
             (ErrorKind::Invalid, "the Sentinels know no master of that name. Use the name in sentinel.conf".to_owned())
-        } else if most_failed_as(ErrorKind::Denied) {
+        } else if majority_failed_with(ErrorKind::Denied) {
             (ErrorKind::Denied, "the Sentinels refuse this login".to_owned())
         } else {
             (ErrorKind::Unavailable, format!("the Sentinels do not agree on the master: {majority} of {count} have to"))
         };
         let details = answers.iter().map(Answer::describe).collect::<Vec<_>>().join("; ");
+        // Among the errors of the chosen kind, this prefers a cause for which another attempt may help.
         let cause = Cause::of_all(errors.into_iter().filter(|error| error.kind() == kind));
         Error::new(kind, format!("Redis at {}: {problem} ({details})", self.config.server)).because(cause)
     }
@@ -146,19 +154,22 @@ impl Sentinels {
         Ok(vec![self.master().await?])
     }
 
-    /// Completes when a Sentinel reports a new master, or a majority agrees on another one.
-    pub(super) async fn master_moved(&self, from: &Address) {
+    /// Completes when the master is no longer `from`: one Sentinel announces a switch, or a majority names another master in a poll.
+    pub(super) async fn until_master_moved(&self, from: &Address) {
         let mut switched = self.switched.subscribe();
         loop {
-            // The poll waits for all answers, so that each Sentinel stays connected, also after a restart.
+            // Unlike `master`, the poll waits for the answers of all Sentinels. That connects again to each one that has restarted, so
+            // that we get its announcements.
             let next_poll = async {
                 self.env.sleep(self.env.jitter(POLL)).await;
                 join_all(self.all.iter().map(|sentinel| self.ask_for_vote(sentinel))).await
             };
             let master = tokio::select! {
                 biased;
+                // A Sentinel has published `+switch-master` with the new address.
                 _ = switched.changed() => switched.borrow_and_update().clone(),
-                votes = next_poll => agreed(self.all.len(), votes.iter()).cloned(),
+                // The poll gives `None` if no majority agrees. Then we keep waiting.
+                votes = next_poll => majority_address(self.all.len(), votes.iter()).cloned(),
             };
             if master.is_some_and(|master| master != *from) {
                 return;
@@ -167,7 +178,7 @@ impl Sentinels {
     }
 
     /// Completes when this server is no longer one of those to read from.
-    pub(super) async fn reader_moved(&self, from: &Address) {
+    pub(super) async fn until_reader_moved(&self, from: &Address) {
         loop {
             self.env.sleep(self.env.jitter(POLL)).await;
             let Ok(readers) = self.readers().await else { continue };
@@ -212,8 +223,9 @@ impl Sentinels {
         let connected = dial::connect(&sentinel.config, &self.env, self.report_switches()).await;
         let (socket, _) = connected.map_err(explain_refused_login)?;
         let socket = Arc::new(socket);
+        // Only with RESP3, which has pushes, can a connection subscribe and still take commands.
         if socket.has_pushes {
-            // If the user lacks the right to subscribe, polling finds the new master.
+            // We ignore a failure, such as a missing right to subscribe, because polling also finds a new master.
             let _ = socket.subscribe(redis::cmd("SUBSCRIBE").arg("+switch-master")).await;
         }
         *sentinel.socket.lock() = Some(socket.clone());
@@ -253,6 +265,7 @@ impl Answer<'_> {
 
 /// If a Sentinel refuses the login, this names the options for it, because Sentinels have a login of their own.
 fn explain_refused_login(error: Error) -> Error {
+    // A certificate that is not trusted, and a Sentinel in protected mode, also give `Denied`. A login would not help there.
     let has_other_cause = matches!(error.cause(), Cause::NotTrusted | Cause::Refused);
     if error.kind() != ErrorKind::Denied || has_other_cause {
         return error;
@@ -262,7 +275,10 @@ fn explain_refused_login(error: Error) -> Error {
 }
 
 /// The address that a majority of all Sentinels reports with the same epoch.
-fn agreed<'a>(sentinel_count: usize, votes: impl Iterator<Item = &'a Result<Vote>> + Clone) -> Option<&'a Address> {
+fn majority_address<'a>(
+    sentinel_count: usize,
+    votes: impl Iterator<Item = &'a Result<Vote>> + Clone,
+) -> Option<&'a Address> {
     let valid_votes = votes.filter_map(|vote| vote.as_ref().ok());
     for vote in valid_votes.clone() {
         let equal_votes = valid_votes.clone().filter(|other| *other == vote).count();
@@ -273,11 +289,11 @@ fn agreed<'a>(sentinel_count: usize, votes: impl Iterator<Item = &'a Result<Vote
     None
 }
 
-/// A vote from the answers to `SENTINEL GET-MASTER-ADDR-BY-NAME` and `SENTINEL MASTER`. It counts only if both name the same
-/// address: a Sentinel that leads a failover reports the new address in the first one earlier.
+/// A vote from the answers to `SENTINEL GET-MASTER-ADDR-BY-NAME` and `SENTINEL MASTER`. It counts only if both name the same address.
+/// They differ while this Sentinel leads a failover: the first command then already gives the new master, and the second the old one.
 fn read_vote(answers: Vec<Value>) -> Result<Vote> {
-    let unexpected = || unavailable("unexpected answer, not that of a Sentinel");
-    let [by_name, details] = <[Value; 2]>::try_from(answers).map_err(|_| unexpected())?;
+    let unexpected_answer_error = || unavailable("unexpected answer, not that of a Sentinel");
+    let [by_name, details] = <[Value; 2]>::try_from(answers).map_err(|_| unexpected_answer_error())?;
     if by_name == Value::Nil {
         return Err(Error::new(ErrorKind::Invalid, "unknown master"));
     }
@@ -286,11 +302,11 @@ fn read_vote(answers: Vec<Value>) -> Result<Vote> {
             return Err(unavailable(format!("{} {}", error.code(), error.details().unwrap_or_default())));
         }
     }
-    let (host, port) = redis::from_redis_value(by_name).map_err(|_| unexpected())?;
+    let (host, port) = redis::from_redis_value(by_name).map_err(|_| unexpected_answer_error())?;
     let address_by_name = Address { host, port };
     let details: Fields = redis::from_redis_value(details).unwrap_or_default();
-    let address_in_details = address(&details).ok_or_else(unexpected)?;
-    let epoch = details.get("config-epoch").and_then(|epoch| epoch.parse().ok()).ok_or_else(unexpected)?;
+    let address_in_details = address(&details).ok_or_else(unexpected_answer_error)?;
+    let epoch = details.get("config-epoch").and_then(|epoch| epoch.parse().ok()).ok_or_else(unexpected_answer_error)?;
     if address_by_name != address_in_details {
         return Err(unavailable(format!("it leads a failover from {address_in_details} to {address_by_name}")));
     }
@@ -338,7 +354,7 @@ mod tests {
     }
 
     fn majority(all: usize, votes: &[Result<Vote>]) -> Option<u16> {
-        agreed(all, votes.iter()).map(|address| address.port)
+        majority_address(all, votes.iter()).map(|address| address.port)
     }
 
     fn text(text: &str) -> Value {

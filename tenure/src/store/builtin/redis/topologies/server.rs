@@ -1,8 +1,12 @@
 //! Sends commands to one server. `connector/` keeps a session open for them, and reconnects.
 //!
-//! Commands and notifications share one connection, so a notification keeps its place among the replies. Nothing is sent
-//! twice. If no session opens soon, a command fails as [`Unavailable`](ErrorKind::Unavailable): the server has not run it. If the
-//! session ends before the reply, the command fails as [`NoReply`](ErrorKind::NoReply).
+//! A *session* is one open socket, with what we know about the server behind it. `self.0` is the connector, which owns the sessions.
+//! The *role* of a server is master or replica. A master can become a replica unnoticed, so from time to time we ask for the role
+//! along with a write.
+//!
+//! Commands and notifications share one connection, so notifications and replies arrive in the order in which the server sent them.
+//! Nothing is sent twice. If no session opens soon, a command fails as [`Unavailable`](ErrorKind::Unavailable): the server has not run
+//! it. If the session ends before the reply, the command fails as [`NoReply`](ErrorKind::NoReply).
 
 use std::io;
 use std::sync::Arc;
@@ -125,10 +129,13 @@ impl ServerConnection {
         if is_refused { None } else { Some(answers) }
     }
 
-    /// Reads the marker of a quorum's node again, and writes it if it is missing; see [`Store::mark`](crate::store::Store::mark).
+    /// Reads the marker again, and writes it if it is missing or outdated; see [`Store::mark`](crate::store::Store::mark). The marker is
+    /// a key on each node of a quorum, which says since when the server has lost no data. `is_new` says that the server has never granted
+    /// a lock.
     pub(crate) async fn mark(&self, is_new: bool) -> Result<()> {
         let Some(key) = &self.0.marker_key else { return Ok(()) };
         let answers = self.send(&Run::questions(Some(key))).await?;
+        // `run` describes the server's process: when it started, its marker, and whether it has taken over in a failover.
         let mut run = self.0.compare_with_last_run(Run::of(self.server(), &answers)?);
         let set_marker = run.update_marker(key, is_new);
         if let Some(command) = set_marker {
@@ -153,7 +160,7 @@ impl ServerConnection {
         match route {
             Route::Session(session) => {
                 let replies = session.socket.send(commands).await;
-                self.received(session, replies)
+                self.check_replies_and_end_stale_session(session, replies)
             }
             Route::UserConnection(connection) => {
                 Box::pin(user_connection::send(connection, self.server(), commands)).await
@@ -161,28 +168,35 @@ impl ServerConnection {
         }
     }
 
-    /// Passes on the replies of a session. It ends the session if a reply shows that the server is no longer the master, or no
-    /// longer accepts the login.
-    fn received<R: AsMut<[Value]>>(&self, session: &Session, replies: io::Result<R>) -> Result<R> {
+    /// Returns the replies of a session, or turns the socket's error into ours. It also ends the session if a reply shows that the server
+    /// is no longer the master, or no longer accepts the login.
+    fn check_replies_and_end_stale_session<R: AsMut<[Value]>>(
+        &self,
+        session: &Session,
+        replies: io::Result<R>,
+    ) -> Result<R> {
         let mut replies = replies.map_err(|error| errors::no_reply(self.server(), &error))?;
         for reply in replies.as_mut() {
-            errors::reveal(reply);
+            errors::unwrap_script_error(reply);
             let Value::ServerError(error) = reply else { continue };
+            // `UNBLOCKED` ends a `WAIT` when the master becomes a replica.
             if matches!(error.code(), "READONLY" | "UNBLOCKED" | "NOAUTH") {
                 // The next attempt to connect finds the new master, or logs in with the new password.
-                self.0.lost(session.id);
+                self.0.end_session(session.id);
             }
         }
         Ok(replies)
     }
 
-    /// Fails a read when its session is replaced, so that the caller asks the new session. That one has answered its greeting, so
-    /// it also answers reads. A write keeps waiting instead, because writes may be slow on the new session too.
+    /// Waits for `read`, but fails it as soon as a new session replaces this one, so that the caller can ask the new session. The new
+    /// session has just answered its first commands, so it will probably answer a read too. Writes do not use this function, because a
+    /// server that is slow with writes would be slow on the new session too.
     async fn unless_replaced<T>(&self, session: &Session, read: impl Future<Output = Result<T>>) -> Result<T> {
         let mut is_replaced = session.is_replaced.subscribe();
         tokio::select! {
             biased;
             replies = read => replies,
+            // A new session has replaced this one.
             _ = is_replaced.wait_for(|is_replaced| *is_replaced) => {
                 Err(errors::no_reply(self.server(), &io::Error::from(io::ErrorKind::ConnectionAborted)))
             }
@@ -220,20 +234,22 @@ impl ServerConnection {
     async fn ask_role(&self, route: Route<'_>) -> Result<Identity> {
         let asked_at = self.0.env.now();
         let questions = [route.identity_question(), Role::read_only_question()];
-        let answers = self.send_on(route, &questions).await.map_err(errors::of_reading)?;
+        let answers = self.send_on(route, &questions).await.map_err(errors::no_reply_as_unavailable)?;
         let identity = Identity::of(&answers[0]);
         let read_only_setting = &answers[1];
         *self.role(route).lock() = Role::new(&identity, read_only_setting, asked_at);
         Ok(identity)
     }
 
-    /// Writes, and asks for the server's role in the same round trip. A replica may accept writes, but its grants must not count.
+    /// Writes, and asks for the server's role in the same round trip. A replica may accept writes, but its grants must not count. So if
+    /// the server turns out to be a replica, this ends the session, and the write fails.
     async fn write_and_check_role(&self, route: Route<'_>, commands: &[Cmd]) -> Result<Vec<Value>> {
         let was_replica = matches!(*self.role(route).lock(), Role::Replica);
         if was_replica {
             let is_still_replica = self.ask_role(route).await?.is_replica;
             if is_still_replica {
-                self.leave_replica(route);
+                self.end_session_to_replica(route);
+                // We send nothing, and give each command the error `READONLY`, as a read-only replica would.
                 return Ok(vec![role::refusal(); commands.len()]);
             }
         }
@@ -243,6 +259,7 @@ impl ServerConnection {
         let mut replies = self.send_on(route, &commands_and_question).await?;
         let identity = Identity::of(&replies.pop().unwrap_or_default());
         if !identity.is_replica {
+            // The server is still the master, so the time until the next question starts again.
             if let Role::Master { since, .. } = &mut *self.role(route).lock() {
                 *since = asked_at;
             }
@@ -250,7 +267,8 @@ impl ServerConnection {
         }
 
         *self.role(route).lock() = Role::Replica;
-        self.leave_replica(route);
+        self.end_session_to_replica(route);
+        // If the replica has refused all commands, nothing was written, and its own errors say why.
         let has_refused_all = replies.iter().all(|reply| matches!(reply, Value::ServerError(_)));
         if has_refused_all {
             return Ok(replies);
@@ -262,9 +280,9 @@ impl ServerConnection {
     }
 
     /// Ends the session to a replica, because the next attempt to connect may find the new master.
-    fn leave_replica(&self, route: Route<'_>) {
+    fn end_session_to_replica(&self, route: Route<'_>) {
         if let Route::Session(session) = route {
-            self.0.lost(session.id);
+            self.0.end_session(session.id);
         }
     }
 }
@@ -275,6 +293,7 @@ impl Transport for ServerConnection {
     }
 
     async fn send(&self, commands: &[Cmd]) -> Result<Vec<Value>> {
+        // This fails in the child of a fork, where the connection belongs to the parent process.
         self.0.process.check()?;
         if let Some(connection) = self.0.user_connection.as_deref() {
             return self.send_on(Route::UserConnection(connection), commands).await;
@@ -284,22 +303,25 @@ impl Transport for ServerConnection {
     }
 
     async fn write(&self, commands: &[Cmd]) -> Result<Vec<Value>> {
+        // This fails in the child of a fork, where the connection belongs to the parent process.
         self.0.process.check()?;
         if let Some(connection) = self.0.user_connection.as_deref() {
             return self.write_on(Route::UserConnection(connection), commands).await;
         }
         let session = self.0.session().await?;
-        let sending = self.write_on(Route::Session(&session), commands);
-        // Reads that need the master also come this way. So only the call of a script counts as a write.
+        let pending_replies = self.write_on(Route::Session(&session), commands);
+        // Callers also use this function for reads that only the master may answer. We take the call of a script for a write, which
+        // waits for its reply even if the session is replaced. All other commands count as reads, which give up then.
         let is_write = commands.first().is_some_and(is_script);
         let replies = if is_write {
-            let replies = sending.await?;
+            let replies = pending_replies.await?;
+            // The first answer to a write proves that this session works, so the connector closes the sessions that it has replaced.
             self.0.write_was_answered(&session);
             replies
         } else {
-            Box::pin(self.unless_replaced(&session, sending)).await?
+            Box::pin(self.unless_replaced(&session, pending_replies)).await?
         };
-        session.notice_refusal(&replies);
+        session.remember_missing_right(&replies);
         Ok(replies)
     }
 }
@@ -324,8 +346,8 @@ pub(crate) enum Joining {
 
 impl Ready<'_> {
     /// Whether the server has refused the user a command in this session.
-    pub(crate) fn has_refused(&self) -> bool {
-        self.session.has_refused()
+    pub(crate) fn lacks_a_right(&self) -> bool {
+        self.session.lacks_a_right()
     }
 
     /// The session's state for conditional deletes.
@@ -338,7 +360,7 @@ impl Ready<'_> {
         self.session.socket.is_quiet()
     }
 
-    /// Writes an operation.
+    /// Sends the commands of one operation on a lock, which `part` holds, and returns their replies.
     ///
     /// # Errors
     ///
@@ -346,22 +368,25 @@ impl Ready<'_> {
     pub(crate) async fn write(&self, joining: Joining, part: Part) -> Result<Replies> {
         let connection = self.connection;
         let session = &*self.session;
-        // An operation that the question for the role has to follow is written alone.
+        // An operation is only joined with others if no question for the server's role is due. Otherwise `write_on` sends it alone,
+        // followed by that question.
         let replies = if let Joining::InSlot(slot) = joining
             && !connection.is_role_due(Route::Session(session))
         {
             let replies = session.socket.join(slot, part).await;
-            connection.received(session, replies)?
+            connection.check_replies_and_end_stale_session(session, replies)?
         } else {
             let replies = Box::pin(connection.write_on(Route::Session(session), part.commands())).await?;
             Replies::from(replies)
         };
-        session.notice_refusal(&replies);
+        session.remember_missing_right(&replies);
+        // The first answer to a write proves that this session works, so the connector closes the sessions that it has replaced.
         connection.0.write_was_answered(session);
         Ok(replies)
     }
 
-    /// Releases a lock without the script. Returns false if that is not possible: then nothing has changed.
+    /// Releases a lock without the script, by a command that deletes the key only if it still has the value that the request has stored.
+    /// Returns false if that is not possible: then nothing has changed.
     ///
     /// # Errors
     ///
@@ -370,7 +395,7 @@ impl Ready<'_> {
         let Some(command) = self.session.delete.take_command(lock, id) else { return Ok(false) };
         let replies = self.connection.write_on(Route::Session(&self.session), &[command]).await?;
         self.connection.0.write_was_answered(&self.session);
-        self.session.delete.notice_refusal(&replies[0]);
+        self.session.delete.disable_if_refused(&replies[0]);
         let has_deleted = replies[0] == Value::Int(1);
         Ok(has_deleted)
     }

@@ -5,8 +5,11 @@
 //!   attempt ── connected ──▶ present ── silent, and another has connected ──▶ replaced ──▶ ended
 //! ```
 //!
-//! A silent session may be dead or slow, so the search for another one begins at once, and ends if it answers. A replaced session
-//! stays open for its late replies. At most one session is present, two are replaced, and two attempts are under way.
+//! A *session* is one open connection, and the *present* one gets the commands. Its *standing* says whether it is answering, has been
+//! silent for a while, or is overdue and takes no commands. The *search* is the series of attempts to open another session.
+//!
+//! A silent session may be dead or slow, so the search for another one begins at once, and ends if the silent one answers. A replaced
+//! session stays open for its late replies. At most one session is present, two are replaced, and two attempts are under way.
 
 use std::time::Duration;
 
@@ -15,7 +18,7 @@ use crate::base::env::{Env, Moment};
 use crate::store::builtin::redis::connection::silence::Standing;
 
 /// For how long the replies of a session are still awaited after it was replaced.
-const LATE_REPLIES: Duration = Duration::from_secs(20);
+const WAIT_FOR_LATE_REPLIES: Duration = Duration::from_secs(20);
 /// How many replaced sessions stay open.
 const MOST_REPLACED: usize = 2;
 /// If that many are open, the server has probably paused its writes. The younger replaced session is then only closed after this
@@ -28,7 +31,7 @@ const HEAD_START: Duration = Duration::from_secs(2);
 /// The delays between attempts that fail.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(400));
 /// A session that ends sooner than this counts as an attempt that has failed.
-const SHORT_LIFE: Duration = Duration::from_secs(1);
+const MIN_HEALTHY_LIFE: Duration = Duration::from_secs(1);
 
 /// The number of an attempt to connect, and then of its session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -71,7 +74,7 @@ struct Begun {
 enum Search {
     Off,
     /// One attempt is made even if nobody waits for it.
-    Due,
+    FirstAttemptDue,
     /// Attempts are made while somebody needs the server.
     WhileNeeded,
 }
@@ -99,14 +102,15 @@ impl Sessions {
         self.search != Search::Off
     }
 
-    /// A command or a subscription has found no session that it can use.
-    pub(super) fn wanted(&mut self) {
+    /// Starts the search for another session, unless the present one is answering, or a search is under way.
+    pub(super) fn search_if_needed(&mut self) {
         let is_answering = self.present.is_some() && self.standing == Standing::Answering;
         if !is_answering && self.search == Search::Off {
-            self.search = Search::Due;
+            self.search = Search::FirstAttemptDue;
         }
     }
 
+    /// Ends the search if the present session answers again, and starts it if that session falls silent. Other sessions are ignored.
     pub(super) fn standing_changed(&mut self, id: Id, standing: Standing) {
         if self.present() != Some(id) {
             return;
@@ -115,7 +119,7 @@ impl Sessions {
         if standing == Standing::Answering {
             self.end_search();
         } else {
-            self.wanted();
+            self.search_if_needed();
         }
     }
 
@@ -127,7 +131,8 @@ impl Sessions {
         id
     }
 
-    /// The attempt has a session now. It becomes the present one, unless the attempt was ended before.
+    /// The attempt has opened a session, which becomes the present one. If we have given up on the attempt meanwhile, its session is
+    /// ended instead.
     pub(super) fn connected(&mut self, id: Id, now: Moment) {
         let was_under_way = self.remove_attempt(id);
         if !was_under_way {
@@ -137,6 +142,7 @@ impl Sessions {
         self.end_search();
         self.standing = Standing::Answering;
         let previous = self.present.replace(Begun { id, at: now });
+        // We only search beside a present session if that is silent. It stays open for the replies that it still owes.
         if let Some(silent) = previous {
             self.replaced.push(Begun { id: silent.id, at: now });
             self.actions.push(Action::Retire(silent.id));
@@ -160,34 +166,40 @@ impl Sessions {
         }
     }
 
-    /// The session has ended, or its server is the wrong one now.
+    /// The session has ended, or its server is the wrong one now. If it was the present session, this starts the search for another.
     pub(super) fn lost(&mut self, id: Id, env: &Env, now: Moment) {
+        // The session may be a replaced one or the present one.
         self.end_replaced(|session| session.id == id);
         let Some(session) = self.present.filter(|session| session.id == id) else { return };
         self.present = None;
         self.actions.push(Action::End(id));
-        if now - session.at < SHORT_LIFE {
+        // A session that ends this soon counts as a failed attempt, so that we do not reconnect in a tight loop.
+        if now - session.at < MIN_HEALTHY_LIFE {
             self.next_attempt_at = now + self.backoff.failed(env);
         } else {
+            // The session was healthy, so the delays start again from the shortest.
             self.backoff = BACKOFF;
         }
-        self.wanted();
+        self.search_if_needed();
     }
 
-    /// Forgets all sessions and attempts, which the caller ends. The next search begins when a session is [wanted](Self::wanted).
+    /// Forgets all sessions and attempts, which the caller ends. The next search begins with [`search_if_needed`](Self::search_if_needed).
     pub(super) fn clear(&mut self) {
         *self = Self { last_id: self.last_id, ..Self::new() };
     }
 
-    /// The actions that are due. Call it after each event, and at [`wakes_at`](Self::wakes_at). `is_awaited` says whether a command or a waiter
-    /// needs the server.
+    /// Decides what is due now, and returns all actions that the caller has not got yet. Call it after each event, and at
+    /// [`wakes_at`](Self::wakes_at). `is_awaited` says whether a command waits for a session, or a waiter for a notification.
     pub(super) fn actions(&mut self, is_awaited: bool, now: Moment) -> Vec<Action> {
-        self.end_replaced(|session| now >= session.at + LATE_REPLIES);
+        self.end_replaced(|session| now >= session.at + WAIT_FOR_LATE_REPLIES);
         let is_attempt_due = self.attempt_is_due_at().is_some_and(|at| now >= at);
         if is_attempt_due {
-            // Commands are still sent on a session that is only silent. So they may need the server although `is_awaited` is false.
+            // A session that is silent, but not yet overdue, still takes commands. Those do not wait for a session, so `is_awaited`
+            // does not count them.
             let may_be_in_use = self.present.is_some() && self.standing == Standing::Silent;
-            if self.search == Search::Due || is_awaited || may_be_in_use {
+            let is_server_needed = is_awaited || may_be_in_use;
+            // The first attempt of a search is always made, and further ones only while somebody needs the server.
+            if self.search == Search::FirstAttemptDue || is_server_needed {
                 self.connect(now);
             } else {
                 self.search = Search::Off;
@@ -198,7 +210,7 @@ impl Sessions {
 
     /// When the next action is due, if no event comes before.
     pub(super) fn wakes_at(&self) -> Option<Moment> {
-        let replies_end_at = self.replaced.first().map(|session| session.at + LATE_REPLIES);
+        let replies_end_at = self.replaced.first().map(|session| session.at + WAIT_FOR_LATE_REPLIES);
         match (replies_end_at, self.attempt_is_due_at()) {
             (Some(replies_end_at), Some(attempt_at)) => Some(replies_end_at.min(attempt_at)),
             (Some(at), None) | (None, Some(at)) => Some(at),
@@ -206,13 +218,15 @@ impl Sessions {
         }
     }
 
-    /// The replaced session that has to end before the present one can be replaced. If the server is only slow, the oldest one gets
-    /// its replies first, so that one stays.
-    fn in_the_way(&self) -> Option<Begun> {
+    /// The replaced session that has to end to make room, before the present one can be replaced too. `None` if there is room. It is the
+    /// youngest one, because on a server that is only slow, the oldest gets its replies first.
+    fn session_to_evict(&self) -> Option<Begun> {
         let youngest_allowed = self.replaced.get(MOST_REPLACED - 1).copied();
         if self.present.is_some() { youngest_allowed } else { None }
     }
 
+    /// When the next attempt may begin; `None` without a search. It waits for the delay after a failure, for the head start of an attempt
+    /// that is under way, and until a replaced session may be ended to make room.
     fn attempt_is_due_at(&self) -> Option<Moment> {
         if self.search == Search::Off {
             return None;
@@ -221,15 +235,15 @@ impl Sessions {
         if let Some(last_attempt) = self.attempts.last() {
             due_at = due_at.max(last_attempt.at + HEAD_START);
         }
-        if let Some(session) = self.in_the_way() {
+        if let Some(session) = self.session_to_evict() {
             due_at = due_at.max(session.at + MAKE_ROOM_AFTER);
         }
         Some(due_at)
     }
 
-    /// Begins an attempt, and makes room for it.
+    /// Begins an attempt. If there are too many replaced sessions or attempts, it first ends the youngest of them.
     fn connect(&mut self, now: Moment) {
-        if let Some(younger) = self.in_the_way() {
+        if let Some(younger) = self.session_to_evict() {
             self.end_replaced(|session| session.id == younger.id);
         }
         // If the server is only slow, the oldest attempt succeeds first. So the younger one makes room.

@@ -44,18 +44,18 @@ impl Target {
     }
 
     /// Makes a cluster read its map again. Sentinels need no such hint, because each attempt to connect asks them.
-    pub(super) fn may_have_moved(&self) {
+    pub(super) fn refresh_cluster_map(&self) {
         if let Self::Node(cluster) = self {
             cluster.node_is_silent();
         }
     }
 
     /// Completes when the Sentinels no longer name this server.
-    pub(super) async fn moved(&self, from: &Address) {
+    pub(super) async fn until_moved(&self, from: &Address) {
         match self {
             Self::Server | Self::Node(_) => std::future::pending().await,
-            Self::Master(sentinels) => sentinels.master_moved(from).await,
-            Self::Replica(sentinels) => sentinels.reader_moved(from).await,
+            Self::Master(sentinels) => sentinels.until_master_moved(from).await,
+            Self::Replica(sentinels) => sentinels.until_reader_moved(from).await,
         }
     }
 }

@@ -1,4 +1,8 @@
 //! One attempt to connect. It finds the server, greets it, and checks that it is the right one.
+//!
+//! The *connector* keeps a connection to one server open, and a *session* is one such connection. A session is *silent* if the server
+//! owes a reply and has sent nothing for a while. The *target* says which server is wanted: a fixed one, a node of a cluster, or the
+//! one that the Sentinels name.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock, Weak};
@@ -53,16 +57,16 @@ impl Attempt {
     /// Connects, and reports the result to the connector.
     pub(super) fn run(self) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            // Commands on a silent session get no error that would show a failover. So the attempt makes a cluster read its map
-            // again. Each attempt does that, because a failover takes longer than one attempt.
+            // The server may be silent because it has failed, and then no error tells us of the failover. So a cluster reads again which
+            // master has which slots. Each attempt causes that, because a failover takes longer than one attempt.
             if self.is_beside_silent_session {
-                self.target.may_have_moved();
+                self.target.refresh_cluster_map();
             }
             let result = self.connect().await;
             let Some(connector) = self.connector.upgrade() else { return };
             match result {
-                Ok(session) => connector.connected(session),
-                Err(error) => connector.failed(self.id, error),
+                Ok(session) => connector.adopt_session(session),
+                Err(error) => connector.record_failed_attempt(self.id, error),
             }
         })
     }
@@ -83,9 +87,13 @@ impl Attempt {
         let mut questions = vec![Role::read_only_question()];
         questions.extend(Run::questions(self.marker_key.as_deref()));
         let answers = socket.send(&questions).await.map_err(|error| errors::unreachable(&config, error))?;
+        // The first answer says whether the server would refuse writes as a replica. The others describe this run of the server's
+        // process, which shows whether it may have lost data.
         let read_only_setting = &answers[0];
         let run = Run::of(&config.server, &answers[1..])?;
 
+        // A node has to belong to our cluster. Any other server must not have joined a cluster since the first session, because the
+        // store's keys were chosen for a server without slots.
         if let Target::Node(cluster) = &*self.target {
             Box::pin(cluster.check(&config, &socket)).await?;
         } else {
@@ -97,6 +105,7 @@ impl Attempt {
             self.target.check_role(&self.config, &address, &identity)?;
             self.watch_for_failover(address, &has_ended);
         }
+        // Newer servers have a conditional delete, which releases a lock without the script.
         let delete = Delete::of(&identity);
         Ok(Session {
             id: self.id,
@@ -106,7 +115,7 @@ impl Attempt {
             run,
             delete,
             has_written: AtomicBool::new(false),
-            has_refused: AtomicBool::new(false),
+            lacks_a_right: AtomicBool::new(false),
             is_replaced: watch::Sender::new(false),
             has_ended,
         })
@@ -119,10 +128,10 @@ impl Attempt {
         Box::new(move |event| {
             let Some(connector) = connector.upgrade() else { return };
             match event {
-                Event::Pushed(push) => connector.received(&push),
+                Event::Pushed(push) => connector.deliver_notification(&push),
                 Event::Ended => {
                     has_ended.send_replace(true);
-                    connector.lost(id);
+                    connector.end_session(id);
                 }
             }
         })
@@ -133,11 +142,14 @@ impl Attempt {
         let id = self.id;
         let target = self.target.clone();
         let mut end_of_session = has_ended.subscribe();
+        // The task only has weak references, so that it keeps neither the connector nor the session's state alive.
         let connector = self.connector.clone();
         let has_ended = Arc::downgrade(has_ended);
         Executor::Thread.spawn(async move {
             tokio::select! {
-                () = target.moved(&address) => {}
+                // The Sentinels name another server, so we end the session below.
+                () = target.until_moved(&address) => {}
+                // The session has ended for another reason, so nothing is left to do.
                 _ = end_of_session.wait_for(|has_ended| *has_ended) => return,
             }
             let Some(connector) = connector.upgrade() else { return };
@@ -145,7 +157,7 @@ impl Attempt {
             let server = connector.config.server.clone();
             env::log(Level::INFO, move || tracing::info!(%server, from = %address, "the master has moved"));
             has_ended.send_replace(true);
-            connector.lost(id);
+            connector.end_session(id);
         });
     }
 }

@@ -2,6 +2,11 @@
 //!
 //! `attempt.rs` opens a `session.rs`, and `subscription.rs` subscribes that session to the store's notifications.
 //!
+//! A *session* is one open connection, and the *present* one gets the commands. Its *standing* says whether it is answering, has been
+//! silent for a while, or is overdue and takes no commands. The *hub* passes notifications on to the waiters and holders in this
+//! process. A *run* is the life of one server process. The *marker* is a key by whose absence a quorum notices that a server has lost
+//! its data.
+//!
 //! A command waits for the first session as long as connecting may take, and for later ones up to [`CONNECT_WAIT`].
 
 use std::collections::BTreeMap;
@@ -131,11 +136,11 @@ impl Connector {
     ) -> Self {
         let mut connector = Self { user_connection, hub, channel, ..Self::new(config, target, env) };
         if connector.user_connection.is_some() {
-            // We cannot notice when the program's connection reaches a server that has restarted. So the server never counts as
-            // one that has kept its data.
+            // We cannot notice when the program's connection reaches a server that has restarted and lost data. So we set the time since
+            // which the server has kept its data to the far future, which means that it never counts as complete.
             connector.kept_since = AtomicU64::new(Micros::MAX);
         } else {
-            connector.marker_key = Some(Keys::new(&connector.config.prefix).marker());
+            connector.marker_key = Some(Keys::new(&connector.config.prefix).marker_key());
         }
         connector
     }
@@ -148,9 +153,10 @@ impl Connector {
         let id = self.update(|state, now| state.sessions.begin_attempt(now));
         match Attempt::new(self, id).connect().await {
             Ok(session) => {
-                self.connected(session);
+                self.adopt_session(session);
                 Ok(())
             }
+            // The single server of a URL may be an unsuitable proxy. `explain` tests that, and then gives a better error.
             Err(error) if matches!(*self.target, Target::Server) => {
                 Err(dial::explain(&self.config, &self.env, error).await)
             }
@@ -164,17 +170,19 @@ impl Connector {
         let has_waiting_commands = self.has_waiting_commands();
         self.update(|state, _| {
             state.sessions.clear();
+            // A command that is under way has its own reference to its session. So each socket closes after its last command.
             for session in std::mem::take(&mut state.open).into_values() {
                 session.has_ended.send_replace(true);
             }
             for attempt in std::mem::take(&mut state.connecting).into_values() {
                 attempt.abort();
             }
+            // Commands that already wait for a session still need one, so we connect again for them.
             if has_waiting_commands {
-                state.sessions.wanted();
+                state.sessions.search_if_needed();
             }
         });
-        // An attempt that has passed its time limit may still be running.
+        // An attempt to connect that has passed its time limit goes on in the background, as the *straggler*. This ends it too.
         KnownServer::named(&self.config.server).straggler.give_up();
         if let Target::Master(sentinels) = &*self.target {
             sentinels.disconnect();
@@ -195,7 +203,7 @@ impl Connector {
         }
     }
 
-    /// The next session, if it comes soon.
+    /// Starts to connect, and waits for the next session. Fails if an attempt fails, or if no session opens soon.
     async fn next_session(self: &Arc<Self>) -> Result<Arc<Session>> {
         let mut changes = self.state.subscribe();
         let attempts_before = changes.borrow_and_update().finished_attempts;
@@ -204,6 +212,7 @@ impl Connector {
             changes.wait_for(|state| state.usable().is_some() || state.finished_attempts > attempts_before);
         let Config { connect_timeout, response_timeout, .. } = self.config;
         let is_first_session = attempts_before == 0;
+        // The first session gets the full time to connect and to answer. A command waits less long for a later session.
         let limit =
             if is_first_session { connect_timeout + response_timeout } else { CONNECT_WAIT.max(response_timeout / 2) };
         // However the wait ends, the state then has either a session or the reason why there is none.
@@ -217,13 +226,13 @@ impl Connector {
         // An update wakes all waiting commands. So only the first of many commands may cause one.
         let is_searching = self.state.borrow().sessions.is_searching();
         if !is_searching {
-            self.update(|state, _| state.sessions.wanted());
+            self.update(|state, _| state.sessions.search_if_needed());
         }
     }
 
     /// Subscribes the present session and all later ones to the store's channel.
     pub(super) fn subscribe(self: &Arc<Self>) {
-        // Most calls end here, without a write to memory that the threads share.
+        // Most calls end at this cheap read. The swap below then picks one caller, if several have come this far at the same time.
         if self.is_subscribed() {
             return;
         }
@@ -234,6 +243,7 @@ impl Connector {
         let session = self.state.borrow().present().cloned();
         match session {
             Some(session) => subscription::start(self, &session),
+            // The new session subscribes when it opens.
             None => self.reconnect(),
         }
     }
@@ -248,10 +258,11 @@ impl Connector {
 
     /// Adds to `run` whether there was a failover since the last session.
     pub(super) fn compare_with_last_run(&self, run: Run) -> Run {
-        run.after(&self.state.borrow().run)
+        run.compared_with(&self.state.borrow().run)
     }
 
-    /// Takes the time in the marker as the one since which the server has kept its data, if the server is still in that run.
+    /// Sets `kept_since` to the time in the marker of `run`. It does nothing if `run` has not written its marker itself, or if the last
+    /// session has reached another run.
     pub(super) fn adopt_marker_of(&self, run: &Run) {
         // The state stays locked until the time is stored. Otherwise a new session could reach another run meanwhile, and the
         // time of the old run would overwrite that of the new one.
@@ -272,7 +283,7 @@ impl Connector {
     }
 
     /// Ends a session. If it is the present one, this starts to connect again.
-    pub(super) fn lost(self: &Arc<Self>, id: Id) {
+    pub(super) fn end_session(self: &Arc<Self>, id: Id) {
         self.update(|state, now| {
             if state.sessions.present() == Some(id) {
                 state.error = errors::unavailable(&self.config, "the connection was lost");
@@ -282,7 +293,7 @@ impl Connector {
     }
 
     /// An attempt has failed.
-    fn failed(self: &Arc<Self>, id: Id, error: Error) {
+    fn record_failed_attempt(self: &Arc<Self>, id: Id, error: Error) {
         self.update(|state, now| {
             state.error = error;
             state.finished_attempts += 1;
@@ -291,7 +302,7 @@ impl Connector {
     }
 
     /// An attempt has opened a session. It becomes the present one, unless the attempt was ended before.
-    fn connected(self: &Arc<Self>, session: Session) {
+    fn adopt_session(self: &Arc<Self>, session: Session) {
         let session = Arc::new(session);
         let id = session.id;
         let is_present = self.update(|state, now| {
@@ -300,8 +311,9 @@ impl Connector {
             state.sessions.connected(id, now);
             let is_present = state.sessions.present() == Some(id);
             if is_present {
-                // The comparison with the last run shows whether there was a failover, which may have lost writes.
-                state.run = session.run.clone().after(&state.run);
+                // A restart or a failover since the last session may have lost writes. The comparison of the runs shows that, and then
+                // moves the time forward since which the server's data is complete.
+                state.run = session.run.clone().compared_with(&state.run);
                 self.kept_since.fetch_max(state.run.kept_since(), Ordering::AcqRel);
                 state.finished_attempts += 1;
             }
@@ -314,9 +326,9 @@ impl Connector {
         if self.subscribes.load(Ordering::Acquire) {
             subscription::start(self, &session);
         }
-        // If the session ended before it became the present one, the report of its end had no effect.
+        // The socket may have reported its end before the session became the present one, and such a report is ignored. So we repeat it.
         if *session.has_ended.borrow() {
-            self.lost(id);
+            self.end_session(id);
         }
     }
 
@@ -328,6 +340,7 @@ impl Connector {
         // The standing may have changed before this call, so the task also reports the present one.
         standings.mark_changed();
         Executor::Thread.spawn(async move {
+            // The loop ends when the socket is gone.
             while standings.changed().await.is_ok() {
                 let Some(connector) = connector.upgrade() else { return };
                 let standing = *standings.borrow_and_update();
@@ -346,27 +359,31 @@ impl Connector {
     }
 
     /// Delivers a message that the server has pushed, if it is a notification.
-    fn received(&self, push: &Push) {
+    fn deliver_notification(&self, push: &Push) {
         let Some(text) = push.published_text() else { return };
+        // The inbox is the channel to which a notification is sent. This one has arrived, so its inbox may stay empty.
         let Some(notification) = Notification::parse(&String::from_utf8_lossy(text), Inbox::from("")) else { return };
-        // The lock's value has probably changed, and then a conditional delete with the remembered value would fail.
+        // The session remembers the value that a request has stored, to release its lock with a conditional delete. A notification
+        // means that the script has probably changed that value, so the delete would fail.
         if let Some(session) = self.state.borrow().present() {
             session.delete.forget(notification.id);
         }
         match notification.kind {
-            // The replicas may not have the grant yet. So the waiter asks again, and that reply waits for them.
+            // With `replicas=k`, a grant only counts when the replicas have it, and a notification does not show that. So we only wake the
+            // waiter. It asks the server again, and that request waits for the replicas.
             NotificationKind::Granted(_) if self.config.replicas > 0 => self.hub.wake(notification.id),
             _ => self.hub.deliver(&notification),
         }
     }
 
-    /// Lets `report` tell the state of an event, and carries out what `sessions.rs` then decides. This wakes all commands that
-    /// wait for a session.
-    fn update<T>(self: &Arc<Self>, report: impl FnOnce(&mut State, Moment) -> T) -> T {
+    /// Changes the state by calling `change` with it and the present time, and returns the result of `change`. Then it carries out the
+    /// actions that `sessions.rs` finds due, and sets the timer for the next ones. This wakes all commands that wait for a session.
+    fn update<T>(self: &Arc<Self>, change: impl FnOnce(&mut State, Moment) -> T) -> T {
+        // `send_modify` returns nothing, so the result leaves its closure through this variable.
         let mut result = None;
         self.state.send_modify(|state| {
             let now = self.env.now();
-            result = Some(report(state, now));
+            result = Some(change(state, now));
             for action in state.sessions.actions(self.is_awaited(), now) {
                 self.carry_out(action, state);
             }
@@ -415,12 +432,14 @@ impl Connector {
                 }
             }
             Action::Retire(id) => {
+                // A new session has replaced this one, which closes when it has got the replies that are still due.
                 if let Some(session) = state.open.get(&id) {
                     session.is_replaced.send_replace(true);
                     session.socket.retire();
                 }
             }
             Action::End(id) => {
+                // The id is either that of an attempt, or that of a session.
                 if let Some(task) = state.connecting.remove(&id) {
                     task.abort();
                 }

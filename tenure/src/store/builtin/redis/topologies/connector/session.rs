@@ -24,7 +24,7 @@ pub(crate) struct Session {
     /// The server has answered a write.
     pub(super) has_written: AtomicBool,
     /// The server has refused a command, because the user lacks a right.
-    pub(super) has_refused: AtomicBool,
+    pub(super) lacks_a_right: AtomicBool,
     /// Another session takes the commands, and this one only waits for its late replies.
     pub(crate) is_replaced: watch::Sender<bool>,
     pub(super) has_ended: Arc<watch::Sender<bool>>,
@@ -32,13 +32,13 @@ pub(crate) struct Session {
 
 impl Session {
     /// Remembers if one of the replies says that the user lacks a right.
-    pub(crate) fn notice_refusal(&self, replies: &[Value]) {
+    pub(crate) fn remember_missing_right(&self, replies: &[Value]) {
         if replies.iter().any(|reply| errors::has_code(reply, "NOPERM")) {
-            self.has_refused.store(true, Ordering::Relaxed);
+            self.lacks_a_right.store(true, Ordering::Relaxed);
         }
     }
 
-    pub(crate) fn has_refused(&self) -> bool {
-        self.has_refused.load(Ordering::Relaxed)
+    pub(crate) fn lacks_a_right(&self) -> bool {
+        self.lacks_a_right.load(Ordering::Relaxed)
     }
 }

@@ -1,4 +1,6 @@
 //! Subscribes a session to the channel on which the store gets its notifications.
+//!
+//! A *session* is one open connection to the server.
 
 use std::sync::{Arc, Weak};
 
@@ -15,6 +17,7 @@ use crate::store::shared::net::listener::{Listener, keep_listening};
 /// Subscribes a session to the store's channel. If the server refuses, waiters poll. The subscription is then tried again while
 /// the session lasts, because somebody may grant the right.
 pub(super) fn start(connector: &Connector, session: &Arc<Session>) {
+    // With RESP2, a connection that has subscribed takes no other commands. So there we do not subscribe, and waiters poll.
     if !session.socket.has_pushes {
         return;
     }
@@ -25,19 +28,21 @@ pub(super) fn start(connector: &Connector, session: &Arc<Session>) {
         channel: connector.channel.clone(),
         is_first_try: true,
     };
+    // This future calls the closure for each try to subscribe, with a growing pause after each failure. It is started below.
     let listening = keep_listening(connector.env.clone(), connector.hub.clone(), move |listener| {
         let this_try = subscription.clone();
         subscription.is_first_try = false;
         this_try.listen(listener)
     });
-    // The task belongs to tenure's thread, but `env::start` takes its first step here. So the server gets `SUBSCRIBE` before this
-    // client's next command.
+    // `env::start` polls the future once right here, so the server gets `SUBSCRIBE` before this client's next command. Then it spawns the
+    // future on the runtime that we enter, which is that of tenure's own thread.
     let Some(runtime) = Executor::Thread.runtime() else { return };
     let _entered = runtime.enter();
     env::start(async move {
         tokio::select! {
             biased;
             _ = end_of_session.wait_for(|has_ended| *has_ended) => {}
+            // This never completes, so the task lasts until the session ends.
             () = listening => {}
         }
     });
@@ -62,13 +67,15 @@ impl Subscription {
         drop(session);
         match answer {
             Subscribed::Yes => {
+                // This wakes all waiters, which may have missed a notification before the subscription.
                 listener.began();
                 std::future::pending().await
             }
             Subscribed::Refused(refusal) => {
                 let error = errors::refused(&self.server, "subscribing", &refusal);
                 if self.is_first_try {
-                    // This wakes all waiters, which may have missed a notification.
+                    // Although no subscription has begun, we call `began` to wake all waiters once, because they may have missed a
+                    // notification.
                     listener.began();
                     let error = error.clone();
                     env::log(

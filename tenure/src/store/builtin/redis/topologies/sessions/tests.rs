@@ -44,7 +44,7 @@ impl World {
             connections: BTreeMap::new(),
             attempts: 0,
         };
-        world.report(|sessions, _, _| sessions.wanted());
+        world.report(|sessions, _, _| sessions.search_if_needed());
         world.pass(2_000 * MS);
         world
     }
@@ -95,7 +95,7 @@ impl World {
             Some(Connection::Attempt { network: Network::Refuses, .. }) => {
                 self.report(|sessions, env, now| sessions.failed(id, env, now));
             }
-            Some(Connection::Retired { since }) => assert!(self.now - since <= LATE_REPLIES),
+            Some(Connection::Retired { since }) => assert!(self.now - since <= WAIT_FOR_LATE_REPLIES),
             _ => {}
         }
     }
@@ -121,7 +121,7 @@ impl World {
             (1, _) => self.is_awaited = !self.is_awaited,
             (2, Some(id)) => self.report(|sessions, env, now| sessions.lost(id, env, now)),
             (3, Some(id)) => self.report(|sessions, _, _| sessions.write_was_answered(id)),
-            (4, _) => self.report(|sessions, _, _| sessions.wanted()),
+            (4, _) => self.report(|sessions, _, _| sessions.search_if_needed()),
             _ => self.set_standing(self.draw(&[Standing::Answering, Standing::Silent, Standing::Overdue])),
         }
         self.pass(self.draw(&[Duration::ZERO, 50 * MS, 1_500 * MS, 8_000 * MS]));
@@ -140,7 +140,7 @@ async fn after_any_faults_a_silent_session_is_replaced_in_time() {
         let has_room = world.sessions.replaced.len() < MOST_REPLACED;
         world.set_standing(Standing::Silent);
         world.is_awaited = true;
-        world.report(|sessions, _, _| sessions.wanted());
+        world.report(|sessions, _, _| sessions.search_if_needed());
         let longest_delay = if has_room { HEAD_START } else { MAKE_ROOM_AFTER };
         world.pass(longest_delay + 2 * TICK);
         let present = world.sessions.present().filter(|id| Some(*id) != silent);
