@@ -1,4 +1,6 @@
 //! The nodes and the options of a quorum.
+//!
+//! In a *quorum*, a majority of the nodes decides about each lock. In a *ring*, each lock has one node.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -79,7 +81,8 @@ impl QuorumBuilder {
     /// A store that answers `info` and `list` for the node of that name, and may lag behind it. If it fails, the node answers.
     pub fn replica(mut self, node: impl Into<String>, store: Arc<dyn Store>) -> Self {
         let node = node.into();
-        // The new finder knows this replica, and passes other names on to the finder of the earlier calls.
+        // One function finds the replicas of all nodes by their names. Each call of this method wraps it in a new function, which
+        // returns `store` for this node, and asks the earlier function about all other nodes.
         let earlier_finder = self.find_replica.take();
         self.find_replica = Some(Arc::new(move |name| {
             if name == node {
@@ -135,6 +138,7 @@ impl QuorumBuilder {
         let open = Arc::new(open);
         self.opener = Some(Arc::new(move |name| {
             let open = open.clone();
+            // The user's function may block, so it must not run on tenure's own background thread.
             Box::pin(call_program(async move { open(name).await }))
         }));
         self
@@ -161,8 +165,11 @@ impl QuorumBuilder {
 
         let executor = self.executor();
         let names = self.nodes.iter().map(|(name, _)| name.clone()).collect();
+        // The rest of the code names a node by its number, which is its index in `nodes`.
         let numbers = (0..self.nodes.len()).collect();
+        // There is one group of members. A second one exists only while the members change.
         let membership = Membership::new(Membership::FIRST_EPOCH, vec![names], self.weights);
+        // The view is what this client knows about the members. The quorum counts as new until a node shows stored members.
         let view = View { is_new: true, ..View::new(membership, vec![numbers]) };
         let listeners = Hub::new();
         let mut nodes = Vec::new();
@@ -172,10 +179,11 @@ impl QuorumBuilder {
         Ok(Quorum(Arc::new(Inner {
             nodes: RwLock::new(nodes),
             view: RwLock::new(Arc::new(view)),
-            reading: tokio::sync::Mutex::new(()),
+            view_update: tokio::sync::Mutex::new(()),
             opener: self.opener,
             place_of: self.place_of,
             replicas: Replicas::new(self.find_replica),
+            // Zero means that the option is not set, so that a majority is enough.
             least_votes: self.votes.unwrap_or(0),
             is_ring: self.is_ring,
             node_timeout: self.node_timeout,
@@ -200,6 +208,7 @@ impl QuorumBuilder {
         if all_use_thread && !self.env.is_simulated() { Executor::Thread } else { Executor::Caller }
     }
 
+    /// Fails without nodes, if two nodes have the same name, or if a store does not notice when its server lost data.
     fn check_nodes(&self) -> Result<()> {
         if self.nodes.is_empty() {
             return Err(invalid("a quorum needs nodes. Give three or five"));
@@ -254,6 +263,7 @@ impl QuorumBuilder {
         let ten_minutes = Duration::from_secs(600);
         let hour = Duration::from_secs(3600);
         let day = 24 * hour;
+        // Each call fails if the option is outside of the range.
         within("node_timeout", self.node_timeout, (millisecond, ten_minutes))?;
         within("longest_ttl", self.longest_ttl, (millisecond, day))?;
         within("retention", self.retention, (millisecond, day))?;

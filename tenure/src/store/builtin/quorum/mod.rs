@@ -26,6 +26,10 @@
 //! | `builder.rs`, `url.rs` | making a quorum from stores, or from a URL |
 //! | `node.rs`, `replica.rs` | one node and its health, and the replicas of the nodes |
 //! | `voters.rs` | which nodes decide about a lock; pure functions |
+//!
+//! A *view* is the list of members as this client last read it. It has one *group* of members, or two while the members change:
+//! the old ones and the new ones. *Voters* are groups that each say how many of their members have to agree. A node is *well* if
+//! it has answered since it last failed. A node that failed *rests*: this client sends it no requests for a while.
 
 use std::cmp::Reverse;
 use std::fmt;
@@ -137,8 +141,8 @@ struct Inner {
     nodes: RwLock<Vec<Arc<Node>>>,
     /// The members, as far as this client knows.
     view: RwLock<Arc<View>>,
-    /// A task holds this mutex while it reads the members, so that the other tasks can use its result.
-    reading: tokio::sync::Mutex<()>,
+    /// A task holds this mutex while it asks the nodes for a new view, so that the other tasks can use its result.
+    view_update: tokio::sync::Mutex<()>,
     opener: Option<Opener>,
     place_of: Option<PlaceOf>,
     replicas: Replicas,
@@ -214,8 +218,10 @@ impl Inner {
         self.env.wall().min(1 << 52)
     }
 
-    /// The time that the nodes agree on: the median of their clocks. Of two in the middle, the one nearer to this machine's clock.
-    /// So one wrong clock does not count, even if only one other node has answered.
+    /// The time that the nodes agree on: the median of the `times` on their clocks, or this machine's time if there are none.
+    ///
+    /// If two times are in the middle, the one that is nearer to this machine's clock counts. So one wrong clock does not count, even
+    /// if only one other node has answered.
     fn agreed_clock(&self, times: impl Iterator<Item = Micros>) -> Micros {
         let mut times: Vec<Micros> = times.collect();
         let own_clock = self.env.wall();
@@ -249,18 +255,26 @@ impl Inner {
     fn time_limit_for_lock(&self, node: usize, permits: impl Fn() -> u32) -> Duration {
         let usual = self.node_timeout;
         let now = self.env.now();
+        // This limit is longer than the usual one if the node's recent answers were slow.
         let extended = self.node(node).health.limit(usual, now);
         if extended == usual {
             return usual;
         }
-        let voters = self.view().voters(|members| {
-            if self.is_ring { members } else { self.with_least_votes(votes_needed(members, permits()), members) }
-        });
+        // In a ring no node can answer in place of another one, so every member is needed.
+        let votes_in_group = |group_size: usize| {
+            if self.is_ring {
+                group_size
+            } else {
+                self.with_least_votes(votes_needed(group_size, permits()), group_size)
+            }
+        };
+        let voters = self.view().voters(votes_in_group);
         let is_quick = |node| self.node(node).is_well() && self.node(node).health.slowest(now) <= usual;
-        if voters.agree(is_quick) { usual } else { extended }
+        let quick_nodes_are_enough = voters.agree(is_quick);
+        if quick_nodes_are_enough { usual } else { extended }
     }
 
-    /// Raises the `votes` of a group of so many `members` to the option `votes`, as far as the group is large enough.
+    /// Returns the larger of `votes` and the option `votes`. The option cannot ask for more votes than the group has `members`.
     fn with_least_votes(&self, votes: usize, members: usize) -> usize {
         let least = self.least_votes.min(members);
         votes.max(least)
@@ -279,10 +293,11 @@ impl Inner {
 
     /// The nodes that decide about a lock that has so many `permits`.
     fn voters(&self, view: &View, key: &Key, permits: u32) -> Voters {
-        // A majority decides about the quorum's own records, such as the members, also in a ring.
+        // A reserved key names one of the quorum's own records, such as the members. A majority decides about those also in a ring.
         if !self.is_ring || is_reserved(key) {
             return view.voters(|members| votes_needed(members, permits));
         }
+        // In a ring, the one node of each group that the key prefers decides alone.
         let preferred_node_alone = |group: &Vec<usize>| {
             let members = self.by_preference(view, key, group.clone()).into_iter().take(1).collect();
             Group { members, votes: 1 }
@@ -290,7 +305,7 @@ impl Inner {
         Voters(view.groups.iter().map(preferred_node_alone).collect())
     }
 
-    /// The nodes that decide about a mutex or a note with that key.
+    /// The nodes that decide about a mutex or a note with that key. A mutex is stored as a lock with `Permits::ALL` permits.
     fn mutex_voters(&self, view: &View, key: &Key) -> Voters {
         self.voters(view, key, Permits::ALL)
     }
@@ -299,7 +314,8 @@ impl Inner {
     /// The option only binds this client. Other clients may need no more than a majority.
     fn voters_for_grant(&self, view: &View, key: &Key, permits: u32) -> Voters {
         let Voters(mut groups) = self.voters(view, key, permits);
-        // The option does not apply to the quorum's own records, so that a majority can replace a dead member.
+        // The option applies only to the locks of users. For the quorum's own records, which have reserved keys, a majority must
+        // stay enough, so that it can replace a dead member.
         if !is_reserved(key) {
             for group in &mut groups {
                 group.votes = self.with_least_votes(group.votes, group.members.len());
@@ -318,8 +334,8 @@ impl Inner {
         self.mutex_voters(&self.view(), key).nodes()
     }
 
-    /// Allows requests to the voters that failed a moment ago, if the others are too few. A holder cannot wait until those nodes
-    /// have rested.
+    /// Ends the rests of all voters if too few of them are well, so that they get requests again. A holder cannot wait until
+    /// those nodes have rested.
     fn end_rests_if_needed(&self, voters: &Voters) {
         let enough_are_well = voters.agree(|node| self.node(node).is_well());
         if !enough_are_well {
@@ -331,8 +347,10 @@ impl Inner {
 
     /// Sorts nodes so that the one that the key prefers comes first. All clients get the same order.
     fn by_preference(&self, view: &View, key: &Key, mut nodes: Vec<usize>) -> Vec<usize> {
+        // Only the nodes of a ring can have weights. The map leaves out the nodes whose weight is 1.
         let weights = &view.membership.weights;
         let score = |name: &str| {
+            // This is a hash of both names.
             let unweighted = preference(key.as_str(), name);
             if weights.is_empty() {
                 return unweighted;
@@ -368,7 +386,8 @@ impl Store for Quorum {
         };
         let a_node_has_hung_up = || self.0.view().nodes().into_iter().any(|node| self.0.node(node).has_hung_up(sent));
         match reply {
-            // With this cause, the caller sends the operation again at once.
+            // A node has closed its connection during the operation, and a new connection may work. The cause `HungUp` makes the
+            // caller send the operation again at once.
             Err(error) if error.is_transient() && a_node_has_hung_up() => Err(error.because(Cause::HungUp)),
             reply => reply,
         }
@@ -383,11 +402,14 @@ impl Store for Quorum {
         }
         // The request remembers its watchers, so that nodes which are reached later can be added to them.
         let mut requests = self.0.requests.lock();
+        // The request is kept for as long as it is watched, so it needs no time of its own.
         let keep_for = Duration::ZERO;
-        let request = requests.entry(id, self.0.env.now(), keep_for);
+        let request = requests.get_or_add(id, self.0.env.now(), keep_for);
+        // Forget the watchers that were dropped.
         request.watchers.retain(|watcher| watcher.strong_count() > 0);
         request.watchers.push(Arc::downgrade(&watches));
-        Watch::at_all(watches, request.notified.clone())
+        // The result wakes its task at a notification from any node, and writes the fence of a notified grant into the request.
+        Watch::at_all(watches, request.notified_fence.clone())
     }
 
     async fn hand_over(&self, _key: &Key, id: RequestId) {
@@ -395,22 +417,27 @@ impl Store for Quorum {
     }
 
     async fn flush(&self) {
-        // Once all clients are closed, nobody needs a late answer, and waiting for it would keep its connection open.
-        if self.0.listeners.is_done() {
+        // Each client of this store is one of its listeners.
+        let all_clients_are_closed = self.0.listeners.is_done();
+        if all_clients_are_closed {
+            // Nobody needs an overdue answer any more, and waiting for it would keep its connection open.
             for node in 0..self.0.node_count() {
-                self.0.node(node).straggler.give_up();
+                self.0.node(node).late_answer_waiter.give_up();
             }
         }
         self.0.flush().await;
     }
 
-    fn listen(&self, holders: Weak<dyn HoldListener>) -> bool {
-        self.0.listeners.listen(holders.clone());
-        // A former member gets the listener too, because it may become a member again and is not opened a second time.
+    /// Adds the listener to the stores of all nodes. Returns whether the store of any present member sends notifications.
+    fn listen(&self, listener: Weak<dyn HoldListener>) -> bool {
+        // The nodes that are opened later reach the listener through this list.
+        self.0.listeners.listen(listener.clone());
+        // The nodes that are open get it now. That includes former members, because they may become members again and are not
+        // opened a second time.
         let mut notifying_nodes = Vec::new();
         for node in 0..self.0.node_count() {
             if let Some(store) = self.0.node(node).store() {
-                let has_notifications = store.listen(holders.clone());
+                let has_notifications = store.listen(listener.clone());
                 if has_notifications {
                     notifying_nodes.push(node);
                 }
@@ -420,7 +447,7 @@ impl Store for Quorum {
     }
 
     async fn notify(&self, key: &Key, notification: Notification) {
-        // The inbox in the notification belongs to one of the lock's nodes, so all of them get it.
+        // The notification is addressed to an inbox at one of the lock's nodes. It does not say at which, so all of them get it.
         let notify = async |store: Arc<dyn Store>| {
             self.0.env.timeout(self.0.node_timeout, store.notify(key, notification.clone())).await;
         };
@@ -454,12 +481,13 @@ impl Store for Quorum {
         self.0.ping().await
     }
 
+    /// Returns 0, which stands for the whole store, or in a ring one more than the number of the key's node. A circuit breaker
+    /// tells the nodes apart by this value.
     fn node_of(&self, key: &Key) -> usize {
         if !self.0.is_ring {
             return 0;
         }
         match self.0.nodes_of(key).first() {
-            // The numbers begin at 1, because a circuit breaker takes 0 for the whole store.
             Some(node) => node + 1,
             None => 0,
         }
@@ -481,10 +509,12 @@ impl Store for Quorum {
         let stores = self.0.opened_stores(self.0.view().nodes());
         let of_nodes: Vec<Capabilities> = stores.iter().map(|store| store.capabilities()).collect();
         Capabilities {
+            // Waiters are queued at one node, but their order is not guaranteed.
             queue: false,
             notifications: of_nodes.iter().all(|node| node.notifications),
             durable: of_nodes.iter().all(|node| node.durable),
             stale_reads: self.0.replicas.are_used() || of_nodes.iter().any(|node| node.stale_reads),
+            // This field is no count. It is a number that rises whenever the members change.
             members: self.0.view().membership.epoch,
             ..Capabilities::new(if self.0.is_ring { "ring" } else { "redlock" })
         }

@@ -1,8 +1,10 @@
 //! One node of a quorum: its store, and whether it is worth asking.
 //!
 //! A node that failed *rests*: it gets no requests for a while, which doubles with each further failure. Then one request
-//! tries it again. So a dead node costs its time limit once, and then nothing. A node that answers late gets more time, but
-//! only while the others are too few without it. Such an answer also ends its rest.
+//! tries it again, which is its *trial*. So a dead node costs its time limit once, and then nothing. A node that answers late
+//! gets more time, but only while the others are too few without it. Such an answer also ends its rest.
+//!
+//! A node is *well* if it has answered in time since it last failed. A node *hangs up* when it closes the connection.
 
 use std::fmt;
 use std::sync::Arc;
@@ -48,7 +50,7 @@ pub(super) struct Node {
     last_failure: Mutex<Option<Failure>>,
     pub(super) health: Arc<Health>,
     /// Goes on waiting for an answer that is overdue.
-    pub(super) straggler: Straggler,
+    pub(super) late_answer_waiter: Straggler,
 }
 
 /// When a node failed, and why.
@@ -94,7 +96,7 @@ impl Node {
             rests_until: AtomicU64::new(NO_REST),
             last_failure: Mutex::default(),
             health: Arc::new(Health::of_member()),
-            straggler: Straggler::default(),
+            late_answer_waiter: Straggler::default(),
         }
     }
 
@@ -103,8 +105,10 @@ impl Node {
         self.store.get()
     }
 
-    /// Its store, which is opened if the node was never reached. A task of its own does that, and goes on if the caller gives up,
-    /// because a distant node takes longer to open than to answer.
+    /// Returns the node's store, and opens it first if the node was never reached.
+    ///
+    /// A task of its own opens the store, and goes on if the caller gives up, because a distant node takes longer to open than to
+    /// answer.
     pub(super) async fn open(self: &Arc<Self>) -> Result<Arc<dyn Store>> {
         if let Some(store) = self.store() {
             return Ok(store.clone());
@@ -117,17 +121,20 @@ impl Node {
         receiver.await.unwrap_or_else(|_| Err(Error::new(ErrorKind::Unavailable, "the async runtime has ended")))
     }
 
+    /// Opens the store and keeps it in `self.store`, unless another task has done so.
     async fn open_in_this_task(&self) -> Result<Arc<dyn Store>> {
         let open = async || -> Result<Arc<dyn Store>> {
-            let opener = self.opener.as_ref().ok_or_else(|| no_opener(&self.name))?;
+            let opener = self.opener.as_ref().ok_or_else(|| no_opener_error(&self.name))?;
             let store = opener(self.name.to_string()).await?;
             check_node(&self.name, &store)?;
+            // The relay passes the store's notifications on to all listeners of the quorum, also to those that are added later.
             store.listen(self.listeners.relay());
             Ok(store)
         };
         match self.store.get_or_try_init(open).await {
             Ok(store) => Ok(store.clone()),
-            // `NoReply` would say that an operation may have been carried out, but none was sent.
+            // The server did not reply while it was opened. To the caller, `NoReply` would mean that its operation may have been
+            // carried out. But that operation was never sent, so the kind changes.
             Err(error) if error.kind() == ErrorKind::NoReply => Err(error.with_kind(ErrorKind::Unavailable)),
             Err(error) => Err(error),
         }
@@ -143,14 +150,15 @@ impl Node {
         self.last_failure.lock().as_ref().is_some_and(|failure| failure.at >= since && failure.error.is_hang_up())
     }
 
-    /// Asks the node, and waits for the answer no longer than `limit`.
+    /// Asks the node, and waits for the answer no longer than `limit`. A failure begins a rest, during which this fails at once.
+    ///
+    /// This function is compiled anew for each caller, so it leaves the common steps to other functions.
     pub(super) async fn query<T, F: Future<Output = Result<T>>>(
         self: &Arc<Self>,
         env: &Env,
         limit: Duration,
         query: impl FnOnce(Arc<dyn Store>) -> F,
     ) -> Result<T> {
-        // This function is compiled for each caller, so it leaves the common steps to other functions.
         let sent = self.begin_query(env, limit)?;
         let open_and_ask = async {
             let store = self.open().await?;
@@ -158,12 +166,13 @@ impl Node {
         };
         match env.timeout(limit, open_and_ask).await {
             Some(answer) => self.end_query(env, sent, answer),
-            None => Err(self.record_failure(env, sent, no_answer(limit))),
+            None => Err(self.record_failure(env, sent, no_answer_error(limit))),
         }
     }
 
-    /// Like [`query`](Self::query), but the limit may grow meanwhile, and an answer that comes too late still ends the node's rest.
-    pub(super) async fn query_to_the_end<T: Send + 'static>(
+    /// Like [`query`](Self::query), with two differences. `limit` is called again during the wait, and may return a longer time
+    /// then. And an overdue answer is awaited in the background, where it still ends the node's rest.
+    pub(super) async fn query_with_growing_limit<T: Send + 'static>(
         self: &Arc<Self>,
         env: &Env,
         limit: impl Fn() -> Duration,
@@ -174,19 +183,21 @@ impl Node {
             return Box::pin(self.query(env, limit(), query)).await;
         };
         let sent = self.begin_query(env, limit())?;
-        let answer = self.executor.bind(query(store.clone()));
+        // A background task may have to finish this future, so `bind` puts its timers into the runtime of that task.
+        let future_answer = self.executor.bind(query(store.clone()));
         let due = || sent + limit();
-        let answer = match time_limit::wait(env, Some(&self.health), due, answer).await {
+        let answer = match time_limit::wait(env, Some(&self.health), due, future_answer).await {
             Timed::InTime(answer) => Some(answer),
             Timed::Overdue(late_answer) => {
                 self.await_late_answer(env, late_answer);
                 None
             }
         };
+        // The limit may have grown, and the error names the one that has passed.
         let last_limit = limit();
         match answer {
             Some(answer) => self.end_query(env, sent, answer),
-            None => Err(self.record_failure(env, sent, no_answer(last_limit))),
+            None => Err(self.record_failure(env, sent, no_answer_error(last_limit))),
         }
     }
 
@@ -194,14 +205,14 @@ impl Node {
     fn await_late_answer<T>(self: &Arc<Self>, env: &Env, answer: impl Future<Output = Result<T>> + Send + 'static) {
         let node = self.clone();
         let clock = env.clone();
-        self.straggler.await_answer(env, self.executor, async move {
+        self.late_answer_waiter.await_answer(env, self.executor, async move {
             if answer.await.is_ok() {
                 node.record_late_answer(clock.now());
             }
         });
     }
 
-    /// Returns the time at which the query is sent, or an error while the node rests.
+    /// Returns the time at which the query is sent, or an error while the node rests. After a rest, it begins the node's trial.
     fn begin_query(&self, env: &Env, limit: Duration) -> Result<Moment> {
         let now = env.now();
         let rests_until = self.rests_until.load(Relaxed);
@@ -211,10 +222,12 @@ impl Node {
         if now < Moment(rests_until) {
             return Err(self.resting_error());
         }
-        // The rest is over. The first query to get here tries the node, and keeps other queries away during that trial.
+        // The rest is over, so this query becomes the trial. It moves `rests_until` to the end of the trial, which keeps other
+        // queries away.
         let Moment(trial_ends) = now + limit.min(TRIAL);
         match self.rests_until.compare_exchange(rests_until, trial_ends, Relaxed, Relaxed) {
             Ok(_) => Ok(now),
+            // Another query has changed `rests_until` first, usually to begin the trial itself.
             Err(_) => Err(self.resting_error()),
         }
     }
@@ -242,30 +255,33 @@ impl Node {
         self.rests_until.fetch_min(now, Relaxed);
     }
 
-    /// Records the error of a query, and returns it with the node's name.
+    /// Records the error of a query, and returns it with the node's name. After a transient error the node rests.
     fn record_failure(&self, env: &Env, sent: Moment, error: Error) -> Error {
         if error.is_transient() {
-            self.health.failed(sent, env.now(), error.is_ambiguous());
+            let got_no_reply = error.is_ambiguous();
+            self.health.failed(sent, env.now(), got_no_reply);
             self.begin_rest(env, sent, &error);
         } else {
             // The node works, and has refused this query.
             self.health.answered(sent, env.now());
         }
-        named(&self.name, error)
+        with_node_name(&self.name, error)
     }
 
-    /// Lets the node rest after a request failed that was sent at `sent`.
+    /// Counts the failure of a request that was sent at `sent`, and lets the node rest. A first failure that is a hang-up begins
+    /// no rest.
     fn begin_rest(&self, env: &Env, sent: Moment, error: &Error) {
         let mut last_failure = self.last_failure.lock();
         let now = env.now();
-        // Requests that were under way together count as one failure.
+        // Requests that were under way together count as one failure, unless the node has answered in between.
         let was_sent_before_last_failure = last_failure.as_ref().is_some_and(|failure| sent < failure.at);
-        if was_sent_before_last_failure && !self.is_well() {
+        let is_counted_already = was_sent_before_last_failure && !self.is_well();
+        if is_counted_already {
             return;
         }
         let earlier_failures = self.failures.fetch_add(1, Relaxed);
         if error.is_hang_up() && earlier_failures == 0 {
-            // The node may only have closed an idle connection.
+            // Perhaps the node has just closed an idle connection, so the next request may try it at once.
             self.end_rest();
         } else {
             let rest = REST.after(earlier_failures).next_delay();
@@ -285,13 +301,13 @@ impl Node {
         let Some(Failure { error, .. }) = self.last_failure.lock().clone() else {
             return self.objection("failed a moment ago");
         };
-        // After a hang-up the caller would send the request again at once, so that cause is left out.
+        // The cause "hung up" makes the caller send the request again at once. That is useless during a rest, so it is replaced.
         let cause = if error.is_hang_up() { Cause::Other } else { error.cause() };
         let message = format!("{} (a moment ago)", without_address(&self.name, &error));
         Error::with_source(ErrorKind::Unavailable, message, error).because(cause).at_node(&self.name)
     }
 
-    /// Why this node does not count, as a part of an error [with reasons](with_reasons).
+    /// Why this node does not count, as a part of an error [with reasons](error_with_reasons).
     pub(super) fn objection(&self, why: impl Into<String>) -> Error {
         Error::new(ErrorKind::Unavailable, why).at_node(&self.name)
     }
@@ -301,6 +317,8 @@ impl Node {
     }
 
     /// How far an answer is to be trusted that the node gave at `now` by its own clock.
+    ///
+    /// A hold that the node has forgotten may last for `longest_ttl`. Its fence must be remembered for `retention` after that.
     pub(super) fn trust(&self, now: Micros, longest_ttl: Duration, retention: Duration) -> Trust {
         let kept_for = self.data_kept_for(now);
         if kept_for < micros(longest_ttl) {
@@ -331,6 +349,7 @@ impl fmt::Debug for Node {
 
 /// Checks that a store notices when its server lost data. Otherwise it would never have a vote.
 pub(super) fn check_node(name: &str, store: &Arc<dyn Store>) -> Result<()> {
+    // A store reports `u64::MAX` if it cannot tell since when it has kept its data.
     let notices_lost_data = store.capabilities().kept_since < u64::MAX;
     if notices_lost_data {
         return Ok(());
@@ -342,7 +361,7 @@ pub(super) fn check_node(name: &str, store: &Arc<dyn Store>) -> Result<()> {
     )))
 }
 
-pub(super) fn no_opener(name: &str) -> Error {
+pub(super) fn no_opener_error(name: &str) -> Error {
     let message = format!(
         "{name:?} has become a member of the quorum, and this client cannot reach it. Give QuorumBuilder an opener, or open \
          the quorum by its URL"
@@ -350,12 +369,12 @@ pub(super) fn no_opener(name: &str) -> Error {
     Error::new(ErrorKind::Unsupported, message)
 }
 
-fn no_answer(limit: Duration) -> Error {
+fn no_answer_error(limit: Duration) -> Error {
     Error::new(ErrorKind::NoReply, format!("no answer within {limit:?}")).because(Cause::Silent)
 }
 
 /// The error as that of a node: `name: why`.
-pub(super) fn named(name: &Arc<str>, error: Error) -> Error {
+pub(super) fn with_node_name(name: &Arc<str>, error: Error) -> Error {
     Error::with_source(error.kind(), without_address(name, &error), error).at_node(name)
 }
 
@@ -369,11 +388,14 @@ fn without_address(name: &str, error: &Error) -> String {
     }
 }
 
-/// The error that says that too few nodes `did` something. If so many nodes have lasting errors that waiting cannot help, it
-/// has the kind and the cause of the first of those.
-pub(super) fn too_few(did: &str, voters: &Voters, errors: &[(usize, Error)]) -> Error {
+/// The error "too few nodes of the quorum …", which ends with the verb phrase `did`, such as "answered". Each of the `errors`
+/// comes with the number of its node.
+///
+/// The error is transient if the nodes without a lasting error are enough. Otherwise waiting cannot help, and the error has the
+/// kind and the cause of the first lasting error.
+pub(super) fn too_few_error(did: &str, voters: &Voters, errors: &[(usize, Error)]) -> Error {
     let what = format!("too few nodes of the quorum {did}");
-    let summary = with_reasons(&what, errors.iter().map(|(_, error)| error));
+    let summary = error_with_reasons(&what, errors.iter().map(|(_, error)| error));
 
     let lasting_errors = || errors.iter().filter(|(_, error)| !error.is_transient());
     let has_lasting_error = |node: usize| lasting_errors().any(|(failed_node, _)| *failed_node == node);
@@ -388,13 +410,15 @@ pub(super) fn too_few(did: &str, voters: &Voters, errors: &[(usize, Error)]) -> 
 }
 
 /// An error of kind `Unavailable` that says what failed, and why at each node: `what: a, b: why; c: why`.
-pub(super) fn with_reasons<'a>(what: &str, errors: impl IntoIterator<Item = &'a Error> + Clone) -> Error {
+pub(super) fn error_with_reasons<'a>(what: &str, errors: impl IntoIterator<Item = &'a Error> + Clone) -> Error {
+    // Nodes that failed for the same reason are named together. An error that belongs to no node adds no name.
     let mut reasons: Vec<Reason<'_>> = Vec::new();
     for error in errors.clone() {
         let why = error.reason();
+        let node_name: Option<&str> = error.node();
         match reasons.iter_mut().find(|reason| reason.why == why) {
-            Some(same_reason) => same_reason.nodes.extend(error.node()),
-            None => reasons.push(Reason { why, nodes: error.node().into_iter().collect() }),
+            Some(same_reason) => same_reason.nodes.extend(node_name),
+            None => reasons.push(Reason { why, nodes: node_name.into_iter().collect() }),
         }
     }
     let texts: Vec<String> = reasons.iter().map(Reason::text).collect();

@@ -1,8 +1,14 @@
-//! Notes, at the nodes that decide about the lock of their name.
+//! Notes: small values with a version that never expire, such as the state of a job. A note is stored at the nodes that decide
+//! about the lock of its name, which are its *voters*. To *raise* a note is to write it unless the node has that version or a
+//! higher one. The node answers with the note that it has afterwards.
 //!
 //! A node never replaces a note by another one of the same version. So at most one value of a version is ever at a majority, and
 //! only its writer gets its own note back. `get` takes the highest note of a majority, and writes it back
 //! to the nodes that lack it. `peek` is for readers that only display the note, and writes nothing.
+//!
+//! A *view* lists the members: in one group, or in two while they change (the old and the new ones). The *home* of a key is the
+//! node that all clients ask first. In a *ring*, each key has one node instead of a majority. A node is *well* if it has answered
+//! since it last failed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -37,10 +43,11 @@ type NotesByNode = BTreeMap<usize, Note>;
 
 #[async_trait]
 impl NoteStore for Quorum {
+    /// Returns the highest note that the voters have, and writes it to those that lack it.
     async fn get(&self, key: &Key) -> Result<Option<Note>> {
         let inner = &self.0;
         let voters = inner.voters_for_reading(key).await?;
-        let answers = inner.ask_all(&voters, |store| async move { notes(&*store)?.get(key).await }).await?;
+        let answers = inner.ask_all(&voters, |store| async move { note_store_of(&*store)?.get(key).await }).await?;
         let answered = answers.len();
         let found = existing_notes(answers);
         let Some(note) = highest(&found) else { return Ok(None) };
@@ -48,7 +55,7 @@ impl NoteStore for Quorum {
         if all_have_it {
             return Ok(Some(note.clone()));
         }
-        // The other nodes get the note too. Otherwise a later reader might find an earlier note.
+        // Some nodes lack the note, so it is written to all. Otherwise a later reader might find an earlier note.
         let stored = inner.raise_at(&voters, key, note.clone()).await?;
         Ok(highest(&stored).cloned())
     }
@@ -59,10 +66,14 @@ impl NoteStore for Quorum {
         Ok(highest(&found).cloned())
     }
 
+    /// Writes the note, and returns it if it has won. If another writer's note has won, this returns that note.
     async fn raise(&self, key: &Key, note: &Note) -> Result<Note> {
         let inner = &self.0;
-        let voters = inner.checked_voters(key, Permits::ALL).await?;
-        // All writers ask the same node first, and go on with the note that it keeps. So rivals do not split the nodes among them.
+        // A note has the same voters as a mutex.
+        let permits_of_mutex = Permits::ALL;
+        let voters = inner.checked_voters(key, permits_of_mutex).await?;
+        // All writers ask the home first, and go on with the note that it keeps. So rivals do not split the nodes among them.
+        // Without an answer from the home, a writer goes on with its own note.
         let proposal = inner.raise_at_home(&voters, key, note).await.unwrap_or_else(|| note.clone());
         let stored = inner.raise_at(&voters, key, proposal).await?;
         let enough_have_it = voters.agree(|node| stored.get(&node) == Some(note));
@@ -70,15 +81,15 @@ impl NoteStore for Quorum {
             return Ok(note.clone());
         }
         // The caller has not won, so it must not get its own note back.
-        highest_except(&stored, note).cloned().ok_or_else(|| unsettled(key))
+        highest_except(&stored, note).cloned().ok_or_else(|| unsettled_error(key))
     }
 
     async fn list(&self) -> Result<Vec<Key>> {
         let inner = &self.0;
         let view = inner.checked_view().await?;
-        let list = |store: Arc<dyn Store>| async move { notes(&*store)?.list().await };
+        let list_at_node = |store: Arc<dyn Store>| async move { note_store_of(&*store)?.list().await };
         let mut names = BTreeSet::new();
-        for (node, keys) in inner.ask_all_within(SCAN_TIMEOUT, &inner.voters_for_all_keys(), list).await? {
+        for (node, keys) in inner.ask_all_within(SCAN_TIMEOUT, &inner.voters_for_all_keys(), list_at_node).await? {
             // A node of a ring keeps its copies of the notes that have moved to another node. Those do not count.
             let belongs_to_node = |key: &Key| inner.mutex_voters(&view, key).nodes().contains(&node);
             names.extend(keys.into_iter().filter(belongs_to_node));
@@ -86,21 +97,22 @@ impl NoteStore for Quorum {
         Ok(names.into_iter().collect())
     }
 
-    /// It needs all members, because a single copy would bring the note back. While one is down, it removes nothing.
+    /// Removes the note at all members, because a single copy would bring it back. While a member is down, this removes nothing.
     async fn remove(&self, key: &Key) -> Result<()> {
-        const WHAT: &str = "a note is only removed if all members answer";
+        const NEEDS_ALL: &str = "a note is only removed if all members answer";
         let inner = &self.0;
         let view = inner.read_members().await?;
         view.options.check()?;
         let all = view.all_members();
+        // First make sure that all members answer. A node that failed lately gets no requests for a while, so end that rest.
         inner.end_rests_if_needed(&all);
         let pinged = inner.ask_all(&all, |store| async move { store.ping().await }).await;
         if let Err(error) = pinged {
-            return Err(Error::with_source(error.kind(), format!("{WHAT}: {error}"), error));
+            return Err(Error::with_source(error.kind(), format!("{NEEDS_ALL}: {error}"), error));
         }
-        match inner.ask_all(&all, |store| async move { notes(&*store)?.remove(key).await }).await {
+        match inner.ask_all(&all, |store| async move { note_store_of(&*store)?.remove(key).await }).await {
             Ok(_) => Ok(()),
-            Err(error) => Err(partly_written(WHAT, error)),
+            Err(error) => Err(partly_written_error(NEEDS_ALL, error)),
         }
     }
 }
@@ -120,7 +132,7 @@ impl Inner {
 
     /// The note at each node that has one, if enough nodes answer.
     async fn notes_at(&self, voters: &Voters, key: &Key) -> Result<NotesByNode> {
-        let answers = self.ask_all(voters, |store| async move { notes(&*store)?.get(key).await }).await?;
+        let answers = self.ask_all(voters, |store| async move { note_store_of(&*store)?.get(key).await }).await?;
         Ok(existing_notes(answers))
     }
 
@@ -132,16 +144,18 @@ impl Inner {
         }
         let candidates = self.by_preference(&self.view(), key, voters.old_members().to_vec());
         let home = self.choose_home(candidates)?;
-        self.query(home, |store| async move { notes(&*store)?.raise(key, note).await }).await.ok()
+        self.query(home, |store| async move { note_store_of(&*store)?.raise(key, note).await }).await.ok()
     }
 
     /// Writes the note, or a higher one that a node has, until enough nodes have the highest version. Returns what they have.
     async fn raise_at(&self, voters: &Voters, key: &Key, mut note: Note) -> Result<NotesByNode> {
         for _ in 0..ROUNDS {
             let written = &note;
-            let answers = self.ask_all(voters, |store| async move { notes(&*store)?.raise(key, written).await }).await;
-            let answers = answers.map_err(|error| partly_written("the note may not be stored", error))?;
+            let answers =
+                self.ask_all(voters, |store| async move { note_store_of(&*store)?.raise(key, written).await }).await;
+            let answers = answers.map_err(|error| partly_written_error("the note may not be stored", error))?;
             let stored = NotesByNode::from_iter(answers);
+            // If a node has a higher note, the next round writes that one.
             if let Some(highest) = highest(&stored) {
                 note = highest.clone();
             }
@@ -150,15 +164,16 @@ impl Inner {
                 return Ok(stored);
             }
         }
-        Err(unsettled(key))
+        Err(unsettled_error(key))
     }
 
-    /// Deletes the notes of a former member that joins again. The quorum may have removed them since, and they would come back.
-    /// Fails if the node has notes and was never a member of a quorum.
+    /// Deletes the notes at a node that is about to join. A former member may still have notes that the quorum has removed since,
+    /// and those would come back. Fails if the node has notes and was never a member of a quorum.
     pub(super) async fn clear_notes(self: &Arc<Self>, node: usize) -> Result<()> {
         let keys = self.node(node).query(&self.env, SCAN_TIMEOUT, list_if_any).await?;
         let Some(first) = keys.first() else { return Ok(()) };
-        let members_record = self.record_at(node, &members_key()).await?.record;
+        // A member stores the lists of members as the holders of a lock record with a reserved key.
+        let members_record = self.read_record_at(node, &members_key()).await?.record;
         let was_member = members_record.holders.iter().any(|entry| Membership::from_entry(entry).is_some());
         if !was_member {
             let name = &self.node(node).name;
@@ -168,41 +183,44 @@ impl Inner {
             )));
         }
         for key in &keys {
-            // This process may have been held up while another one added the node. Then the node's notes are in use.
+            // Check before each removal that the node is still no member. Another process may have added it while this one was
+            // held up, and then the node's notes are in use.
             let is_member = self.fresh_view().await?.nodes().contains(&node);
             if is_member {
                 break;
             }
-            self.query(node, |store| async move { notes(&*store)?.remove(key).await }).await?;
+            self.query(node, |store| async move { note_store_of(&*store)?.remove(key).await }).await?;
         }
         Ok(())
     }
 
-    /// Copies all notes to the nodes that have them `after` a change. `both` has the members before and after the change, and
-    /// clients write to both groups meanwhile.
+    /// Copies all notes to the nodes that must have them after a change of members. The view `both` has the old and the new
+    /// members, and the view `after` only the new ones. Clients write to both groups meanwhile.
     pub(super) fn copy_notes<'a>(&'a self, both: &'a View, after: &'a View) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
+            // In a ring each note is at one node only, so all nodes have to be read.
             let sources = if self.is_ring { both.all_members() } else { both.majority() };
-            // The last attempt comes after this loop, because a ring makes it without its dead nodes.
+            // This loop makes all attempts but the last one.
             for _ in 0..COPY_ATTEMPTS - 1 {
                 match self.copy_from(&sources, after).await {
                     Err(error) if error.is_transient() => self.env.sleep(COPY_PAUSE).await,
                     result => return result,
                 }
             }
+            // In the last attempt, a ring does without the dead nodes that it can spare.
             let last_sources = if self.is_ring { self.ring_without_dead_nodes(both, after) } else { sources };
             self.copy_from(&last_sources, after).await
         })
     }
 
-    /// The nodes of a ring whose notes a change cannot do without. It logs a warning for each other node.
+    /// The nodes of a ring whose notes a change has to read. It logs a warning for each node that it leaves out.
     ///
-    /// A dead node must be able to leave, so it is left out. A dead node that stays is needed if other nodes join, because only
-    /// then do some of its keys move.
+    /// All nodes that are well are needed. A dead node that leaves the ring is left out, because it must be possible to remove it.
+    /// A dead node that stays is needed only if other nodes join, because only then do some of its keys move.
     fn ring_without_dead_nodes(&self, both: &View, after: &View) -> Voters {
         let members_after = after.nodes();
-        let is_in_all_groups = |node: &usize| both.groups.iter().all(|group| group.contains(node));
-        let some_node_joins = !members_after.iter().all(is_in_all_groups);
+        let is_member_before_and_after = |node: &usize| both.groups.iter().all(|group| group.contains(node));
+        let some_node_joins = !members_after.iter().all(is_member_before_and_after);
         let mut needed = Vec::new();
         for node in both.nodes() {
             let passes_keys_on = some_node_joins && members_after.contains(&node);
@@ -225,6 +243,7 @@ impl Inner {
                 nodes_by_key.entry(key).or_default().push(node);
             }
         }
+        // Copy the notes in batches. The copies of one batch run at the same time.
         while !nodes_by_key.is_empty() {
             let mut copies = Vec::new();
             while copies.len() < COPIES_AT_ONCE {
@@ -260,7 +279,7 @@ fn all_of(members: Vec<usize>) -> Voters {
     Voters(vec![Group { votes: members.len(), members }])
 }
 
-fn notes(store: &dyn Store) -> Result<&dyn NoteStore> {
+fn note_store_of(store: &dyn Store) -> Result<&dyn NoteStore> {
     store.note_store().ok_or_else(|| Error::new(ErrorKind::Unsupported, "this store has no notes, which jobs need"))
 }
 
@@ -286,12 +305,12 @@ fn count_copies(notes: &NotesByNode, note: &Note) -> usize {
 }
 
 /// The error of a write that some nodes may have carried out.
-fn partly_written(what: &str, error: Error) -> Error {
+fn partly_written_error(what: &str, error: Error) -> Error {
     let kind = if error.is_transient() { ErrorKind::NoReply } else { error.kind() };
     Error::with_source(kind, format!("{what}: {error}"), error)
 }
 
-fn unsettled(key: &Key) -> Error {
+fn unsettled_error(key: &Key) -> Error {
     Error::new(
         ErrorKind::NoReply,
         format!("the note {key:?} may not be stored, because others keep writing it. Try again"),

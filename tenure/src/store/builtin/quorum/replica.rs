@@ -54,6 +54,7 @@ impl Inner {
         limit: Duration,
         query: impl Fn(Arc<dyn Store>) -> F,
     ) -> Result<T> {
+        // `timeout` returns `None` if the replica takes longer than `limit`.
         if let Some(replica) = self.replica(node).await {
             if let Some(Ok(answer)) = self.env.timeout(limit, query(replica)).await {
                 return Ok(answer);
@@ -64,7 +65,7 @@ impl Inner {
         self.node(node).query(&self.env, limit, query).await
     }
 
-    /// The node's replica. This searches for one if the last search is too long ago.
+    /// The node's replica. This searches for one, and remembers the result, if the last search is too long ago.
     async fn replica(&self, node: usize) -> Option<Arc<dyn Store>> {
         let find = self.replicas.find.as_ref()?;
         let now = self.env.now();
@@ -73,7 +74,7 @@ impl Inner {
         {
             return found.store.clone();
         }
-        // During this search, other tasks ask the node itself, and begin no search of their own.
+        // Record "no replica" for the time of the search. Other tasks then ask the node itself, and begin no search of their own.
         self.replicas.remember(node, Found { at: now, store: None });
         let search = find(self.node(node).name.to_string());
         let store = self.env.timeout(2 * self.node_timeout, search).await.flatten();

@@ -9,6 +9,8 @@
 //! The name of a node is its host and port, or its URL without user, password and options. A node that becomes a member later
 //! is opened in the same way by its name: with the user, password and options of the others. In the second form that is only tried
 //! if the node refuses its name alone, and all nodes of its kind have the same login and options.
+//!
+//! The *place* of a node is the part of its server that has the locks, as options such as `prefix` and `db` choose it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +20,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
 use super::members::options::PlaceOf;
-use super::node::{Node, Opener, named, with_reasons};
+use super::node::{Node, Opener, error_with_reasons, with_node_name};
 use super::replica::Finder;
 use super::{Inner, Quorum, QuorumBuilder};
 use crate::base::duration;
@@ -68,12 +70,14 @@ impl Quorum {
 }
 
 impl Inner {
-    /// Opens all nodes, and returns once enough of them were reached.
+    /// Opens all nodes, and returns once enough of them were reached: a majority of a quorum, or one node of a ring.
+    ///
+    /// If too few can be reached and a node has denied access, the error is that denial. Otherwise it lists the errors of the nodes.
     async fn reach(&self) -> Result<()> {
         let nodes = self.view().nodes();
         let needed = if self.is_ring { 1 } else { nodes.len() / 2 + 1 };
-        let open = |node: Arc<Node>| async move { (node.name.clone(), node.open().await) };
-        let mut pending: FuturesUnordered<_> = nodes.iter().map(|node| open(self.node(*node))).collect();
+        let open_node = |node: Arc<Node>| async move { (node.name.clone(), node.open().await) };
+        let mut pending: FuturesUnordered<_> = nodes.iter().map(|node| open_node(self.node(*node))).collect();
         let mut reached = 0;
         let mut errors = Vec::new();
         let mut first_denial = None;
@@ -81,17 +85,17 @@ impl Inner {
             let Some((name, opened)) = pending.next().await else { break };
             match opened {
                 Ok(_) => reached += 1,
-                Err(error) if error.is_transient() => errors.push(named(&name, error)),
+                Err(error) if error.is_transient() => errors.push(with_node_name(&name, error)),
                 Err(error) if error.kind() == ErrorKind::Denied => {
-                    errors.push(named(&name, error.clone()));
+                    errors.push(with_node_name(&name, error.clone()));
                     first_denial.get_or_insert(error);
                 }
-                // The URL is wrong.
+                // Any other error means that the URL is wrong, so further answers cannot help.
                 Err(error) => return Err(error),
             }
-            let may_be_reached = nodes.len() - errors.len();
-            if may_be_reached < needed {
-                return Err(first_denial.unwrap_or_else(|| with_reasons("too few nodes answer", &errors)));
+            let not_failed = nodes.len() - errors.len();
+            if not_failed < needed {
+                return Err(first_denial.unwrap_or_else(|| error_with_reasons("too few nodes answer", &errors)));
             }
         }
         // The other nodes are opened in the background.
@@ -103,8 +107,9 @@ impl Inner {
 /// Returns a builder with the nodes and the options in a URL, and a function that gives the URL of each node.
 fn parse(text: &str) -> Result<(QuorumBuilder, UrlOf)> {
     let mut url = parse_url(text)?;
+    // Reading an option takes it out of `url.options`. In a URL with hosts, the options that are left go to each node.
     let listed_urls = url.options.take_all("node");
-    // A later option overrides an earlier one, so that it can be appended.
+    // Of any other option that is given twice, the last value counts. So a user can override an option by appending it.
     url.options.keep_last();
     let builder = if url.scheme.family.name() == "ring" { Quorum::ring() } else { Quorum::builder() };
     let mut builder = with_options(builder, &mut url.options)?;
@@ -126,8 +131,9 @@ fn parse(text: &str) -> Result<(QuorumBuilder, UrlOf)> {
     if all_use_replicas || node_urls.iter().any(|node| node.uses_replica) {
         builder.find_replica = Some(replica_finder(url_of.clone(), all_use_replicas));
     }
-    // In a list of hosts, all nodes have the same options. A client with another prefix, for example, then shares no data with
-    // this one at any node. So the clients need to compare such options only if each node has a URL of its own.
+    // If each node has a URL of its own, two clients could agree on the place at some nodes and differ at others. So the clients
+    // compare their places. A list of hosts needs no such check, because all its nodes have the same options: a client with
+    // another prefix, for example, shares no data with this one at any node.
     if !has_hosts {
         builder.place_of = Some(place_finder(url_of.clone()));
     }
@@ -141,7 +147,8 @@ fn parse(text: &str) -> Result<(QuorumBuilder, UrlOf)> {
 fn with_options(mut builder: QuorumBuilder, options: &mut Options<'_>) -> Result<QuorumBuilder> {
     type Setter = fn(QuorumBuilder, Duration) -> QuorumBuilder;
     let times: [(&str, Setter); 6] = [
-        // The first two are the names in the first release, which also allowed a retention of zero.
+        // `view_lease` and `token_memory` are the names that `members_ttl` and `retention` had in the first release. That release
+        // allowed a retention of zero, which is now raised to the shortest valid one.
         ("view_lease", QuorumBuilder::members_ttl),
         ("token_memory", |builder, time| builder.retention(time.max(Duration::from_millis(1)))),
         ("node_timeout", QuorumBuilder::node_timeout),
@@ -149,6 +156,7 @@ fn with_options(mut builder: QuorumBuilder, options: &mut Options<'_>) -> Result
         ("members_ttl", QuorumBuilder::members_ttl),
         ("retention", QuorumBuilder::retention),
     ];
+    // `read` returns `None` if the option is missing. Its second argument tells the user in an error what was expected.
     for (name, set) in times {
         if let Some(time) = options.read(name, "a time such as 500ms, 2s or 1m", |text| duration::parse(text).ok())? {
             builder = set(builder, time);
@@ -174,9 +182,11 @@ fn take_read_option(options: &mut Options<'_>) -> Result<bool> {
 fn nodes_in(url: Url<'_>, listed_urls: &[String]) -> Result<Nodes> {
     let is_quorum_or_ring = matches!(url.scheme.family.name(), "redlock" | "ring");
     match url.hosts {
+        // The form `redlock://host,host`.
         Some(hosts) if is_quorum_or_ring && listed_urls.is_empty() => nodes_of_hosts(&url, hosts),
+        // The form `redlock:?node=URL&node=URL`.
         None if is_quorum_or_ring && url.path.is_empty() => {
-            // Each node has its own options, so no option may be left over.
+            // Each node has its options in its own URL, so this fails if an option is left over.
             url.options.finish()?;
             nodes_of_urls(listed_urls)
         }
@@ -191,12 +201,13 @@ fn nodes_in(url: Url<'_>, listed_urls: &[String]) -> Result<Nodes> {
 /// Redis servers that share the rest of the URL.
 fn nodes_of_hosts(url: &Url<'_>, hosts: &str) -> Result<Nodes> {
     let hosts: Vec<&str> = hosts.split(',').filter(|host| !host.is_empty()).collect();
-    // An invalid host may be a piece of a password. So it must not become a name, and the error only gives its position.
+    // An invalid host may be a piece of a password. So it must not become a node's name, and the error only gives its position.
     if let Some(index) = hosts.iter().position(|host| Address::parse(host, DEFAULT_PORT).is_none()) {
         let position = index + 1;
         let scheme = url.scheme.name;
         return Err(invalid(format!("host {position} of the {scheme} URL is invalid: expected host:port,host:port")));
     }
+    // The URL of a node is this URL with a Redis scheme, and with the node's name in place of the hosts.
     let scheme = if url.scheme.is_tls { "rediss" } else { "redis" };
     let before_host = format!("{scheme}://{}", login(url));
     let after_host = after_hosts(url, NO_FURTHER_OPTION);
@@ -217,7 +228,7 @@ fn nodes_of_urls(urls: &[String]) -> Result<Nodes> {
     }
     let url_of = move |name: &str| match urls_by_name.get(name) {
         Some(url) => url.clone(),
-        // This node became a member later. Its name is a URL too.
+        // The URL did not list this node, so it became a member later. Its name is its URL without login and options.
         None => name.to_owned(),
     };
     Ok(Nodes { names, url_of: Arc::new(url_of) })
@@ -238,13 +249,17 @@ fn place_finder(url_of: UrlOf) -> PlaceOf {
     Arc::new(move |name| NodeUrl::parse(&url_of(name)).map(|node| node.place).unwrap_or_default())
 }
 
-/// Opens a node by its name. If a new member refuses that, it is tried with the login and the options of the listed nodes.
+/// Returns the function that opens a node by its name.
+///
+/// A member that joined later is not among the `listed_urls`, so its login is unknown. If such a node refuses the connection,
+/// the function tries again with the login and the options of the listed nodes.
 fn opener(url_of: UrlOf, listed_urls: Vec<String>) -> Opener {
     Arc::new(move |name| {
         let node = NodeUrl::parse(&url_of(&name));
-        let second_url = like_others(&listed_urls, &name);
+        let second_url = url_like_listed_nodes(&listed_urls, &name);
         Box::pin(async move {
-            let opened = open(&node?.master).await;
+            let node = node?;
+            let opened = open(&node.master).await;
             let is_refused = opened.as_ref().is_err_and(|error| !error.is_transient());
             match second_url {
                 Some(url) if is_refused => open(&url).await,
@@ -254,12 +269,13 @@ fn opener(url_of: UrlOf, listed_urls: Vec<String>) -> Opener {
     })
 }
 
-/// The URL of a new member with the login and the options of the listed nodes that have the same scheme.
+/// Builds a URL for the new member `name` with the login and the options of the listed nodes that have the same scheme.
 ///
-/// There is such a URL only if all those nodes have the same login and options, so that no server learns the password of another
-/// one. The options must not say where the locks are, because other clients may open the member by its name alone.
-fn like_others(listed_urls: &[String], name: &str) -> Option<String> {
+/// Returns `None` unless all those nodes have the same login and options, so that no server learns the password of another one.
+/// It also returns `None` if the options say where the locks are, because other clients may open the member by its name alone.
+fn url_like_listed_nodes(listed_urls: &[String], name: &str) -> Option<String> {
     let member = parse_url(name).ok()?;
+    // `name_of` strips the login and the options from a URL.
     let has_no_login_or_options = name_of(name).ok()? == name;
     let is_listed = listed_urls.iter().any(|url| name_of(url).is_ok_and(|listed_name| listed_name == name));
     if is_listed || !has_no_login_or_options {
@@ -283,13 +299,15 @@ fn like_others(listed_urls: &[String], name: &str) -> Option<String> {
 
     let node = NodeUrl::parse(candidate).ok()?;
     let mut url = parse_url(candidate).ok()?;
+    // In a Postgres URL, these options can point to another server or schema than the member's name does.
     for option in ["host", "hostaddr", "port", "options"] {
-        let addresses = url.options.take_all(option);
-        if !addresses.is_empty() {
+        let values = url.options.take_all(option);
+        if !values.is_empty() {
             return None;
         }
     }
-    if node.place.is_empty() { Some(node.master) } else { None }
+    let has_default_place = node.place.is_empty();
+    if has_default_place { Some(node.master) } else { None }
 }
 
 /// The URL of one node.
@@ -306,8 +324,9 @@ impl NodeUrl {
     fn parse(text: &str) -> Result<Self> {
         let mut url = parse_url(text)?;
         let uses_replica = take_read_option(&mut url.options)?;
-        // The option `read` has been taken out of `url`, so a rebuilt text lacks it.
+        // The master's URL must not have the option `read`. The line above has taken it out of `url`, so a rebuilt text lacks it.
         let master = if text.contains("read=") { rebuild(&url, url.hosts, NO_FURTHER_OPTION) } else { text.to_owned() };
+        // The option `names` says how the store turns the name of a lock into its key.
         let key_formats = url.options.take_all("names");
         if key_formats.iter().any(|format| format.eq_ignore_ascii_case("plain")) {
             return Err(invalid(
@@ -318,6 +337,7 @@ impl NodeUrl {
         let mut place = Vec::new();
         for (name, default) in PLACE_OPTIONS {
             let values = url.options.take_all(name);
+            // If an option is given twice, its last value counts.
             if let Some(value) = values.last()
                 && value != default
             {
@@ -331,7 +351,9 @@ impl NodeUrl {
     async fn open_replica(self) -> Option<Arc<dyn Store>> {
         let url = parse_url(&self.master).ok()?;
         let replica_url = match url.scheme.family.replicas {
+            // This kind of store finds a replica itself if its URL asks for one.
             Replicas::ByOption => rebuild(&url, url.hosts, "read=replica"),
+            // For this kind of store, the master has to be asked for the address of a replica, with `INFO replication`.
             Replicas::ByInfo => {
                 let address = find_replica(&self.master).await?;
                 rebuild(&url, Some(&address.to_string()), NO_FURTHER_OPTION)
@@ -391,8 +413,10 @@ fn with_port(host: &str) -> String {
 /// A URL without its user, password and options. The nodes store this name, so its spelling must never change.
 fn name_of(text: &str) -> Result<String> {
     let url = parse_url(text)?;
-    // In these two cases the name would have a part of the password in it. A `?` in a password seems to begin the options.
+    // Two mistakes would put a part of the password into the name. The first is a `?` in the password: the parser takes it for
+    // the start of the options, so it finds no login, and the `@` ends up among the options.
     let is_password_cut = url.login.is_none() && url.options.rest().contains('@');
+    // The second is a missing `//`, which makes the login a part of the path. Only the URL of a file may have a path alone.
     let is_file = url.scheme.family.dialect.target == Target::File;
     let has_path_only = url.hosts.is_none() && !url.path.is_empty();
     let lacks_slashes = has_path_only && !is_file;
@@ -406,7 +430,7 @@ fn name_of(text: &str) -> Result<String> {
         Some(hosts) => format!("//{hosts}{}", url.path),
         None => url.path.to_owned(),
     };
-    // Everything between the `//` and the last `@` counts as a login.
+    // If the location still has an `@`, everything between the `//` and the last `@` counts as a login, and is left out.
     if let Some(after_slashes) = location.strip_prefix("//")
         && let Some((_login, after_login)) = after_slashes.rsplit_once('@')
     {
@@ -450,7 +474,11 @@ mod tests {
             (["redis://al:s@a?prefix=x", "redis://al:s@b?prefix=x"], None),
             (["redis://al:s@a", "redis://al:s@c/2"], None),
         ] {
-            assert_eq!(like_others(&listed.map(str::to_owned), "redis://c/2").as_deref(), expected, "{listed:?}");
+            assert_eq!(
+                url_like_listed_nodes(&listed.map(str::to_owned), "redis://c/2").as_deref(),
+                expected,
+                "{listed:?}"
+            );
         }
     }
 

@@ -59,7 +59,7 @@ impl Voters {
     }
 
     /// The first group alone. While the members change, only that one knows all holds.
-    pub(super) fn before_change(&self) -> Self {
+    pub(super) fn only_old_members(&self) -> Self {
         Self(self.groups()[..1].to_vec())
     }
 
@@ -101,14 +101,15 @@ pub(super) fn preference(key: &str, node: &str) -> u64 {
     hasher.finish()
 }
 
-/// The [`preference`] for a node whose share of the keys is `weight`. Equal weights keep the order of the nodes.
+/// Turns the [`preference`] for a node into a score that gives the node a share of the keys in proportion to its `weight`.
+/// Nodes with equal weights keep their order.
 pub(super) fn weighted(preference: u64, weight: u32) -> u64 {
     /// How many bits a double holds exactly.
     const BITS: u32 = f64::MANTISSA_DIGITS;
     let highest_bits = preference >> (u64::BITS - BITS);
-    // This maps the preference to a number between 0 and 1. The half keeps it above 0.
+    // This maps the preference to a number between 0 and 1. Adding 0.5 keeps it above 0, which has no logarithm.
     let fraction = (highest_bits as f64 + 0.5) / (1_u64 << BITS) as f64;
-    // With this score, a node's chance to have the highest one is proportional to its weight.
+    // This is the formula of weighted rendezvous hashing. The logarithm of a fraction is negative, so the score is positive.
     let score = -f64::from(weight) / fraction.ln();
     // Positive doubles have the same order as their bits.
     score.to_bits()

@@ -5,6 +5,11 @@
 //!
 //! Readers and permits are granted side by side, so others may outbid a distant request in every round. After two rounds it
 //! therefore *renews* what the nodes have granted it, under a later fence that it draws (`drawn.rs`). A node always takes that.
+//!
+//! The client *calls* `acquire` again and again for a request that waits, and each call may have several rounds. A request is
+//! *outbid* if enough nodes grant it, but under different fences, because some have seen a later fence than the proposed one. It
+//! *defers* if it lets a holder go first whom only the home knows. To *give up* is to release what the nodes have of the request.
+//! A `Ballot` is the request together with the nodes that vote on it. A node is *well* if it has answered since it last failed.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -12,21 +17,21 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use super::requests::{State, longest_ttl_of};
+use super::requests::{State, longest_stay_of};
 use super::round::{Bid, DEFERRAL};
 use super::votes::{Ballot, Decision, is_remembered};
 use crate::base::backoff::Backoff;
 use crate::base::error::{Error, Result, invalid};
 use crate::base::key::Key;
 use crate::record::{Acquire, Inbox, Micros, Op, Outcome, Refusal, Reply, micros};
-use crate::store::builtin::quorum::node::with_reasons;
+use crate::store::builtin::quorum::node::error_with_reasons;
 use crate::store::builtin::quorum::{Inner, unavailable};
 
 /// How many rounds one call may take.
 const ROUNDS: u32 = 4;
 /// A reader or a permit draws its fence after it was outbid in so many rounds.
 const OUTBID_BEFORE_DRAWING: u32 = 2;
-/// After so many lost rounds a request gives up its entry at its home as well.
+/// After so many lost rounds a request gives up its entry at its home as well as those at the other nodes.
 const ROUNDS_WITH_HOME: u32 = 12;
 /// The pauses before the next call where no node can say how long the others hold the lock: the first and the longest.
 const PAUSE: Backoff = Backoff::new(Duration::from_millis(4), Duration::from_millis(250));
@@ -86,21 +91,26 @@ enum Kept {
 }
 
 impl Inner {
+    /// Makes one call for a request. If an earlier call has queued the request at its home, this looks there first. Unless the
+    /// request has to go on waiting, the nodes then vote on it.
     pub(crate) async fn acquire(self: &Arc<Self>, key: &Key, op: &Acquire) -> Result<Reply> {
         self.check_ttl(op.ttl)?;
         // The nodes have to remember the last fence for the quorum's retention, whatever the caller asks for.
         let op = &Acquire { retention: self.retention, ..op.clone() };
-        let keep_for = longest_ttl_of(op) + 2 * self.node_timeout;
+        // This process remembers the request for as long as a node may keep it, and for the time that the answers take.
+        let keep_for = longest_stay_of(op) + 2 * self.node_timeout;
         // Calls for the same request run one after the other. Otherwise one could give up the votes of another.
-        let call_mutex = self.requests.lock().entry(op.id, self.env.now(), keep_for).begin_call(op);
+        let call_mutex = self.requests.lock().get_or_add(op.id, self.env.now(), keep_for).begin_call(op);
         let _only_call = call_mutex.lock().await;
 
         let voters = self.checked_voters(key, op.permits.limit()).await?;
         let nodes = self.by_preference(&self.view(), key, voters.nodes());
-        let Some(progress) = self.take_progress(op, keep_for) else {
+        let Some(progress) = self.mark_sent_and_take_progress(op, keep_for) else {
+            // No node was asked, so the reply has no time of a store, which zero stands for.
             return Ok(Reply { outcome: Outcome::Refused(Refusal::AlreadyReleased), now: 0 });
         };
         let mut ballot = Ballot { key, op, voters, nodes, home: None };
+        // The request may have a fence already, from an earlier grant or from the caller. Zero means that it has none.
         let own_fence = progress.granted_fence.max(op.fence);
         let mut fence = if own_fence > 0 { own_fence } else { self.new_fence(&ballot) };
         if let Some(home) = progress.home {
@@ -132,21 +142,22 @@ impl Inner {
         )))
     }
 
-    /// Records that the request is about to be sent, and returns what earlier calls have reached. Returns `None` if the request was
-    /// released meanwhile.
-    fn take_progress(&self, op: &Acquire, keep_for: Duration) -> Option<Progress> {
+    /// Records that the request is about to be sent, and returns what earlier calls have reached. A notified fence and a deferral
+    /// count for one call only, so this clears them. Returns `None` if the request was released meanwhile.
+    fn mark_sent_and_take_progress(&self, op: &Acquire, keep_for: Duration) -> Option<Progress> {
         let mut requests = self.requests.lock();
-        let request = requests.entry(op.id, self.env.now(), keep_for);
+        let request = requests.get_or_add(op.id, self.env.now(), keep_for);
         if request.is_over {
             return None;
         }
         request.is_unsent = false;
+        // Keep the operation, because copies of the hold for other nodes are made from it.
         if request.acquire.is_none() {
             request.acquire = Some(op.clone());
         }
         Some(Progress {
             home: request.home,
-            notified_fence: request.take_notified(),
+            notified_fence: request.take_notified_fence(),
             granted_fence: request.fence,
             has_deferred: std::mem::take(&mut request.has_deferred),
         })
@@ -159,7 +170,8 @@ impl Inner {
 
     /// Finds out how a request goes on that an earlier call has queued at `home`.
     async fn return_to_home(self: &Arc<Self>, ballot: &Ballot<'_>, home: usize, progress: &Progress) -> Result<AtHome> {
-        // A home that is no longer a member is of no use, because nobody else waits there.
+        // The request leaves the queue if it no longer wants to wait. It also leaves if its home is no longer a member, because
+        // nobody else waits there.
         let stays_queued = ballot.may_wait() && ballot.nodes.contains(&home);
         if !stays_queued {
             self.give_up_and_wait(ballot.key, ballot.op.id).await;
@@ -173,8 +185,9 @@ impl Inner {
         }
         let mut reply = match self.ask_home(ballot, home).await {
             Ok(reply) => reply,
-            // There is no other queue to go to, so the request keeps its entry.
+            // The home has failed, and it is the only node. There is no other queue to go to, so the request keeps its entry.
             Err(error) if ballot.nodes.len() == 1 => return Err(error),
+            // The home has failed, so the request leaves it and begins again at another node.
             Err(_) => {
                 self.give_up(ballot.key, ballot.op.id);
                 return Ok(AtHome::Left);
@@ -185,7 +198,8 @@ impl Inner {
         }
         let is_first_waiter = matches!(reply.outcome, Outcome::Busy { ahead: 0, .. });
         if is_first_waiter && self.is_free_without(ballot, home).await {
-            // Only the home has a holder. That holder gets a moment to collect its other votes, and then this request votes.
+            // Only the home has a holder. That holder gets a moment to collect its other votes: the caller is told to come back
+            // after `DEFERRAL`, and that next call votes.
             self.requests.lock().mark_deferred(ballot.op.id);
             reply.outcome = Outcome::Busy { ahead: 0, retry_in: DEFERRAL };
         }
@@ -198,10 +212,10 @@ impl Inner {
             Some(request) => request.id_at(home),
             None => ballot.op.id,
         };
-        self.ask(home, ballot.key, &Op::Acquire(Acquire { id, ..ballot.op.clone() })).await
+        self.apply_and_record(home, ballot.key, &Op::Acquire(Acquire { id, ..ballot.op.clone() })).await
     }
 
-    /// Whether the other nodes are enough, and would grant the request. The home may have the rest of a hold that has ended.
+    /// Whether enough nodes would grant the request without the home. The home alone may still have a hold that has ended.
     async fn is_free_without(&self, ballot: &Ballot<'_>, home: usize) -> bool {
         let others = ballot.nodes.iter().copied().filter(|node| *node != home && self.node(*node).is_well());
         let answers = join_all(others.map(|node| async move { (node, self.would_grant(ballot, node).await) })).await;
@@ -210,33 +224,37 @@ impl Inner {
 
     /// Reads the node's record, and tries the request on that copy. Nothing changes at the node.
     async fn would_grant(&self, ballot: &Ballot<'_>, node: usize) -> bool {
-        let Ok(mut snapshot) = self.record_at(node, ballot.key).await else { return false };
+        let Ok(mut snapshot) = self.read_record_at(node, ballot.key).await else { return false };
         let (reply, _) = snapshot.record.apply(&Op::Acquire(ballot.op.clone()), snapshot.now, &Inbox::default());
         matches!(reply.outcome, Outcome::Held { .. })
     }
 
-    /// Votes until the request is granted or refused. `fence` is the first proposal. `own_fence` is the fence that the request has
-    /// already, or zero.
+    /// Runs rounds of voting until the request is granted or refused. `fence` is the proposal for the first round. `own_fence` is
+    /// the fence that the request had before this call, or zero.
     async fn vote(self: &Arc<Self>, ballot: &Ballot<'_>, mut fence: u64, own_fence: u64) -> Result<Reply> {
-        // A request that may draw a fence gets more rounds, because each node can outbid a drawn fence once.
+        // Only readers and permits may draw a fence. They get one more round for each node, because each node can outbid a drawn
+        // fence once.
         let max_rounds = if ballot.may_draw() { ROUNDS + ballot.nodes.len() as u32 } else { ROUNDS };
         let mut round = 0;
         let mut times_outbid = 0;
         loop {
             round += 1;
+            // This counter is only a statistic.
             self.rounds.fetch_add(1, Relaxed);
+            // A fence is a time on the wall clock, so the present time can serve as a proposal.
             let now = self.fence_clock();
             if self.is_too_old(ballot, fence, now) {
                 fence = now;
             }
             let mut bid = if round == 1 { Bid::First } else { Bid::Later };
             let should_draw = ballot.may_draw() && times_outbid >= OUTBID_BEFORE_DRAWING;
-            let drawn_fence = if should_draw { self.draw(ballot, fence).await } else { None };
+            let drawn_fence = if should_draw { self.draw_fence(ballot, fence).await } else { None };
             if let Some(drawn_fence) = drawn_fence {
                 fence = drawn_fence;
                 bid = Bid::Drawn;
-            } else if fence != own_fence && ballot.is_set_aside(fence) {
-                // Another request may draw this fence, so this one takes the next.
+            } else if fence != own_fence && ballot.is_set_aside_for_drawing(fence) {
+                // Some fences are set aside for drawing, so a new proposal takes the next one, which is not set aside. A fence
+                // that the request had before this call stays as it is.
                 fence += 1;
             }
 
@@ -249,15 +267,16 @@ impl Inner {
                 },
                 Decision::Outbid { latest_fence } if round < max_rounds => {
                     times_outbid += 1;
-                    // A node answers with the fence of this request, and may have granted later ones since. So the next proposal
-                    // also keeps up with the clock.
+                    // The next proposal must be later than every fence that the nodes have answered with. They may have granted
+                    // still later fences to others since, so the proposal also keeps up with the clock.
                     fence = now.max(latest_fence + 1);
                 }
+                // The request was outbid in its last round too.
                 Decision::Outbid { .. } => {
                     errors.push(unavailable(format!("the nodes granted it under different fences {max_rounds} times")));
-                    return Err(self.fail(ballot, &errors).await);
+                    return Err(self.give_up_with_error(ballot, &errors).await);
                 }
-                Decision::TooFew => return Err(self.fail(ballot, &errors).await),
+                Decision::TooFew => return Err(self.give_up_with_error(ballot, &errors).await),
             }
         }
     }
@@ -269,35 +288,38 @@ impl Inner {
     }
 
     /// Releases the request at all nodes after a vote without a result, and returns the error for the caller.
-    async fn fail(self: &Arc<Self>, ballot: &Ballot<'_>, errors: &[Error]) -> Error {
-        self.lose_round(ballot, HomeEntry::GiveUp).await;
-        with_reasons("too few nodes of the quorum could vote", errors)
+    async fn give_up_with_error(self: &Arc<Self>, ballot: &Ballot<'_>, errors: &[Error]) -> Error {
+        self.count_loss_and_release(ballot, HomeEntry::GiveUp).await;
+        error_with_reasons("too few nodes of the quorum could vote", errors)
     }
 
     /// Releases what a refused request has got, and decides whether it votes again. `round` counts the rounds of this call.
     async fn after_refusal(self: &Arc<Self>, ballot: &Ballot<'_>, refusal: Reply, round: u32) -> AfterRefusal {
-        // Only a caller that waits, and learns that the lock is busy, comes back for its entry in the queue.
+        // The request stays in the queue only if the lock is busy and the caller waits. In any other case the caller does not come
+        // back, so everything is released.
         let ahead = match refusal.outcome {
             Outcome::Busy { ahead, .. } if ballot.may_wait() => ahead,
             _ => {
-                self.lose_round(ballot, HomeEntry::GiveUp).await;
+                self.count_loss_and_release(ballot, HomeEntry::GiveUp).await;
                 return AfterRefusal::Return(refusal);
             }
         };
-        let loss = self.lose_round(ballot, HomeEntry::Keep).await;
+        let loss = self.count_loss_and_release(ballot, HomeEntry::Keep).await;
+        // A request that is queued at its home gets a notification when it is granted there.
         if loss.kept_at_home == Kept::EntryInQueue {
             return AfterRefusal::Return(refusal);
         }
-        // The request is in no queue, so no notification will come. The caller has to ask again after a pause.
-        let retry_in = PAUSE.after(loss.lost_rounds).failed(&self.env);
+        // From here on the request is in no queue, so no notification will come. The caller has to ask again after a pause.
+        let retry_in = self.env.jitter(PAUSE.after(loss.lost_rounds).next_delay());
         if loss.kept_at_home == Kept::Nothing {
             return AfterRefusal::Return(Reply { outcome: Outcome::Busy { ahead, retry_in }, ..refusal });
         }
 
-        // The home has granted the request, so nobody is ahead of it. Either the previous holder is about to release the other
-        // nodes, or a rival has another home.
+        // The home has granted the request, so nobody is ahead of it, but other nodes have refused it. Either the previous holder
+        // is about to release those nodes, or a rival has another home.
         let busy = Reply { outcome: Outcome::Busy { ahead: 0, retry_in }, ..refusal };
-        // The first waiters of two queues keep each other out. So a request moves to a better home as soon as that answers again.
+        // If rivals have different homes, each keeps the other from a majority. So the request gives up its grant when the home
+        // that all clients prefer answers again, or when it has lost too often.
         if self.has_better_home(ballot) || loss.lost_rounds >= ROUNDS_WITH_HOME {
             self.give_up(ballot.key, ballot.op.id);
             return AfterRefusal::Return(busy);
@@ -305,6 +327,7 @@ impl Inner {
         if round >= ROUNDS {
             return AfterRefusal::Return(busy);
         }
+        // The second round follows at once, and each later one after a short pause.
         if round > 1 {
             let mut shortest_pause = PAUSE;
             self.env.sleep(self.env.jitter(shortest_pause.next_delay())).await;
@@ -312,13 +335,14 @@ impl Inner {
         AfterRefusal::VoteAgain
     }
 
-    /// Counts a lost round, and releases what the nodes have of the request.
-    async fn lose_round(self: &Arc<Self>, ballot: &Ballot<'_>, home_entry: HomeEntry) -> Loss {
+    /// Counts a lost round, and releases what the nodes have of the request. With `HomeEntry::Keep`, a grant or an entry in the
+    /// queue of the home stays.
+    async fn count_loss_and_release(self: &Arc<Self>, ballot: &Ballot<'_>, home_entry: HomeEntry) -> Loss {
         let mut loss = Loss { kept_at_home: Kept::Nothing, lost_rounds: 0 };
         if let Some(request) = self.requests.lock().get(ballot.op.id) {
             let earlier_call_has_won = request.held_until > self.env.now() && !request.is_over;
             if earlier_call_has_won {
-                // The client may use the reply to that call, so nothing must be released.
+                // An earlier call for this request was granted, and the client may be using that hold. So nothing is released.
                 return loss;
             }
             request.lost_rounds += 1;
@@ -334,7 +358,7 @@ impl Inner {
             }
         }
         if loss.kept_at_home == Kept::Nothing {
-            // The caller may not come back, so it must leave nothing behind.
+            // The caller might never come back, so wait for the releases, in order to leave nothing behind.
             self.give_up_and_wait(ballot.key, ballot.op.id).await;
         } else {
             self.give_up_except_at(ballot.key, ballot.op.id, ballot.home);
@@ -360,10 +384,10 @@ impl Inner {
     pub(crate) fn choose_home(&self, mut candidates: Vec<usize>) -> Option<usize> {
         let now = self.env.wall();
         let view = self.view();
-        // The home gives a waiter the fence of its own clock. So a node whose clock is far ahead comes last: the fences would fall
-        // back once the nodes have forgotten them. The sort is stable, and `false` comes first.
-        let is_ahead = |node: &usize| view.ahead.contains(node);
-        candidates.sort_by_key(is_ahead);
+        // A home grants the lock to a waiter under a fence from its own clock. If that clock is far ahead, later fences would be
+        // lower once the nodes have forgotten this one. So such nodes come last: the sort is stable, and `false` comes first.
+        let has_clock_ahead = |node: &usize| view.with_clock_ahead.contains(node);
+        candidates.sort_by_key(has_clock_ahead);
         candidates.into_iter().find(|node| self.node(*node).is_well() && self.has_vote(*node, now))
     }
 }

@@ -1,5 +1,8 @@
 //! Sending the operations of a request to the nodes. Answers that come after the decision count as well: if a node grants what
 //! nobody wants any more, that is released in the background.
+//!
+//! An *attempt* is one try of a request at one node, and has an id of its own. After a request has *given up* at a node, which
+//! releases it there, its next attempt at that node gets a new id. The *home* of a request is the node in whose queue it waits.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -9,7 +12,7 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use tokio::task::JoinHandle;
 
-use super::requests::longest_ttl_of;
+use super::requests::longest_stay_of;
 use crate::base::env::Executor;
 use crate::base::error::Result;
 use crate::base::key::Key;
@@ -66,7 +69,7 @@ impl Drop for Pending {
 }
 
 impl Inner {
-    /// Sends each node its operation.
+    /// Returns the futures that send each node its operation. They start when the result is first polled, or when it is dropped.
     pub(super) fn send(self: &Arc<Self>, key: &Key, ops: impl IntoIterator<Item = (usize, Op)>) -> Pending {
         let answers = FuturesUnordered::new();
         for (node, op) in ops {
@@ -74,16 +77,18 @@ impl Inner {
             let key = key.clone();
             let under_way = self.background.begin_operation();
             let answer = async move {
-                // `flush` waits until this is dropped.
+                // Before the client closes, `flush` waits until this guard is dropped.
                 let _under_way = under_way;
-                (node, inner.ask(node, &key, &op).await)
+                (node, inner.apply_and_record(node, &key, &op).await)
             };
+            // A background task may have to finish this future, so `bind` puts its timers into the runtime of that task.
             answers.push(self.executor.bind(answer).boxed());
         }
         Pending { answers, executor: self.executor }
     }
 
-    /// Sends each node its release. A node's answer only counts when the request's earlier attempts are released there, too.
+    /// Like [`send`](Self::send), for releases. It also sends each node the unconfirmed releases of the request's earlier attempts.
+    /// The answer of a node is an error if either of the two fails.
     pub(super) fn send_releases(self: &Arc<Self>, key: &Key, ops: Vec<(usize, Op)>) -> Pending {
         let answers = FuturesUnordered::new();
         for (node, op) in ops {
@@ -91,15 +96,16 @@ impl Inner {
             let key = key.clone();
             let under_way = self.background.begin_operation();
             let answer = async move {
-                // `flush` waits until this is dropped.
+                // Before the client closes, `flush` waits until this guard is dropped.
                 let _under_way = under_way;
                 let (reply, earlier_attempts) =
-                    join(inner.ask(node, &key, &op), inner.release_earlier_attempts(node, op.id())).await;
+                    join(inner.apply_and_record(node, &key, &op), inner.release_earlier_attempts(node, op.id())).await;
                 match earlier_attempts {
                     Err(error) if reply.is_ok() => (node, Err(error)),
                     _ => (node, reply),
                 }
             };
+            // A background task may have to finish this future, so `bind` puts its timers into the runtime of that task.
             answers.push(self.executor.bind(answer).boxed());
         }
         Pending { answers, executor: self.executor }
@@ -111,30 +117,32 @@ impl Inner {
     }
 
     /// Reads a record at one node.
-    pub(crate) async fn record_at(&self, node: usize, key: &Key) -> Result<Snapshot> {
+    pub(crate) async fn read_record_at(&self, node: usize, key: &Key) -> Result<Snapshot> {
         self.query(node, |store| async move { store.read(key).await }).await
     }
 
     /// Carries out an operation for a request of this process at one node, and records the answer in the state of the request.
-    pub(crate) async fn ask(self: &Arc<Self>, node: usize, key: &Key, op: &Op) -> Result<Reply> {
+    pub(crate) async fn apply_and_record(self: &Arc<Self>, node: usize, key: &Key, op: &Op) -> Result<Reply> {
         let apply = |store: Arc<dyn Store>| {
             self.watch_at(node, &*store, key, op.id());
             let key = key.clone();
             let op = op.clone();
             async move { store.apply(&key, &op).await }.boxed()
         };
+        // The time limit depends on how many nodes the lock needs, and so on its number of permits. The limit is a function,
+        // because it may grow during the wait.
         let permits = || self.requests.lock().permits_of(op.id());
         let limit = || self.time_limit_for_lock(node, permits);
-        let reply = self.node(node).query_to_the_end(&self.env, limit, apply).await;
+        let reply = self.node(node).query_with_growing_limit(&self.env, limit, apply).await;
         self.record_reply(node, key, op, &reply);
         reply
     }
 
-    /// Records a reply in the state of its request. If the node may be left with something that nobody wants, this releases it
-    /// in the background.
+    /// Records a reply in the state of its request, and starts a release in the background in two cases: the node may have granted
+    /// or queued an attempt that nobody wants any more, or a release has failed and must be repeated.
     fn record_reply(self: &Arc<Self>, node: usize, key: &Key, op: &Op, reply: &Result<Reply>) {
         let mut is_wanted = false;
-        // An answer to an earlier attempt says nothing about the present one.
+        // Only a reply to the present attempt at that node is recorded. An earlier attempt is never wanted.
         if let Some(request) = self.requests.lock().get(op.id())
             && request.id_at(node) == op.id()
         {
@@ -176,7 +184,8 @@ impl Inner {
         self.give_up_except_at(key, id, no_home)
     }
 
-    /// Like [`give_up`](Self::give_up), but the request keeps its entry at `home`.
+    /// Like [`give_up`](Self::give_up), but the request keeps its entry at `home`, and remembers that node as its home. With `None`
+    /// it keeps nothing, and has no home afterwards.
     pub(super) fn give_up_except_at(
         self: &Arc<Self>,
         key: &Key,
@@ -186,11 +195,11 @@ impl Inner {
         let mut releases = Vec::new();
         if let Some(request) = self.requests.lock().get(id) {
             request.home = home;
-            for node in request.nodes() {
+            for node in request.nodes_that_may_have_it() {
                 if Some(node) == home {
                     continue;
                 }
-                if let Some(release) = request.give_up(node) {
+                if let Some(release) = request.end_attempt(node) {
                     releases.push((node, release));
                 }
             }
@@ -212,7 +221,7 @@ fn undo(acquire: &Acquire, reply: &Result<Reply>) -> Option<Release> {
         Ok(Reply { outcome: Outcome::Held { .. } | Outcome::Busy { .. }, .. }) => Some(Release::new(acquire.id)),
         // The acquisition may still arrive, so a tombstone has to refuse it.
         Err(error) if error.is_ambiguous() => {
-            Some(Release { tombstone: longest_ttl_of(acquire), ..Release::new(acquire.id) })
+            Some(Release { tombstone: longest_stay_of(acquire), ..Release::new(acquire.id) })
         }
         _ => None,
     }

@@ -2,6 +2,8 @@
 //!
 //! A release or a refusal returns when a majority has answered, so a minority may still have the request. One such entry blocks
 //! nothing. But the entries of two requests at different nodes can leave no majority free, and they last for a whole ttl.
+//!
+//! An *attempt* is one try of a request at one node, and has an id of its own.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -94,7 +96,8 @@ impl Background {
 
 impl Inner {
     /// Sends each node its release in the background, and repeats it until the node confirms it or everything has expired.
-    /// The returned task ends when each node has been asked once.
+    ///
+    /// The returned task ends when each node has been asked once. There is no task if there is nothing to release, or no runtime.
     pub(crate) fn release_later(
         self: &Arc<Self>,
         key: &Key,
@@ -103,6 +106,7 @@ impl Inner {
         if releases.is_empty() {
             return None;
         }
+        // Each release stays in the list of unconfirmed ones until its node confirms it, so that `flush` can find it.
         let mut ids = Vec::with_capacity(releases.len());
         for (node, release) in releases {
             ids.push(self.background.add(node, key, release));
@@ -125,11 +129,12 @@ impl Inner {
     /// Waits for the answers that are still to come, and then sends each unconfirmed release once more. It does not retry,
     /// because a node that is down must not keep the process from ending.
     pub(crate) async fn flush(&self) {
-        // A late answer may need a release. The limit only matters if the nodes are slow, or other clients keep them busy.
+        // Wait for the operations first, because a late grant needs a release of its own. The channel is closed once no operation
+        // is under way. The limit only matters if the nodes are slow, or other clients keep them busy.
         self.env.timeout(2 * self.node_timeout, self.background.under_way.closed()).await;
         let ids: Vec<ReleaseId> = self.background.releases.lock().unconfirmed.keys().copied().collect();
         for id in &ids {
-            // Ask a node that has failed recently, too: it may be back, and this is the last attempt.
+            // A node that failed lately gets no requests for a while. End that rest: the node may be back, and this is the last try.
             self.node(id.node).end_rest();
         }
         join_all(ids.into_iter().map(|id| self.try_release(id))).await;
@@ -147,6 +152,7 @@ impl Inner {
         }
     }
 
+    /// Sends a release again and again, until its node confirms it or `give_up_at` has come. Then it forgets the release.
     async fn repeat_release(self: Arc<Self>, id: ReleaseId, give_up_at: Moment) {
         loop {
             self.env.sleep(self.env.jitter(2 * self.node_timeout)).await;
@@ -166,6 +172,7 @@ impl Inner {
         let Some(Unconfirmed { key, release }) = self.background.get(id) else { return Ok(()) };
         match self.apply_at(id.node, &key, &Op::Release(release)).await {
             Err(error) if error.is_transient() => Err(error),
+            // The node has confirmed the release, or has refused it for good.
             _ => {
                 self.background.remove(id);
                 Ok(())

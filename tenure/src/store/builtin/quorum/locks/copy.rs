@@ -2,6 +2,8 @@
 //!
 //! A grant or a renewal returns as soon as enough nodes agree. If only a bare majority kept the hold, a single clock that jumps
 //! would let in a second holder. So the other nodes get a copy, under the same fence and for the same time.
+//!
+//! A *lease* is a hold that other processes may renew and release too.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,7 +48,7 @@ struct Missing {
 impl Inner {
     /// Records that a majority holds the lock, and starts a task that copies the hold to the rest of the `nodes`. `pending` has the
     /// operations of the grant or renewal that are still unanswered.
-    pub(super) fn record_hold(
+    pub(super) fn record_and_copy_hold(
         self: &Arc<Self>,
         key: &Key,
         id: RequestId,
@@ -55,20 +57,22 @@ impl Inner {
         mut pending: Pending,
     ) {
         let until = self.env.now() + grant.time_left();
+        // Nothing is sent on this channel. The task drops the sender when it has tried once to make the copies.
         let (first_attempt, first_attempt_ended) = oneshot::channel();
         if let Some(request) = self.requests.lock().get(id) {
             request.fence = grant.fence;
             request.held_until = until;
+            // The request no longer waits in the queue of any node.
             request.home = None;
             request.lost_rounds = 0;
-            request.first_copies = Some(first_attempt_ended);
+            request.first_copies_sent = Some(first_attempt_ended);
         }
         let inner = self.clone();
         let hold = Hold { key: key.clone(), id, until, nodes };
         self.executor.spawn(async move {
-            // The caller gets its grant first. If it releases the lock at once, no further node is asked.
+            // Yield, so that the caller gets its grant first. If the caller releases the lock at once, no copy has to be sent.
             tokio::task::yield_now().await;
-            // The remaining answers show which nodes have the hold already.
+            // Each remaining answer is recorded in the request as it comes. They show which nodes have the hold already.
             while pending.next().await.is_some() {}
             inner.copy_until_done(&hold, first_attempt).await;
         });
@@ -88,7 +92,8 @@ impl Inner {
             self.env.sleep(self.env.jitter(pause)).await;
             let Some(missing) = self.missing_copies(hold, Attempt::Later) else { return };
             let ttl = if missing.is_lease {
-                // Another process may have released the lease meanwhile, so a majority must vouch for it again.
+                // Another process may have released the lease meanwhile. So this asks the nodes for how long a majority still has it.
+                // With `None`, this attempt sends no copies.
                 self.ttl_for_copies(&hold.key, hold.id, &missing.nodes).await
             } else {
                 Some(hold.until - self.env.now())
@@ -104,14 +109,15 @@ impl Inner {
     fn missing_copies(&self, hold: &Hold, attempt: Attempt) -> Option<Missing> {
         let mut requests = self.requests.lock();
         let request = requests.get(hold.id)?;
-        // A renewal starts a task of its own.
+        // A renewal moves `held_until`, and starts a new task for the copies, so this one can end.
         let was_renewed = request.held_until != hold.until;
         if request.is_over || was_renewed || self.env.now() >= hold.until {
             return None;
         }
         let needs_copy = |node: &usize| match request.state(*node) {
             State::Holder => false,
-            // A copy may be queued behind another request. For a lease, nothing else extends that entry in the queue.
+            // The node has queued a copy behind another request, so it usually needs no further one. But for a lease, only a new
+            // copy extends that entry in the queue, so the first attempt sends one.
             State::Waiter => request.is_lease && attempt == Attempt::First,
             State::Absent | State::Asked | State::Unknown => true,
         };
@@ -122,7 +128,7 @@ impl Inner {
     /// Sends a copy that lasts for `ttl` to each of those nodes, and waits for their answers.
     async fn send_copies(self: &Arc<Self>, hold: &Hold, nodes: Vec<usize>, ttl: Duration) {
         let ops = match self.requests.lock().get(hold.id) {
-            Some(request) if !request.is_over => request.copy_to(nodes, ttl),
+            Some(request) if !request.is_over => request.begin_copies_at(nodes, ttl),
             _ => return,
         };
         self.send(&hold.key, ops).all_answers().await;

@@ -1,21 +1,23 @@
 //! Fences that are drawn instead of voted on, for readers and permits that others keep outbidding.
 //!
 //! A vote makes a fence unique, because a node takes it only if it is later than its last one. A renewal has no such check. So
-//! every sixteenth fence is set aside: no reader or permit gets it by a vote. The members share these fences out in turn, and each
-//! counts its own in a record beside the lock. With three members, the fences repeat in *periods* of 48:
+//! the last fence of each *block* of sixteen is set aside: no reader or permit gets it by a vote. The blocks belong to the members
+//! in turn, and each member counts its own in a record beside the lock. With three members, the blocks repeat in *periods* of 48:
 //!
 //! ```text
 //!   period 0                period 1
 //!   15      31      47      63      79      95
 //!   a       b       c       a       b       c
 //! ```
+//!
+//! A request draws its fence at the lock's *home*: the first working member in the order in which the key prefers them.
 
 use std::time::Duration;
 
 use super::votes::Ballot;
 use crate::record::{Acquire, Op, Outcome, RequestId, micros};
 use crate::store::builtin::quorum::Inner;
-use crate::store::builtin::quorum::members::stored::{add_entry, counter_key};
+use crate::store::builtin::quorum::members::stored::{counter_key, op_to_add_entry};
 
 /// The last fence of each block of this size is set aside.
 const BLOCK: u64 = 16;
@@ -30,34 +32,42 @@ impl Ballot<'_> {
     }
 
     /// Whether another request may draw that fence.
-    pub(super) fn is_set_aside(&self, fence: u64) -> bool {
+    pub(super) fn is_set_aside_for_drawing(&self, fence: u64) -> bool {
         self.may_draw() && fence % BLOCK == BLOCK - 1
     }
 }
 
 impl Inner {
     /// A fence of at least `least` that no other request gets; `None` if the request's home gives none.
-    pub(super) async fn draw(&self, ballot: &Ballot<'_>, least: u64) -> Option<u64> {
+    pub(super) async fn draw_fence(&self, ballot: &Ballot<'_>, least: u64) -> Option<u64> {
+        // All clients sort the members in the same way, so they agree on whose block is whose. While the members change, the old
+        // ones count.
         let members = self.by_preference(&self.view(), ballot.key, ballot.voters.old_members().to_vec());
         let home = self.choose_home(members.clone())?;
         let block_of_home = members.iter().position(|node| *node == home)? as u64;
         let period_length = BLOCK * members.len() as u64;
 
-        // The counter is a lock, and its fence is the number of a period. So each grant gives a period that nobody had before.
+        // The home's counter is a lock record whose fence is the number of a period. Each grant has a higher fence than the last,
+        // so it gives a period that nobody had before.
         let take_period = Op::Acquire(Acquire {
+            // Only the fence of the grant matters, so the hold may expire at once.
             ttl: Duration::from_millis(1),
             // The counter must outlast every request that has not seen the drawn fence.
             retention: self.longest_ttl,
+            // Ask for the first period that begins at `least` or later.
             fence: least.div_ceil(period_length),
-            ..add_entry(RequestId::new(self.env.bits()), &())
+            // The rest is a shared hold with a random id and no value.
+            ..op_to_add_entry(RequestId::new(self.env.bits()), &())
         });
         let reply = self.apply_at(home, &counter_key(ballot.key, members.len()), &take_period).await.ok()?;
         let Outcome::Held { fence: period, .. } = reply.outcome else { return None };
 
         let block_start = period.checked_mul(period_length)? + block_of_home * BLOCK;
+        // The last fence of the block is the one that is set aside.
         let fence = block_start + (BLOCK - 1);
         // A store that answers with its clock instead of a count would put the lock's fences centuries ahead.
         let is_near = fence <= least + micros(MOST_AHEAD);
+        // A home that lost its data lately has no vote, and may have forgotten its counter.
         if is_near && self.has_vote(home, reply.now) { Some(fence) } else { None }
     }
 }

@@ -1,4 +1,6 @@
 //! Asking all voters the same question, and waiting until enough of them have answered.
+//!
+//! *Voters* are nodes together with the number of them that is enough. A node is *well* if it has answered since it last failed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,7 +12,7 @@ use futures_util::stream::FuturesUnordered;
 use super::ask::SLOW;
 use crate::base::error::{Error, Result};
 use crate::store::builtin::quorum::Inner;
-use crate::store::builtin::quorum::node::too_few;
+use crate::store::builtin::quorum::node::too_few_error;
 use crate::store::builtin::quorum::voters::Voters;
 use crate::store::shared::Store;
 
@@ -32,7 +34,7 @@ impl Inner {
         self.ask_all_within(self.node_timeout, voters, query).await
     }
 
-    /// Like [`ask_all`](Self::ask_all), but each node may take `least_limit` even if its usual time limit is shorter.
+    /// Like [`ask_all`](Self::ask_all), but each node gets at least the time `least_limit`, even if its usual limit is shorter.
     pub(crate) async fn ask_all_within<T, F: Future<Output = Result<T>>>(
         &self,
         least_limit: Duration,
@@ -53,7 +55,7 @@ impl Inner {
         voters: &Voters,
         ask: impl Fn(usize) -> F,
     ) -> Result<Vec<(usize, T)>> {
-        let gathered = self.gather_any(voters, ask).await;
+        let gathered = self.gather_even_too_few(voters, ask).await;
         match gathered.error {
             Some(error) => Err(error),
             None => Ok(gathered.answers),
@@ -61,7 +63,7 @@ impl Inner {
     }
 
     /// Like [`gather`](Self::gather), but it also returns the answers if they are too few.
-    pub(crate) async fn gather_any<T, F: Future<Output = Result<T>>>(
+    pub(crate) async fn gather_even_too_few<T, F: Future<Output = Result<T>>>(
         &self,
         voters: &Voters,
         ask: impl Fn(usize) -> F,
@@ -78,12 +80,14 @@ impl Inner {
         let mut errors = Vec::new();
         loop {
             let next = if are_enough(voters, &answers) {
-                // The other answers are optional. Nodes that failed lately get only a moment.
+                // The remaining answers are optional. A node that is well is still worth waiting for. If only nodes that failed lately
+                // are left, they get just the few milliseconds of `SLOW`.
                 let limit = if well_and_pending.is_empty() { SLOW } else { 2 * self.node_timeout };
                 self.env.timeout(limit, pending.next()).await.flatten()
             } else {
                 pending.next().await
             };
+            // There is no next answer if all nodes have answered, or if the time for the optional ones has passed.
             let Some((node, answer)) = next else { break };
             well_and_pending.remove(&node);
             match answer {
@@ -92,7 +96,7 @@ impl Inner {
             }
         }
         answers.sort_by_key(|(node, _)| *node);
-        let error = if are_enough(voters, &answers) { None } else { Some(too_few("answered", voters, &errors)) };
+        let error = if are_enough(voters, &answers) { None } else { Some(too_few_error("answered", voters, &errors)) };
         Gathered { answers, error }
     }
 }

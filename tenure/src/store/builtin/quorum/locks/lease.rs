@@ -14,6 +14,10 @@
 //! a caller who asks for a release removes a lease from a node.
 //!
 //! While the members change, the old ones vouch, because the new ones have not heard of earlier leases.
+//!
+//! A *guard* is a hold that only this process can renew and release. A *ticket* is the secret text with which any process can do so
+//! for a lease. A node *has a vote* once it has kept its data for so long that it cannot have forgotten a hold. A node is *well* if
+//! it has answered since it last failed. A request has an id of its own for each *attempt* at a node.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,7 +35,7 @@ use crate::base::key::Key;
 use crate::record::{Acquire, Entry, Micros, Op, Outcome, Permits, Renew, Reply, RequestId, Role};
 use crate::store::builtin::quorum::Inner;
 use crate::store::builtin::quorum::members::View;
-use crate::store::builtin::quorum::node::{too_few, with_reasons};
+use crate::store::builtin::quorum::node::{error_with_reasons, too_few_error};
 use crate::store::builtin::quorum::voters::Voters;
 use crate::store::shared::Snapshot;
 
@@ -39,8 +43,8 @@ use crate::store::shared::Snapshot;
 pub(super) struct Survey {
     /// The members that were asked.
     pub(crate) view: Arc<View>,
-    /// The nodes that vouch.
-    vouchers: Voters,
+    /// The nodes whose answers decide whether the hold lasts.
+    vouching_nodes: Voters,
     /// By the number of each node that answered.
     pub(super) answers: BTreeMap<usize, AtNode>,
     errors: Vec<(usize, Error)>,
@@ -84,20 +88,27 @@ pub(super) enum Vouched {
 
 impl Survey {
     pub(super) fn verdict(&self) -> Verdict {
-        self.verdict_of(&self.vouchers)
+        self.verdict_of(&self.vouching_nodes)
     }
 
+    /// Whether the hold lasts, if those voters decide.
     fn verdict_of(&self, voters: &Voters) -> Verdict {
         let counted_answer = |node: usize| self.answers.get(&node).filter(|at_node| at_node.has_vote);
-        if let Some(left) = voters.agreed_value(|node| counted_answer(node)?.left) {
+        let time_left_at = |node: usize| counted_answer(node)?.left;
+        // This is the longest time for which enough nodes hold the lock.
+        if let Some(left) = voters.agreed_value(time_left_at) {
             return Verdict::Lasts(Duration::from_micros(left));
         }
-        // A node without a vote may have forgotten the lease. That makes no difference if no other node has it either.
+        // If every node has answered that it lacks the lease, it has ended. That is so even if some of them have no vote.
         let is_nowhere = voters.nodes().iter().all(|node| self.lacks(*node));
         if is_nowhere {
             return Verdict::Ended;
         }
-        let may_hold = |node: usize| counted_answer(node).is_none_or(AtNode::holds);
+        let may_hold = |node: usize| match counted_answer(node) {
+            Some(at_node) => at_node.holds(),
+            // The node did not answer, or it has no vote and may have forgotten the lease.
+            None => true,
+        };
         if voters.agree(may_hold) { Verdict::Unknown } else { Verdict::Ended }
     }
 
@@ -112,14 +123,15 @@ impl Survey {
         }
     }
 
-    /// Corrects the survey by the answers to a release, which are later. The verdict then says whether the hold lasted until the
-    /// release.
+    /// Corrects the survey by the answers to a release that was sent after it. The verdict then says whether the hold lasted until
+    /// the release. `votes` has the answer of each node, with the role that the request had there.
     pub(super) fn update_after_release(&mut self, votes: &[Vote]) {
         let had_ended = self.verdict() == Verdict::Ended;
         for (node, at_node) in &mut self.answers {
             match votes[*node].former_role() {
-                // The node has got a copy since the survey. Nobody knows for how long, so no time is assumed.
+                // The node lacked the lease in the survey, and has got a copy since. Its time is unknown, so it counts as zero.
                 Some(Role::Holder) if !at_node.holds() => at_node.left = Some(0),
+                // The node had the lease both times.
                 Some(Role::Holder) => {}
                 // The hold has expired since, or somebody else has released it.
                 Some(_) => at_node.left = None,
@@ -128,7 +140,8 @@ impl Survey {
             }
         }
         if !had_ended {
-            // A node that lacked the lease may have got a copy since. If it did not answer the release, it counts as unknown.
+            // A node that lacked the lease and did not answer the release may have got a copy in between. Its answer in the survey
+            // is removed, so that it counts as unknown.
             self.answers.retain(|node, at_node| at_node.holds() || votes[*node].former_role().is_some());
         }
     }
@@ -175,13 +188,13 @@ impl Inner {
 
     /// Waits a moment until the nodes that lacked a hold at its grant or renewal were sent a copy.
     pub(super) async fn await_first_copies(&self, id: RequestId) {
-        let (first_copies, held_until) = match self.requests.lock().get(id) {
-            Some(request) => (request.first_copies.take(), request.held_until),
+        let (first_copies_sent, held_until) = match self.requests.lock().get(id) {
+            Some(request) => (request.first_copies_sent.take(), request.held_until),
             None => return,
         };
-        if let Some(first_copies) = first_copies {
+        if let Some(first_copies_sent) = first_copies_sent {
             let limit = self.limit_for_optional_nodes(held_until - self.env.now());
-            self.env.timeout(limit, first_copies).await;
+            self.env.timeout(limit, first_copies_sent).await;
         }
     }
 
@@ -191,6 +204,8 @@ impl Inner {
     }
 
     /// Asks the nodes whether a hold lasts, and fails if too few can say. `fence` is the one that the caller has.
+    ///
+    /// If the hold lasts, this may record that fence as the granted one. If a guard's hold has ended, this releases what is left.
     pub(super) async fn vouch(self: &Arc<Self>, key: &Key, id: RequestId, fence: u64) -> Result<Vouched> {
         let survey = self.survey(key, id).await?;
         match survey.verdict() {
@@ -199,8 +214,8 @@ impl Inner {
                 Ok(Vouched::Lasts(survey.view))
             }
             Verdict::Ended => {
-                // Only what is left of a guard is released. What is left of a lease has to expire: a copy that is still under way may
-                // give it a majority again, and a release from here would then end a lease that somebody has just extended.
+                // The rest of a guard's hold is released at the nodes. The rest of a lease must expire by itself instead: a copy that
+                // is still under way may give it a majority again, and a release would then end a lease that somebody has extended.
                 let is_guard = self.requests.lock().get(id).is_some_and(|request| !request.is_lease);
                 if is_guard {
                     self.requests.lock().mark_over(id);
@@ -212,7 +227,7 @@ impl Inner {
             }
             Verdict::Unknown => {
                 let what = "too few nodes of the quorum can say whether the lock is still held. Try again when more of them are up";
-                Err(with_reasons(what, &self.doubts(&survey)))
+                Err(error_with_reasons(what, &self.doubts(&survey)))
             }
         }
     }
@@ -222,8 +237,8 @@ impl Inner {
         let mut requests = self.requests.lock();
         let Some(request) = requests.get(id) else { return };
         let a_node_has_it = survey.entries().any(|entry| entry.fence == fence);
-        // A node that got its copy after other grants has the lease under a later fence. In time that may be true of all nodes.
-        // So a process that knows no fence yet also believes one that is earlier than that of a node.
+        // A node that got its copy after other grants has the lease under a later fence, and in time that may be true of all nodes.
+        // So a caller's fence that is earlier than a node's is plausible too, unless this process knows the granted fence already.
         let a_node_has_later_one = survey.entries().any(|entry| entry.fence > fence);
         let may_be_original = a_node_has_later_one && !request.is_granted();
         if a_node_has_it || may_be_original {
@@ -252,7 +267,8 @@ impl Inner {
         id: RequestId,
         lacking: &[usize],
     ) -> Option<Duration> {
-        let reads = lacking.iter().map(|node| self.record_at(*node, key));
+        // These reads only test whether a node is up. If none is, the survey is not worth making.
+        let reads = lacking.iter().map(|node| self.read_record_at(*node, key));
         let any_is_up = join_all(reads).await.iter().any(Result::is_ok);
         if !any_is_up {
             return None;
@@ -261,6 +277,7 @@ impl Inner {
         let verdict = self.survey_once(key, id).await.ok()?.verdict();
         let Verdict::Lasts(left) = verdict else { return None };
         let elapsed = self.env.now() - asked_at;
+        // The lease has aged during the survey. The result is `None` if it may have expired meanwhile.
         left.checked_sub(elapsed)
     }
 
@@ -282,21 +299,24 @@ impl Inner {
         Ok(second)
     }
 
-    /// Reads each node once. That can show that a lease lasts, but not that it has ended.
+    /// Reads each node once, and records the answers in the request. That can show that a lease lasts, but not that it has ended.
     async fn survey_once(self: &Arc<Self>, key: &Key, id: RequestId) -> Result<Survey> {
         let mut view = self.fresh_view().await?;
         loop {
             let survey = self.read_entries(view, key, id).await;
-            // The change may have ended without this client knowing. Others then renew and release the lease without the old members.
+            // This client believes that the members are changing, and the old and the new ones do not both vouch for the hold. The
+            // change may have ended already, so that others renew and release the lease without the old members. So read the
+            // members again, and start over if they differ.
             if survey.view.is_changing() && !self.lasts_in_both_groups(key, &survey) {
                 view = self.read_members().await?;
                 if view.membership != survey.view.membership {
                     continue;
                 }
             }
-            let needed = self.mutex_voters(&survey.view, key).before_change();
+            // At least as many of the old members must answer as a mutex needs.
+            let needed = self.mutex_voters(&survey.view, key).only_old_members();
             if !survey.is_answered_by(&needed) {
-                return Err(too_few("answered", &needed, &survey.errors));
+                return Err(too_few_error("answered", &needed, &survey.errors));
             }
             self.record_survey(id, &survey);
             return Ok(survey);
@@ -313,17 +333,19 @@ impl Inner {
     async fn read_entries(&self, view: Arc<View>, key: &Key, id: RequestId) -> Survey {
         let permits = self.requests.lock().permits_of(id);
         let voters = self.voters(&view, key, permits);
+        // A node that failed lately gets no requests for a while. A holder cannot wait for that if the other nodes are too few.
         self.end_rests_if_needed(&voters);
         let mut unanswered = voters.nodes();
-        let read = |node: usize| async move { (node, self.readable_record_at(node, key, id).await) };
+        let read = |node: usize| async move { (node, self.read_or_repair_record_at(node, key, id).await) };
         let mut pending: FuturesUnordered<_> = unanswered.iter().copied().map(read).collect();
         let mut survey =
-            Survey { view, vouchers: voters.before_change(), answers: BTreeMap::new(), errors: Vec::new() };
+            Survey { view, vouching_nodes: voters.only_old_members(), answers: BTreeMap::new(), errors: Vec::new() };
         loop {
             let answer = match self.limit_for_next_answer(&survey, &voters, &unanswered) {
                 Some(limit) => self.env.timeout(limit, pending.next()).await.flatten(),
                 None => pending.next().await,
             };
+            // There is no answer if all nodes have answered, or if the limit has passed.
             let Some((node, snapshot)) = answer else { return survey };
             unanswered.retain(|other| *other != node);
             match snapshot {
@@ -333,18 +355,20 @@ impl Inner {
                 Err(error) => survey.errors.push((node, error)),
             }
             // The answer may show that the lock is a semaphore, for which more nodes have to vouch.
-            survey.vouchers = self.voters(&survey.view, key, survey.permits()).before_change();
+            survey.vouching_nodes = self.voters(&survey.view, key, survey.permits()).only_old_members();
         }
     }
 
-    /// How long a survey waits for one of the `unanswered` nodes. With `None` it waits for as long as those nodes may take.
+    /// How long a survey waits for one of the `unanswered` nodes. `None` means no limit beyond each node's own time limit.
     fn limit_for_next_answer(&self, survey: &Survey, voters: &Voters, unanswered: &[usize]) -> Option<Duration> {
         let verdict = survey.verdict();
-        if verdict == Verdict::Unknown || !survey.is_answered_by(voters) {
+        let needs_more_answers = verdict == Verdict::Unknown || !survey.is_answered_by(voters);
+        if needs_more_answers {
             return None;
         }
         let all_failed_lately = unanswered.iter().all(|node| !self.node(*node).is_well());
         if all_failed_lately {
+            // Those nodes are probably still down, so they get only a few milliseconds.
             return Some(SLOW);
         }
         match verdict {
@@ -353,13 +377,16 @@ impl Inner {
         }
     }
 
-    /// Reads a record at one node. After an older `tenure migrate`, Postgres cannot read a lock with several holders until the
-    /// lock's next operation. In that case this sends a renewal that changes nothing, and reads again.
-    async fn readable_record_at(&self, node: usize, key: &Key, id: RequestId) -> Result<Snapshot> {
-        match self.record_at(node, key).await {
+    /// Reads a record at one node, and repairs it first if the node reports it as `Missing`.
+    ///
+    /// That happens with a Postgres node that an older version of `tenure migrate` has set up: it cannot read a lock with several
+    /// holders until the lock's next operation. So this sends a renewal, and reads again. A renewal never shortens a hold, so one
+    /// for a microsecond changes nothing.
+    async fn read_or_repair_record_at(&self, node: usize, key: &Key, id: RequestId) -> Result<Snapshot> {
+        match self.read_record_at(node, key).await {
             Err(error) if error.kind() == ErrorKind::Missing => {
                 self.apply_at(node, key, &Op::Renew(Renew::new(id, Duration::from_micros(1)))).await?;
-                self.record_at(node, key).await
+                self.read_record_at(node, key).await
             }
             read => read,
         }
@@ -370,6 +397,7 @@ impl Inner {
         let Snapshot { record, now } = snapshot;
         let is_of_request = |entry: &Entry| entry.id.without_attempt() == id.without_attempt();
         let mut entries: Vec<Entry> = record.holders.into_iter().chain(record.queue).filter(is_of_request).collect();
+        // Sort by the number of the attempt. Only the latest attempt says whether the node holds the lock for the request.
         entries.sort_by_key(|entry| entry.id.attempts_after(id));
         let left = match entries.last() {
             Some(latest) if !is_waiter(latest) => Some(latest.until.saturating_sub(now)),
@@ -378,10 +406,11 @@ impl Inner {
         AtNode { entries, left, has_vote: self.has_vote(node, now), permits: record.limit, now }
     }
 
-    /// Records what a request asked for, and its id at each node. Other processes may have made it, or asked nodes for it.
+    /// Records in the state of a request what the survey has found: its attempt at each node, and what it asked for. Other
+    /// processes may have made the request, or sent it to further nodes. A request from another process counts as a lease.
     fn record_survey(&self, id: RequestId, survey: &Survey) {
         let mut requests = self.requests.lock();
-        let request = requests.entry(id, self.env.now(), self.longest_ttl);
+        let request = requests.get_or_add(id, self.env.now(), self.longest_ttl);
         let is_from_another_process = request.acquire.is_none();
         if is_from_another_process {
             request.is_lease = true;
@@ -407,6 +436,7 @@ impl Inner {
                     owner_limit: u32::MAX,
                     retention: self.retention,
                     meta: entry.meta.clone(),
+                    // Each copy fills in the granted fence.
                     fence: 0,
                 });
             }

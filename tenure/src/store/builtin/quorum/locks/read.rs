@@ -1,4 +1,7 @@
 //! Reading a quorum: a lock as a majority has it, all names, and how the nodes are.
+//!
+//! The *voters* of a key are the nodes that decide about it. Each node has its own clock, so all times in a result are converted to
+//! the *agreed clock*, which is the median of the nodes' clocks. A request has an id of its own for each *attempt* at a node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,7 +16,7 @@ use crate::base::key::Key;
 use crate::record::{Entry, Micros, Permits, Record, RequestId};
 use crate::store::builtin::quorum::members::View;
 use crate::store::builtin::quorum::members::stored::is_reserved;
-use crate::store::builtin::quorum::node::too_few;
+use crate::store::builtin::quorum::node::too_few_error;
 use crate::store::builtin::quorum::voters::Voters;
 use crate::store::builtin::quorum::{Inner, Quorum};
 use crate::store::shared::{Snapshot, Store};
@@ -101,7 +104,7 @@ impl Inner {
         Ok(self.merge(&view, key, &snapshots))
     }
 
-    /// Reads the keys that have the same nodes together. The results are in the order of the keys.
+    /// Reads many locks. Keys that have the same nodes are read in one batch. The results are in the order of the keys.
     pub(crate) async fn read_many(&self, keys: &[Key]) -> Vec<Result<Snapshot>> {
         let view = self.view();
         let mut indices_by_nodes: BTreeMap<Vec<usize>, Vec<usize>> = BTreeMap::new();
@@ -116,6 +119,7 @@ impl Inner {
             reads.push(self.read_batch(&view, batch));
         }
         let results_of_batches = join_all(reads).await;
+        // Bring the results back into the order of the keys.
         let mut results_by_index = BTreeMap::new();
         for (indices, results) in batches.into_iter().zip(results_of_batches) {
             results_by_index.extend(indices.into_iter().zip(results));
@@ -128,6 +132,7 @@ impl Inner {
         let keys = keys.as_slice();
         let voters = self.mutex_voters(view, &keys[0]);
         let read = |store| read_many_at(store, keys);
+        // For each node that answered, this has its number and an iterator over its results.
         let mut answers = match self.gather(&voters, |node| self.query_replica(node, SCAN_TIMEOUT, read)).await {
             Ok(answers) => answers,
             Err(error) => return vec![Err(error); keys.len()],
@@ -147,13 +152,14 @@ impl Inner {
             if are_enough(&voters, &snapshots) {
                 results.push(Ok(self.merge(view, key, &snapshots)));
             } else {
-                results.push(Err(too_few("answered", &voters, &errors)));
+                results.push(Err(too_few_error("answered", &voters, &errors)));
             }
         }
         results
     }
 
-    /// The record as the nodes have it together: holders that a majority has, and every waiter.
+    /// Merges the records of the nodes into one. A request counts as a holder if enough nodes hold the lock for it. Every other
+    /// request that a node has counts as a waiter.
     fn merge(&self, view: &View, key: &Key, snapshots: &[(usize, Snapshot)]) -> Snapshot {
         let now = self.agreed_clock(snapshots.iter().map(|(_, snapshot)| snapshot.now));
         let mut merged = Record::default();
@@ -163,13 +169,15 @@ impl Inner {
             let record = &snapshot.record;
             let clocks = Clocks { of_node: snapshot.now, agreed: now };
             merged.fence = merged.fence.max(record.fence);
-            // A lock that nobody has used has no expiry.
+            // Zero is no time: it means that nobody has used the lock at this node.
             if record.expires != 0 {
                 merged.expires = merged.expires.max(clocks.to_agreed(record.expires));
             }
+            // The limit is the lock's number of permits. It only means something while the record has holders or waiters.
             if !record.is_empty() {
                 merged.limit = record.limit;
             }
+            // The nodes may have different attempts of the same request, so the maps use the id without the attempt.
             for entry in &record.holders {
                 let holder = HolderAtNode { node: *node, entry, clocks };
                 holders.entry(entry.id.without_attempt()).or_default().push(holder);
@@ -179,9 +187,10 @@ impl Inner {
             }
         }
 
+        // The limit is still zero if no node has a request. Then the lock counts as a mutex, whose limit is `Permits::ALL`.
         let permits = if merged.limit == 0 { Permits::ALL } else { merged.limit };
         // While the members change, only the old ones know all holds.
-        let voters = self.voters(view, key, permits).before_change();
+        let voters = self.voters(view, key, permits).only_old_members();
         for (id, copies) in holders {
             // A node that got the hold later may have it under a later fence, so the earliest fence is the granted one.
             let Some(original) = copies.iter().min_by_key(|copy| copy.entry.fence) else { continue };
@@ -231,23 +240,34 @@ async fn read_many_at(store: Arc<dyn Store>, keys: &[Key]) -> Result<std::vec::I
     Ok(results.into_iter())
 }
 
-/// The `original` entry of a holder, with the times for which enough nodes have its `copies`. Returns `None` if too few have one.
+/// Returns the `original` entry of a holder, with the start and the expiry that enough nodes agree on. `copies` are the entries
+/// of that holder at all nodes that have one. Returns `None` if too few nodes have one.
 fn agreed_holder(
     voters: &Voters,
     snapshots: &[(usize, Snapshot)],
     original: &HolderAtNode<'_>,
     copies: &[HolderAtNode<'_>],
 ) -> Option<Entry> {
-    let agreed_time = |time_of: fn(&HolderAtNode<'_>) -> Micros| {
-        voters.agreed_value(|node| match copies.iter().find(|copy| copy.node == node) {
-            Some(copy) => Some(time_of(copy)),
+    // Measures a duration at one node, or returns `None` if that node does not have the hold.
+    let duration_at = |node: usize, measure: fn(&HolderAtNode<'_>) -> Micros| {
+        match copies.iter().find(|copy| copy.node == node) {
+            Some(copy) => Some(measure(copy)),
             None if has_answered(node, snapshots) => None,
             // A node that did not answer may have the hold as well, and for any time.
             None => Some(Micros::MAX),
-        })
+        }
     };
-    let left = agreed_time(|copy| copy.entry.until.saturating_sub(copy.clocks.of_node))?;
-    let held_for = agreed_time(|copy| copy.clocks.of_node.saturating_sub(copy.entry.since))?;
+    // `agreed_value` returns the longest duration that enough nodes reach.
+    let left = voters.agreed_value(|node| duration_at(node, time_left_at_node))?;
+    let held_for = voters.agreed_value(|node| duration_at(node, time_held_at_node))?;
     let now = original.clocks.agreed;
     Some(Entry { since: now.saturating_sub(held_for), until: now.saturating_add(left), ..original.entry.clone() })
+}
+
+fn time_left_at_node(holder: &HolderAtNode<'_>) -> Micros {
+    holder.entry.until.saturating_sub(holder.clocks.of_node)
+}
+
+fn time_held_at_node(holder: &HolderAtNode<'_>) -> Micros {
+    holder.clocks.of_node.saturating_sub(holder.entry.since)
 }

@@ -1,4 +1,9 @@
 //! Releasing a request at the nodes. If other processes may have worked on it, `lease.rs` first finds out what each node has.
+//!
+//! A *lease* is a hold that other processes may renew and release too. They also send *copies* of it to the nodes that lack it. A
+//! *survey* reads what each node has of a request, and its *verdict* says whether the hold lasts. A request has an id of its own
+//! for each *attempt* at a node. A *tombstone* makes a node refuse a released id for a while. The *voters* are the nodes that
+//! decide about the lock. A node is *well* if it has answered since it last failed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,7 +12,7 @@ use futures_util::future::join;
 
 use super::ask::SLOW;
 use super::lease::{Survey, Verdict};
-use super::requests::{Request, State, longest_ttl_of};
+use super::requests::{Request, State, longest_stay_of};
 use super::votes::{Vote, waiter_or_none};
 use crate::base::env::Moment;
 use crate::base::error::{ErrorKind, Result};
@@ -15,7 +20,7 @@ use crate::base::key::Key;
 use crate::record::{Op, Outcome, Release, Reply, Role};
 use crate::store::builtin::quorum::Inner;
 use crate::store::builtin::quorum::members::READ_AGAIN;
-use crate::store::builtin::quorum::node::{Trust, with_reasons};
+use crate::store::builtin::quorum::node::{Trust, error_with_reasons};
 use crate::store::builtin::quorum::voters::Voters;
 
 /// A release, and what this process knows about its request.
@@ -50,12 +55,14 @@ impl Tally {
     /// Whether enough nodes are ready to grant the lock to the next request.
     fn can_grant_next(&self, is_well: impl Fn(usize) -> bool) -> bool {
         self.voters.agree(|node| match self.votes[node] {
+            // The node has confirmed the release.
             vote @ Vote::No(_) => {
-                // If the release has overtaken the acquisition, that still takes the lock at this node for a moment.
+                // If it did not know the request, the release may have overtaken the acquisition. That acquisition then still takes
+                // the lock at this node for a moment.
                 let may_have_overtaken = self.still_acquiring.contains(&node) && vote.former_role() == Some(Role::None);
                 !may_have_overtaken
             }
-            // A node that never had the request is free, but cannot grant the lock if it is down.
+            // The node has not confirmed a release. It is free only if it needed none, and it must be up to grant the lock.
             _ => !self.asked.contains(&node) && is_well(node),
         })
     }
@@ -67,24 +74,29 @@ impl Tally {
             Vote::Failed | Vote::Pending => self.was_held && self.asked.contains(&node),
             vote => vote.former_role() == Some(Role::Holder),
         };
-        if self.voters.before_change().agree(was_holder) { Role::Holder } else { waiter_or_none(&self.votes) }
+        if self.voters.only_old_members().agree(was_holder) { Role::Holder } else { waiter_or_none(&self.votes) }
     }
 }
 
 impl Inner {
+    /// Releases a request at the nodes. The reply says which role the request had until then.
+    ///
+    /// If this process knows all nodes that have the request, it releases it there at once. Otherwise it surveys the nodes first.
     pub(crate) async fn release(self: &Arc<Self>, key: &Key, op: &Release) -> Result<Reply> {
-        // A request that this process does not know counts as a lease.
+        // These values hold if this process does not know the request. It may then be the lease of another process, and it was
+        // granted if the caller has a fence for it.
         let mut is_lease = true;
         let mut is_holder = op.fence > 0;
         let mut knows_its_nodes = false;
         if let Some(request) = self.requests.lock().get(op.id) {
             if request.is_unsent {
+                // No node has the request. Marking it as over keeps it from being sent. No store has answered, so the time is zero.
                 request.is_over = true;
                 return Ok(Reply { outcome: Outcome::NotHeld { was: Role::None }, now: 0 });
             }
             is_lease = request.is_lease;
             is_holder = is_holder || request.is_granted();
-            knows_its_nodes = !request.nodes().is_empty();
+            knows_its_nodes = !request.nodes_that_may_have_it().is_empty();
         }
         if knows_its_nodes && !is_lease {
             let (reply, _) = self.release_at_all(Target { key, op, is_holder, survey: None }).await?;
@@ -96,14 +108,16 @@ impl Inner {
             let _ = self.read_members_if_older_than(READ_AGAIN).await;
         }
         let mut survey = self.survey(key, op.id).await?;
-        let earlier_attempts = self.send(key, releases_of_earlier_attempts(&survey, op)).all_answers();
+        // The survey may have found several attempts at a node. The earlier ones are released at the same time as the latest.
+        let releasing_earlier_attempts = self.send(key, releases_of_earlier_attempts(&survey, op)).all_answers();
         let target = Target { key, op, is_holder, survey: Some(&survey) };
-        let (_, released) = join(earlier_attempts, self.release_at_all(target)).await;
+        let (_, released) = join(releasing_earlier_attempts, self.release_at_all(target)).await;
         let (reply, votes) = released?;
         survey.update_after_release(&votes);
+        // The reply has to say whether the lease lasted until now. If the nodes cannot tell, the call fails although it has released.
         if is_lease && survey.verdict() == Verdict::Unknown {
             let what = "the lock is released, but too few nodes of the quorum can say whether it was held until now";
-            return Err(with_reasons(what, &self.doubts(&survey)).with_kind(ErrorKind::NoReply));
+            return Err(error_with_reasons(what, &self.doubts(&survey)).with_kind(ErrorKind::NoReply));
         }
         Ok(Reply { outcome: Outcome::NotHeld { was: survey.role() }, ..reply })
     }
@@ -115,24 +129,27 @@ impl Inner {
         let permits = self.requests.lock().permits_of(op.id);
         let voters = self.voters(&view, key, permits);
         if target.is_holder {
+            // A node that failed lately gets no requests for a while. A holder cannot wait for that if the other nodes are too few.
             self.end_rests_if_needed(&voters);
         }
-        let (ops, mut tally) = self.prepare_release(target, voters);
+        let (ops, mut tally) = self.end_request_and_plan_releases(target, voters);
         let mut pending = self.send_releases(key, ops);
         tally.votes = vec![Vote::Pending; self.node_count()];
 
         let mut last_reply = None;
         let mut errors = Vec::new();
         loop {
-            // The next request should find the lock free at every node. But once enough nodes are free, nobody waits for a slow one.
+            // The next request should find the lock free at every node, so this waits for all answers. But once enough nodes are
+            // free, the others get only the few milliseconds of `SLOW`. One reply is always needed, to make the result from.
             let has_enough_answers = last_reply.is_some() && tally.can_grant_next(|node| self.node(node).is_well());
             let answer = if has_enough_answers {
                 self.env.timeout(SLOW, pending.next()).await.flatten()
             } else {
                 pending.next().await
             };
+            // There is no answer if all nodes have answered, or if the rest is too slow.
             let Some((node, reply)) = answer else { break };
-            // Trust only matters for a grant, and a release gets none.
+            // `Vote::of` asks how far the node is trusted only if the reply is a grant. A release gets none, so any value will do.
             tally.votes[node] = Vote::of(&reply, |_| Trust::Full);
             match reply {
                 Ok(reply) => last_reply = Some(reply),
@@ -140,6 +157,7 @@ impl Inner {
             }
         }
 
+        // The release has also succeeded if too few nodes have confirmed it, but none has failed.
         let has_succeeded = tally.is_released() || errors.is_empty();
         match last_reply {
             Some(reply) if has_succeeded => {
@@ -149,23 +167,25 @@ impl Inner {
             }
             _ => {
                 let what = "too few nodes of the quorum answered to a release";
-                Err(with_reasons(what, &errors).with_kind(ErrorKind::NoReply))
+                Err(error_with_reasons(what, &errors).with_kind(ErrorKind::NoReply))
             }
         }
     }
 
     /// Records that the request is over. Returns the release for each node that may have it, and a tally without votes.
-    fn prepare_release(&self, target: Target<'_>, voters: Voters) -> (Vec<(usize, Op)>, Tally) {
+    fn end_request_and_plan_releases(&self, target: Target<'_>, voters: Voters) -> (Vec<(usize, Op)>, Tally) {
         let op = target.op;
         let mut requests = self.requests.lock();
         let now = self.env.now();
-        let request = requests.entry(op.id, now, self.longest_ttl.max(op.tombstone));
+        let request = requests.get_or_add(op.id, now, self.longest_ttl.max(op.tombstone));
         request.is_over = true;
 
-        let mut asked = request.nodes();
-        // If another process may have made the request, this one does not know all nodes that have it.
+        let mut asked = request.nodes_that_may_have_it();
+        // `held_until` is zero unless this process has seen a grant. Without one, or after a survey, another process may have sent
+        // the request to nodes that this one does not know of.
         let was_granted_here = request.held_until != Moment::default();
         let may_be_at_any_node = target.survey.is_some() || !was_granted_here;
+        // The caller asks for tombstones if an acquisition may still be on its way, so every node needs one.
         let wants_tombstones = !op.tombstone.is_zero();
         if may_be_at_any_node || wants_tombstones {
             asked.extend(voters.nodes());
@@ -173,6 +193,7 @@ impl Inner {
             asked.dedup();
         }
 
+        // Without a survey the request is no lease.
         let lease_left = target.survey.map_or(Duration::ZERO, Survey::longest_left);
         let release_at = |node: usize| Release {
             id: request.id_at(node),
@@ -190,10 +211,11 @@ impl Inner {
     fn tombstone_at(&self, node: usize, request: &Request, lease_left: Duration) -> Duration {
         if request.may_arrive(node) {
             // An operation of this process got no answer.
-            let longest_ttl = request.acquire.as_ref().map_or(self.longest_ttl, longest_ttl_of);
+            let longest_ttl = request.acquire.as_ref().map_or(self.longest_ttl, longest_stay_of);
             longest_ttl.max(lease_left)
         } else if request.state(node) == State::Holder {
-            // The node has the lease. So another process only sends it a copy if its renewal meets this release.
+            // The node has the lease. So another process only sends it a copy if that process renews the lease at the same time as
+            // this release, and a few time limits of a node cover that.
             lease_left.min(4 * self.node_timeout)
         } else {
             // The node lacks the lease. So another process may be sending it copies for as long as the lease would have lasted.

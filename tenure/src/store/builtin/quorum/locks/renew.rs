@@ -2,6 +2,10 @@
 //!
 //! A hold is *certain* if this process knows that it has not expired, and nobody else can release it. One node that has such a hold
 //! is enough to restore it at the others. For any other hold, a majority has to vouch.
+//!
+//! A *lease* is a hold that any process with its ticket may renew and release. Nodes *vouch* for a hold by answering that they still
+//! have it. A *copy* is an acquisition that gives a granted hold to a node that lacks it. The *voters* are the nodes that decide
+//! about the lock. A node *has a vote* once it has kept its data for so long that it cannot have forgotten a hold.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +19,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
 use crate::record::{Op, Outcome, Renew, Reply, RequestId, micros};
 use crate::store::builtin::quorum::Inner;
-use crate::store::builtin::quorum::node::{Trust, with_reasons};
+use crate::store::builtin::quorum::node::{Trust, error_with_reasons};
 use crate::store::builtin::quorum::voters::Voters;
 
 /// How often a renewal sends copies to the nodes that lack a certain hold. The client repeats such a renewal if it fails.
@@ -41,18 +45,21 @@ struct Renewal<'a> {
 }
 
 impl Renewal<'_> {
-    /// The common grant of the nodes that hold the lock under its fence, if they are enough.
+    /// The common grant of the nodes that hold the lock under the hold's fence, if they are enough.
     fn agreed_grant(&self) -> Option<Grant> {
         let Some(own_fence) = self.own_fence() else {
-            // This process does not know the fence, so the nodes have to agree on one.
-            return self.votes.iter().filter_map(Vote::fence).find_map(|candidate| {
-                let counts = |fence, trust: Trust| trust.has_vote() && fence == candidate;
-                common_grant(&self.voters, &self.votes, candidate, counts)
-            });
+            // This process does not know the fence, so it tries each fence that a node has answered with.
+            return self.votes.iter().filter_map(Vote::fence).find_map(|candidate| self.grant_under_exactly(candidate));
         };
         // A later fence counts too. A node has one if it had granted the lock to others before it got its copy of the hold.
         let counts = |fence, trust: Trust| trust.has_vote() && fence >= own_fence;
         common_grant(&self.voters, &self.votes, own_fence, counts)
+    }
+
+    /// The common grant of the nodes that hold the lock under this very fence, if they are enough.
+    fn grant_under_exactly(&self, candidate: u64) -> Option<Grant> {
+        let counts = |fence, trust: Trust| trust.has_vote() && fence == candidate;
+        common_grant(&self.voters, &self.votes, candidate, counts)
     }
 
     /// The fence of the hold, if this process knows it. The client may name a later fence than the granted one, after it has passed
@@ -77,29 +84,34 @@ impl Renewal<'_> {
     /// The reply that the hold has ended, if so many nodes lack it that the others are too few.
     fn reply_if_ended(&self) -> Option<Reply> {
         let may_hold = |node: usize| match self.votes[node] {
-            // A copy that waits in the node's queue may still be granted.
+            // The node does not hold the lock. But it may have a copy in its queue, which it can still grant. Without a granted
+            // fence, a queued entry is no copy, but a request that still waits.
             vote @ Vote::No(_) => self.granted_fence.is_some() && vote.is_queued(),
             Vote::Pending | Vote::Yes { .. } | Vote::Failed => true,
         };
         if self.voters.agree(may_hold) {
             return None;
         }
+        // Any node's refusal supplies the time for the reply.
         let refusal = self.votes.iter().find_map(Vote::refusal)?;
         Some(Reply { outcome: Outcome::NotHeld { was: waiter_or_none(&self.votes) }, ..refusal })
     }
 }
 
 impl Inner {
+    /// Renews a hold at its nodes. If too few of them still have it, this tries to restore it at the others.
     pub(crate) async fn renew(self: &Arc<Self>, key: &Key, op: &Renew) -> Result<Reply> {
         self.check_ttl(op.ttl)?;
-        // The members may have to be read first, which needs a majority.
+        // `fresh_view` may have to read the members from a majority. A node that failed lately gets no requests for a while, but a
+        // holder cannot wait for that rest to end if the other nodes are too few.
         self.end_rests_if_needed(&self.view().majority());
         let mut view = self.fresh_view().await?;
-        self.store_options(&view).await?;
+        self.check_or_store_options(&view).await?;
         let is_certain = self.is_certain(op.id);
         if !is_certain {
             match self.vouch(key, op.id, op.fence).await? {
-                Vouched::Lasts(members) => view = members,
+                // The renewal goes to the members that have vouched, which may be newer than `view`.
+                Vouched::Lasts(vouching_view) => view = vouching_view,
                 Vouched::Ended(reply) => return Ok(reply),
             }
         }
@@ -108,7 +120,7 @@ impl Inner {
         let voters = self.voters_for_grant(&view, key, permits);
         let sent = self.env.now();
         self.end_rests_if_needed(&voters);
-        let (ops, granted_fence) = self.prepare_renewal(op, &voters);
+        let (ops, granted_fence) = self.raise_ttl_and_plan_renewals(op, &voters);
         let mut pending = self.send(key, ops);
         let votes = vec![Vote::Pending; self.node_count()];
         let mut renewal = Renewal { key, op, voters, is_certain, sent, granted_fence, votes, errors: Vec::new() };
@@ -116,8 +128,8 @@ impl Inner {
         let mut grant = self.await_renewal(&mut renewal, &mut pending).await;
         if grant.is_none() {
             // While the members change, only the old ones can vouch for a hold.
-            let vouchers = self.voters(&view, key, permits).before_change();
-            grant = self.restore(&mut renewal, &vouchers).await;
+            let vouching_nodes = self.voters(&view, key, permits).only_old_members();
+            grant = self.restore(&mut renewal, &vouching_nodes).await;
         }
         match grant {
             Some(grant) => Ok(self.end_with_grant(&renewal, grant, pending).await),
@@ -130,11 +142,12 @@ impl Inner {
         self.requests.lock().get(id).is_some_and(|request| !request.is_lease && request.held_until > self.env.now())
     }
 
-    /// Returns the renewal for each voter, and the granted fence if this process knows it.
-    fn prepare_renewal(&self, op: &Renew, voters: &Voters) -> (Vec<(usize, Op)>, Option<u64>) {
+    /// Raises the ttl that the request has stored to that of this renewal. Returns the operation for each voter, and the granted
+    /// fence if this process knows it.
+    fn raise_ttl_and_plan_renewals(&self, op: &Renew, voters: &Voters) -> (Vec<(usize, Op)>, Option<u64>) {
         let mut requests = self.requests.lock();
-        let request = requests.entry(op.id, self.env.now(), op.ttl);
-        // A copy that a node gets later may last as long as this renewal.
+        let request = requests.get_or_add(op.id, self.env.now(), op.ttl);
+        // The stored ttl says how long a node may keep the request. A copy that a node gets later may last as long as this renewal.
         if let Some(acquire) = &mut request.acquire {
             acquire.ttl = acquire.ttl.max(op.ttl);
         }
@@ -150,13 +163,14 @@ impl Inner {
         loop {
             let answer = match grant {
                 None => pending.next().await,
-                // The nodes hold the lock for longer than this renewal asks for. Further answers may show a still longer time, so
-                // they get a moment.
+                // Enough nodes have renewed the hold, and have it for longer than this renewal asks for, because a renewal never
+                // shortens a hold. Further answers may show a still longer time, so they get the few milliseconds of `SLOW`.
                 Some(grant) if grant.time_left() > renewal.op.ttl => {
                     self.env.timeout(SLOW, pending.next()).await.flatten()
                 }
                 Some(grant) => return Some(grant),
             };
+            // There is no answer if all nodes have answered, or if the rest is too slow.
             let Some((node, reply)) = answer else { return grant };
             renewal.votes[node] = self.vote_on_renewal(node, &reply);
             if let Err(error) = reply {
@@ -175,10 +189,11 @@ impl Inner {
     /// Copies the hold to the nodes that lack it, after too few have renewed it. Returns the grant once enough nodes have it.
     ///
     /// A copy must not bring back a hold that has ended. So unless the hold is certain, a copy lasts only for as long as enough of
-    /// the `vouchers` hold the lock.
-    async fn restore(self: &Arc<Self>, renewal: &mut Renewal<'_>, vouchers: &Voters) -> Option<Grant> {
+    /// the `vouching_nodes` hold the lock.
+    async fn restore(self: &Arc<Self>, renewal: &mut Renewal<'_>, vouching_nodes: &Voters) -> Option<Grant> {
         let op = renewal.op;
-        let vouched_for = common_time_left(vouchers, &renewal.votes, |_, trust| trust.has_vote()).unwrap_or(0);
+        // This is the time for which enough of those nodes hold the lock, under any fence. It is zero if too few hold it.
+        let vouched_for = common_time_left(vouching_nodes, &renewal.votes, |_, trust| trust.has_vote()).unwrap_or(0);
         let vouched_until = renewal.sent + Duration::from_micros(vouched_for);
         let attempts = if renewal.is_certain { ATTEMPTS_IF_CERTAIN } else { ATTEMPTS_IF_UNCERTAIN };
         for attempt in 0..attempts {
@@ -191,19 +206,21 @@ impl Inner {
                 break;
             }
             if attempt > 0 {
-                self.env.sleep(PAUSE.after(attempt).failed(&self.env)).await;
+                self.env.sleep(self.env.jitter(PAUSE.after(attempt).next_delay())).await;
             }
-            // The deadline of a hold that was certain may have passed by now.
+            // Check again whether the hold is certain, because its deadline may have passed since the renewal began.
             let ttl = if self.is_certain(op.id) {
+                // A renewal never shortens a hold, so the copy lasts at least as long as the hold does at any node.
                 op.ttl.max(Duration::from_micros(longest_left))
             } else {
+                // The difference is zero if that time has passed.
                 vouched_until - self.env.now()
             };
             if ttl.is_zero() {
                 break;
             }
             let copies = match self.requests.lock().get(op.id) {
-                Some(request) => request.copy_to(lacking, ttl),
+                Some(request) => request.begin_copies_at(lacking, ttl),
                 None => Vec::new(),
             };
             for (node, reply) in self.send(renewal.key, copies).all_answers().await {
@@ -216,17 +233,18 @@ impl Inner {
         None
     }
 
-    /// Records a renewal that enough nodes have granted, and returns the reply for the caller.
+    /// Records a renewal that enough nodes have granted, starts copying the hold to the other nodes, and returns the reply.
     async fn end_with_grant(self: &Arc<Self>, renewal: &Renewal<'_>, grant: Grant, pending: Pending) -> Reply {
         let id = renewal.op.id;
         if renewal.is_certain {
-            self.record_hold(renewal.key, id, grant, renewal.voters.nodes(), pending);
+            self.record_and_copy_hold(renewal.key, id, grant, renewal.voters.nodes(), pending);
         } else {
             // A lease may have ended at the first node while the last one answered, and a copy must not bring it back. So the
             // time for the copies counts from when the renewal was sent.
             let elapsed = micros(self.env.now() - renewal.sent);
             let shortened = Grant { left: grant.left.saturating_sub(elapsed), ..grant };
-            self.record_hold(renewal.key, id, shortened, renewal.voters.nodes(), pending);
+            self.record_and_copy_hold(renewal.key, id, shortened, renewal.voters.nodes(), pending);
+            // The process may end right after it has renewed a lease, so wait a moment until the copies were sent.
             self.await_first_copies(id).await;
         }
         grant.to_reply()
@@ -237,25 +255,27 @@ impl Inner {
         let Renewal { key, op, .. } = renewal;
         if renewal.is_certain {
             if let Some(reply) = renewal.reply_if_ended() {
-                // What the nodes still have of the hold is released.
+                // The hold has ended. What some nodes still have of it is released in the background.
                 self.requests.lock().mark_over(op.id);
                 self.give_up(key, op.id);
                 return Ok(reply);
             }
         } else {
-            // Other processes may be moving a lease between the nodes, so these votes do not prove that it has ended.
+            // Other processes may be copying a lease to nodes meanwhile, so the answers to this renewal do not prove that it has
+            // ended. `vouch` reads the nodes again to find that out.
             let vouched = self.vouch(key, op.id, op.fence).await?;
             if let Vouched::Ended(reply) = vouched {
                 return Ok(reply);
             }
         }
+        // The hold may still last, so the renewal fails, with a reason for each node that does not count.
         for (node, vote) in renewal.votes.iter().enumerate() {
             if let Some(objection) = self.why_not_counted(node, vote, renewal.granted_fence) {
                 renewal.errors.push(objection);
             }
         }
         let what = "too few nodes of the quorum could renew the lock";
-        Err(with_reasons(what, &renewal.errors).with_kind(ErrorKind::NoReply))
+        Err(error_with_reasons(what, &renewal.errors).with_kind(ErrorKind::NoReply))
     }
 
     /// Why the answer of a node to a renewal does not count; `None` if it counts, or the node gave none.
@@ -263,6 +283,7 @@ impl Inner {
         match vote {
             Vote::Yes { trust: Trust::NoVote, .. } => Some(self.no_vote_error(node)),
             Vote::Yes { grant, .. } => {
+                // If this process does not know the granted fence, the error names the fence of every node.
                 let counts = granted_fence.is_some_and(|granted_fence| grant.fence >= granted_fence);
                 if counts {
                     None

@@ -1,7 +1,9 @@
 //! What this process knows of each request: its state and its id at each node.
 //!
-//! A request has an id of its own for each attempt at a node; its first bytes count the attempts. After a release was sent to
-//! a node, the next attempt there has a new id. So a release that arrives late ends nothing newer.
+//! An *attempt* is one try of a request at one node. It has an id of its own, whose first bytes count the attempts. After a
+//! release was sent to a node, the next attempt there has a new id. So a release that arrives late ends nothing newer.
+//!
+//! The *home* of a request is the node in whose queue it waits. A *tombstone* makes a node refuse a released id for a while.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -40,27 +42,33 @@ struct Attempt {
 }
 
 impl Attempt {
+    /// Sets the state from the node's answer to that operation.
     fn record_outcome(&mut self, op: &Op, outcome: Outcome) {
         self.state = match (op, outcome) {
             (_, Outcome::Held { .. }) => State::Holder,
+            // A busy node queues the request only if it has a `queue_ttl`.
             (Op::Acquire(acquire), Outcome::Busy { .. }) if !acquire.queue_ttl.is_zero() => State::Waiter,
+            // A renewal leaves a waiter in the queue.
             (Op::Renew(_), Outcome::NotHeld { was: Role::Waiter }) => State::Waiter,
-            // In these two cases, the operation may have overtaken an earlier one that asks for the lock. So the node still needs
-            // a release.
+            // In the next two cases the node does not have the request now. But this operation may have overtaken an earlier one that
+            // asks for the lock, and that is still on its way. So the node still needs a release.
             (Op::Renew(_), _) if self.state != State::Absent => State::Unknown,
             (Op::Acquire(_), _) if self.may_arrive => State::Unknown,
             _ => State::Absent,
         };
     }
 
+    /// Sets the state after an operation has failed.
     fn record_error(&mut self, error: &Error) {
         if error.is_ambiguous() {
+            // No reply came, so the node may have carried out the operation, or may still do so.
             self.state = State::Unknown;
             self.may_arrive = true;
         } else if self.state == State::Asked {
             // The first operation was certainly not carried out.
             self.state = State::Absent;
         } else {
+            // This operation was not carried out, but the node may still have the request from an earlier one.
             self.state = State::Unknown;
         }
     }
@@ -82,13 +90,13 @@ pub(crate) struct Request {
     /// The request has deferred to a holder that only its home knew. Its next attempt votes even if the home is still busy.
     pub(super) has_deferred: bool,
     /// The fence of a grant that a node notified; zero: none.
-    pub(crate) notified: Arc<AtomicU64>,
+    pub(crate) notified_fence: Arc<AtomicU64>,
     /// The watches of the tasks that wait for its notifications.
     pub(crate) watchers: Vec<Weak<Watches>>,
     /// Other processes may renew and release it; see `lease.rs`.
     pub(super) is_lease: bool,
     /// Ends when the nodes that lacked the hold at its last grant or renewal have been sent a copy once.
-    pub(super) first_copies: Option<oneshot::Receiver<()>>,
+    pub(super) first_copies_sent: Option<oneshot::Receiver<()>>,
     /// By the number of the node.
     attempts: Vec<Attempt>,
     /// A call that acquires the lock holds this mutex.
@@ -111,10 +119,10 @@ impl Request {
             home: None,
             lost_rounds: 0,
             has_deferred: false,
-            notified: Arc::default(),
+            notified_fence: Arc::default(),
             watchers: Vec::new(),
             is_lease: false,
-            first_copies: None,
+            first_copies_sent: None,
             attempts: Vec::new(),
             call_mutex: Arc::default(),
             is_over: false,
@@ -123,7 +131,7 @@ impl Request {
         }
     }
 
-    /// Records that this process asks for the lock, and returns the mutex that the call must hold.
+    /// Records that this process asks for the lock, also if the request had ended. Returns the mutex that the call must hold.
     ///
     /// A client repeats a call that is overdue. Without the mutex, one of the two calls could give up the other's votes.
     pub(super) fn begin_call(&mut self, op: &Acquire) -> Arc<tokio::sync::Mutex<()>> {
@@ -132,7 +140,8 @@ impl Request {
         if is_new {
             self.is_unsent = true;
         }
-        // Until the grant, another task may go on with the request under its own terms.
+        // Another task may take over a request that still waits, with a ttl or other terms of its own. So until the grant, the
+        // operation of the latest call counts.
         if !self.is_granted() {
             self.acquire = Some(op.clone());
         }
@@ -158,30 +167,32 @@ impl Request {
         self.attempts.get(node).map(|attempt| attempt.state).unwrap_or_default()
     }
 
-    /// The operation that asks that node for the lock. From now on the node may have the request.
-    pub(super) fn acquire_at(&mut self, node: usize, op: &Acquire) -> Op {
-        let attempt = self.attempt(node);
+    /// Returns the operation that asks that node for the lock, and records that the node may have the request from now on.
+    pub(super) fn begin_acquire_at(&mut self, node: usize, op: &Acquire) -> Op {
+        let attempt = self.attempt_mut(node);
         if attempt.state == State::Absent {
             attempt.state = State::Asked;
         }
         Op::Acquire(Acquire { id: self.id_at(node), ..op.clone() })
     }
 
-    /// The operations that copy a hold which a majority has granted to those nodes.
-    pub(super) fn copy_to(&mut self, nodes: Vec<usize>, ttl: Duration) -> Vec<(usize, Op)> {
+    /// Returns the operations that copy a granted hold to those nodes, and records that they may have it from now on. There are
+    /// none if this process does not know what the request asked for.
+    pub(super) fn begin_copies_at(&mut self, nodes: Vec<usize>, ttl: Duration) -> Vec<(usize, Op)> {
         let Some(acquire) = self.acquire.clone() else { return Vec::new() };
-        // A rival may have the lock at a node for a moment. It will lose its vote and leave, so the copy waits in the queue.
+        // A rival may have the lock at a node for a moment. It will lose its vote and leave, so the copy gets a `queue_ttl` and
+        // waits in the queue.
         let copy = Acquire { fence: self.fence, ttl, queue_ttl: ttl, ..acquire };
         let mut ops = Vec::with_capacity(nodes.len());
         for node in nodes {
-            ops.push((node, self.acquire_at(node, &copy)));
+            ops.push((node, self.begin_acquire_at(node, &copy)));
         }
         ops
     }
 
     /// Records what the reply of that node says about the present attempt.
     pub(crate) fn record_reply(&mut self, node: usize, op: &Op, reply: &Result<Reply>) {
-        let attempt = self.attempt(node);
+        let attempt = self.attempt_mut(node);
         match reply {
             Ok(reply) => attempt.record_outcome(op, reply.outcome),
             Err(error) => attempt.record_error(error),
@@ -193,8 +204,9 @@ impl Request {
         self.attempts.get(node).is_some_and(|attempt| attempt.may_arrive)
     }
 
-    /// Ends the attempt at that node, if there is one, and returns the release that undoes it.
-    pub(super) fn give_up(&mut self, node: usize) -> Option<Release> {
+    /// Ends the attempt at that node, so that the next one gets a new id. Returns the release that undoes the attempt, or `None` if
+    /// the caller has nothing to release.
+    pub(super) fn end_attempt(&mut self, node: usize) -> Option<Release> {
         let id = self.id_at(node);
         let ended = *self.attempts.get(node)?;
         if ended.state == State::Absent {
@@ -205,22 +217,26 @@ impl Request {
             // The answer is still to come. The task that gets it sees that the attempt has ended, and undoes it.
             return None;
         }
+        // If an operation may still arrive, a tombstone has to refuse it.
         let tombstone = match &self.acquire {
-            Some(acquire) if ended.may_arrive => longest_ttl_of(acquire),
+            Some(acquire) if ended.may_arrive => longest_stay_of(acquire),
             _ => Duration::ZERO,
         };
         Some(Release { tombstone, ..Release::new(id) })
     }
 
-    /// Takes over the attempt that another process made at that node, unless this process has a later one there.
+    /// Makes the attempt with that `id`, which a node has shown in that `state`, the present one at that node. Another process may
+    /// have made it. Nothing changes if this process has a later attempt there.
     pub(super) fn take_over(&mut self, node: usize, id: RequestId, state: State) {
         let number = id.attempts_after(self.id);
-        let own = self.attempt(node);
-        // The node may still show an attempt that was given up. Nobody would release the later one if this process forgot it.
+        let own = self.attempt_mut(node);
+        // The node may still show an attempt that this process has given up. If that replaced a later attempt here, nobody would
+        // release the later one.
         let has_later_attempt = own.number > number && own.state != State::Absent;
         if has_later_attempt {
             return;
         }
+        // An unanswered operation of this process still matters only if it belongs to the same attempt.
         let may_arrive = own.may_arrive && number == own.number;
         *own = Attempt { number, state, may_arrive };
     }
@@ -228,22 +244,22 @@ impl Request {
     /// Records that the node's record does not have the request.
     pub(super) fn mark_absent(&mut self, node: usize) {
         if matches!(self.state(node), State::Holder | State::Waiter) {
-            self.attempt(node).state = State::Absent;
+            self.attempt_mut(node).state = State::Absent;
         }
     }
 
     /// The nodes that have it or may have it.
-    pub(crate) fn nodes(&self) -> Vec<usize> {
+    pub(crate) fn nodes_that_may_have_it(&self) -> Vec<usize> {
         (0..self.attempts.len()).filter(|node| self.state(*node) != State::Absent).collect()
     }
 
     /// Takes the fence of a grant that a node has notified. The next call does not return it again.
-    pub(super) fn take_notified(&self) -> Option<u64> {
-        let fence = self.notified.swap(0, Ordering::AcqRel);
+    pub(super) fn take_notified_fence(&self) -> Option<u64> {
+        let fence = self.notified_fence.swap(0, Ordering::AcqRel);
         if fence > 0 { Some(fence) } else { None }
     }
 
-    fn attempt(&mut self, node: usize) -> &mut Attempt {
+    fn attempt_mut(&mut self, node: usize) -> &mut Attempt {
         if self.attempts.len() <= node {
             self.attempts.resize(node + 1, Attempt::default());
         }
@@ -261,7 +277,7 @@ pub(crate) struct Requests {
 
 impl Requests {
     /// The request with that id, which is added if it is new. It is kept for `keep_for` at least.
-    pub(crate) fn entry(&mut self, id: RequestId, now: Moment, keep_for: Duration) -> &mut Request {
+    pub(crate) fn get_or_add(&mut self, id: RequestId, now: Moment, keep_for: Duration) -> &mut Request {
         if self.by_id.len() >= self.purge_at {
             self.purge(now);
         }
@@ -272,9 +288,10 @@ impl Requests {
 
     /// Removes the requests that have expired. A request that a task watches stays, because that task will ask for it.
     fn purge(&mut self, now: Moment) {
-        // Each watch has a clone of `notified`.
-        let is_watched = |request: &Request| Arc::strong_count(&request.notified) > 1;
+        // Each watch has a clone of `notified_fence`.
+        let is_watched = |request: &Request| Arc::strong_count(&request.notified_fence) > 1;
         self.by_id.retain(|_, request| request.keep_until > now || is_watched(request));
+        // The next purge comes when the map has doubled, so that purges are rare. The 64 keeps them rare for a small map too.
         self.purge_at = 2 * self.by_id.len() + 64;
     }
 
@@ -316,6 +333,6 @@ impl Requests {
 }
 
 /// How long a node may keep the request after this operation, as a holder or as a waiter.
-pub(super) fn longest_ttl_of(acquire: &Acquire) -> Duration {
+pub(super) fn longest_stay_of(acquire: &Acquire) -> Duration {
     acquire.ttl.max(acquire.queue_ttl)
 }

@@ -2,6 +2,13 @@
 //!
 //! At first a round asks only as many nodes as are enough if all agree. It asks the others as soon as one of the first does not
 //! agree or is slow.
+//!
+//! A `Ballot` is the request together with the nodes that vote on it. The *home* is the node in whose queue all clients wait. A
+//! request *defers* if it lets a holder go first whom only the home knows. It is *outbid* if it needs another round with a later
+//! fence. Some fences are set aside, so that a reader which is often outbid can *draw* one that no other request gets.
+//!
+//! The *trust* in a node grows with the time since it last lost its data: first it has no vote, then it knows all holds
+//! (`Trust::Holds`), and at last it also knows each lock's last fence (`Trust::Full`). Only then is it *reliable*.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,7 +46,8 @@ struct FenceAtNode {
 }
 
 impl Inner {
-    /// Asks the nodes for the lock under that fence until there is a decision. Returns it with the errors of the nodes.
+    /// Asks the nodes for the lock under that fence until there is a decision. Returns it with the errors of the nodes. A grant or a
+    /// deferral is also recorded in the state of the request.
     pub(super) async fn run_round(
         self: &Arc<Self>,
         ballot: &Ballot<'_>,
@@ -49,6 +57,7 @@ impl Inner {
         let (first, others) = self.first_and_others(ballot);
         let mut pending = self.propose(ballot, &first, fence, bid);
         let votes = vec![Vote::Pending; self.node_count()];
+        // A request defers only once: in its very first round, and only if it is willing to wait.
         let has_never_lost = self.requests.lock().get(ballot.op.id).is_some_and(|request| request.lost_rounds == 0);
         let may_defer = has_never_lost && bid == Bid::First && ballot.may_wait();
         let mut round = Round { ballot, fence, votes, is_slow: false, is_fence_confirmed: false, may_defer };
@@ -56,13 +65,15 @@ impl Inner {
         let mut decision = self.await_decision(&mut round, bid, &mut pending, others, &mut errors).await;
 
         match &mut decision {
+            // The nodes agree, but on a fence that another request may draw. So the grant does not count, and a further round follows.
             Decision::Granted(grant) if collides_with_drawn_fences(&round, bid, grant.fence) => {
                 decision = Decision::Outbid { latest_fence: grant.fence.max(fence) };
             }
             Decision::Granted(grant) => {
-                // A few nodes were enough for the grant. The hold survives further failures once all nodes have it.
-                self.record_hold(ballot.key, ballot.op.id, *grant, ballot.nodes.clone(), pending);
+                // A few nodes were enough for the grant. The others get a copy in the background, so that the hold survives failures.
+                self.record_and_copy_hold(ballot.key, ballot.op.id, *grant, ballot.nodes.clone(), pending);
             }
+            // The request was refused because it defers. Its caller has to come back when the deferral ends, at the latest.
             Decision::Refused(Reply { outcome: Outcome::Busy { retry_in, .. }, .. }) if round.defers() => {
                 *retry_in = DEFERRAL.min(*retry_in);
                 self.requests.lock().mark_deferred(ballot.op.id);
@@ -95,24 +106,26 @@ impl Inner {
                 unasked.clear();
                 continue;
             }
+            // Wait for the next answer. Also wake up at `slow_at`, because the round may be decided without the slow nodes.
             let answer = tokio::select! {
                 biased;
                 answer = pending.next() => answer,
-                // The round is looked at again once the missing nodes count as slow.
                 () = self.env.sleep_until(slow_at), if !round.is_slow => continue,
             };
             let Some((node, reply)) = answer else {
+                // All nodes have answered. With `None`, the fence has been confirmed, and the next turn of the loop counts again.
                 match self.decide_after_all_answers(round, errors).await {
                     Some(decision) => return decision,
                     None => continue,
                 }
             };
-            // A node that hung up may agree on a new connection. Without its vote, a busy minority would refuse a request that does
-            // not wait.
+            // A node that has closed the connection may grant the lock on a new one. A request that does not wait has no later call,
+            // and without that vote a busy minority would refuse it. So it asks such a node a second time.
             let has_hung_up = reply.as_ref().is_err_and(Error::is_hang_up);
             let deserves_second_try = has_hung_up && !ballot.may_wait();
             if deserves_second_try && !asked_twice.contains(&node) {
                 asked_twice.push(node);
+                // A node that failed gets no requests for a while, so that rest has to end first.
                 self.node(node).end_rest();
                 pending.add(self.propose(ballot, &[node], round.fence_for_others(), bid));
             } else {
@@ -123,14 +136,15 @@ impl Inner {
 
     /// Decides a round in which all nodes have answered, and their votes alone allow no decision.
     ///
-    /// The nodes may agree on a fence while some of them restarted lately, and may have forgotten a later one. Then this reads the
-    /// last fence at the other nodes. If they know no later one, it confirms the fence and returns `None`: the caller must count
-    /// the votes again.
+    /// One case needs more work: enough nodes agree on a fence, but some of them restarted lately and may have forgotten a later one.
+    /// Then this reads the last fence at the nodes. If they know no later one, it marks the fence as confirmed and returns `None`,
+    /// and the caller must count the votes again.
     async fn decide_after_all_answers(&self, round: &mut Round<'_>, errors: &mut Vec<Error>) -> Option<Decision> {
         if round.is_fence_confirmed {
-            return Some(round.without_agreement());
+            // The votes were counted again after the confirmation, and still gave no grant.
+            return Some(round.decide_without_agreement());
         }
-        let Some(grant) = round.agreed_grant(Trust::Holds) else { return Some(round.without_agreement()) };
+        let Some(grant) = round.agreed_grant(Trust::Holds) else { return Some(round.decide_without_agreement()) };
         let Some(latest_fence) = self.latest_other_fence(round, grant.fence).await else {
             errors.push(unavailable("too few nodes remember the lock's last fence, because others restarted lately"));
             return Some(Decision::TooFew);
@@ -155,11 +169,13 @@ impl Inner {
             errors.push(self.no_vote_error(node));
         }
         round.votes[node] = match vote {
-            // The node may be counting an earlier attempt of this very request, whose release is on its way.
+            // The node says that the request's owner has too many requests. But it may be counting an earlier attempt of this very
+            // request, whose release is on its way. So the caller should ask again soon.
             Vote::No(reply) if is_at_owner_limit(&reply) && has_earlier_attempt() => {
                 Vote::No(Reply { outcome: BUSY_FOR_A_MOMENT, ..reply })
             }
-            // A node that has lost what it granted does not say whether the lock is busy.
+            // A drawn fence is sent as a renewal, and this node has lost the grant that it was to renew. That answer does not say
+            // whether the lock is busy, so it counts as none.
             Vote::No(Reply { outcome: Outcome::NotHeld { .. }, .. }) => Vote::Failed,
             vote => vote,
         };
@@ -176,30 +192,32 @@ impl Inner {
         self.send(ballot.key, ops)
     }
 
-    /// The operation for each of those nodes. From now on they may have the request.
+    /// Returns the operation for each of those nodes, and records in the request that they may have it from now on.
     fn proposals(&self, ballot: &Ballot<'_>, nodes: &[usize], fence: u64, bid: Bid) -> Vec<(usize, Op)> {
         let mut requests = self.requests.lock();
-        let request = requests.entry(ballot.op.id, self.env.now(), ballot.op.ttl);
+        let request = requests.get_or_add(ballot.op.id, self.env.now(), ballot.op.ttl);
         let mut ops = Vec::with_capacity(nodes.len());
         for &node in nodes {
             let op = if bid == Bid::Drawn && request.state(node) == State::Holder {
-                // A node takes the fence of a renewal even if it has granted later ones to other requests.
+                // This node has granted the request in an earlier round, so the drawn fence is sent as a renewal. A node takes the
+                // fence of a renewal even if it has granted later ones to other requests.
                 Op::Renew(Renew { id: request.id_at(node), ttl: ballot.op.ttl, fence })
             } else {
-                // Only the home queues the request.
+                // Only the home queues the request. A `queue_ttl` of zero tells the other nodes not to.
                 let queue_ttl = if ballot.home == Some(node) { ballot.op.queue_ttl } else { Duration::ZERO };
-                request.acquire_at(node, &Acquire { queue_ttl, fence, ..ballot.op.clone() })
+                request.begin_acquire_at(node, &Acquire { queue_ttl, fence, ..ballot.op.clone() })
             };
             ops.push((node, op));
         }
         ops
     }
 
-    /// Reads the lock's last fence at the nodes that have not reliably granted `fence`, and returns the latest, or zero.
-    /// Returns `None` if a node that does not answer may be the only one to know a later fence.
+    /// Reads the lock's last fence at the nodes that have not reliably granted `fence`. Returns the latest one that a reliable node
+    /// has, or zero. Returns `None` if a node that does not answer may be the only one to know a later fence.
     ///
-    /// If so many nodes have lost their data that nobody can know, the clock has to do, as for a single store. Those nodes have had
-    /// no vote for the longest ttl.
+    /// So many nodes may have lost their data that not even the silent ones could settle the question. Then this returns what it has
+    /// found, and the order of the fences rests on the clock, as for a single store. The nodes that lost their data have had no vote
+    /// for the longest ttl by then.
     async fn latest_other_fence(&self, round: &Round<'_>, fence: u64) -> Option<u64> {
         let ballot = round.ballot;
         let has_reliably_granted = |node: usize| match round.votes[node] {
@@ -207,16 +225,22 @@ impl Inner {
             _ => false,
         };
         let others = ballot.nodes.iter().copied().filter(|node| !has_reliably_granted(*node));
-        let reads = others.map(|node| async move { Some((node, self.fence_at(ballot, node).await?)) });
+        let reads = others.map(|node| async move {
+            let fence_at_node = self.fence_at(ballot, node).await?;
+            Some((node, fence_at_node))
+        });
+        // The map leaves out the nodes that did not answer.
         let answers: BTreeMap<usize, FenceAtNode> = join_all(reads).await.into_iter().flatten().collect();
 
         let remembers =
             |node: usize| has_reliably_granted(node) || answers.get(&node).is_some_and(|answer| answer.is_reliable);
-        let may_remember = |node: usize| remembers(node) || !answers.contains_key(&node);
-        // These voters leave out the option `votes`, because other clients may need fewer votes than this one.
+        let remembers_or_is_silent = |node: usize| remembers(node) || !answers.contains_key(&node);
+        // Another client may have got a later fence from fewer nodes than this client's option `votes` asks for. So these voters
+        // ignore that option, unlike those of the ballot.
         let voters = self.voters(&self.view(), ballot.key, ballot.op.permits.limit());
+        // The nodes that remember are enough if one of them is in every set of nodes that could have granted a later fence.
         let enough_remember = voters.overlap_with(remembers);
-        let silent_nodes_could_help = voters.overlap_with(may_remember);
+        let silent_nodes_could_help = voters.overlap_with(remembers_or_is_silent);
         if !enough_remember && silent_nodes_could_help {
             return None;
         }
@@ -226,7 +250,7 @@ impl Inner {
 
     /// Reads the lock's last fence at a node; `None` if the node does not answer.
     async fn fence_at(&self, ballot: &Ballot<'_>, node: usize) -> Option<FenceAtNode> {
-        let snapshot = self.record_at(node, ballot.key).await.ok()?;
+        let snapshot = self.read_record_at(node, ballot.key).await.ok()?;
         let is_reliable = self.trust(ballot, node, snapshot.now) == Trust::Full;
         Some(FenceAtNode { last_fence: snapshot.record.fence, is_reliable })
     }
@@ -241,6 +265,7 @@ impl Inner {
             let has_failed = !self.node(*node).is_well();
             (is_not_home, has_failed)
         });
+        // While the members change, there are two groups of voters, the old and the new members. Each needs its own votes.
         let mut first: Vec<usize> = Vec::new();
         for group in ballot.voters.groups() {
             let members = nodes.iter().filter(|node| group.members.contains(node));
@@ -261,5 +286,5 @@ fn collides_with_drawn_fences(round: &Round<'_>, bid: Bid, agreed_fence: u64) ->
     // An owner that holds the lock already keeps its earlier fence.
     let is_fence_of_owner = bid == Bid::First && round.ballot.has_owner() && agreed_fence < round.fence;
     let was_chosen_by_nodes = !was_proposed && !is_fence_of_owner;
-    was_chosen_by_nodes && round.ballot.is_set_aside(agreed_fence)
+    was_chosen_by_nodes && round.ballot.is_set_aside_for_drawing(agreed_fence)
 }

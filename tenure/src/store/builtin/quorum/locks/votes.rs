@@ -1,4 +1,12 @@
 //! Counting the answers of the nodes, and deciding a round of voting. Nothing here sends or waits.
+//!
+//! In a *round*, the client proposes a fence to the nodes. A node that has seen a later fence grants the lock under a fence of its
+//! own choice. If the nodes then differ, the request is *outbid*. The *home* is the node in whose queue all clients wait. Requests
+//! with the same *owner* do not exclude each other, and the *owner's limit* says how many of them there may be.
+//!
+//! `voters.agree(condition)` says whether the condition is true of enough nodes, usually a majority. The *trust* in a node grows
+//! with the time since it last lost its data: first it has no vote, then it knows all holds (`Trust::Holds`), and at last it also
+//! knows each lock's last fence (`Trust::Full`).
 
 use std::time::Duration;
 
@@ -8,7 +16,7 @@ use crate::record::{Acquire, Micros, Outcome, Refusal, Reply, Role, micros};
 use crate::store::builtin::quorum::node::Trust;
 use crate::store::builtin::quorum::voters::{Group, Voters};
 
-/// The answer where a node may be refusing a request only because it has not heard of a release yet.
+/// Replaces the refusal of a node that has perhaps not heard of a release yet. The caller then asks again soon.
 pub(super) const BUSY_FOR_A_MOMENT: Outcome = Outcome::Busy { ahead: 0, retry_in: Duration::from_millis(4) };
 
 /// One request, and the nodes that decide about it.
@@ -176,20 +184,22 @@ impl Round<'_> {
         if self.is_home_pending() && !self.is_slow {
             return None;
         }
-        // If the home has a holder but no waiters, the other nodes decide, because the home may have missed the release.
+        // Waiters at the home go first. A holder at the home does not stop the request in the same way, because the home may have
+        // missed its release. The request only defers to that holder in its first round.
         let has_waiters_at_home = self.home_vote().is_some_and(|vote| vote.has_waiters());
         let others_go_first = has_waiters_at_home || self.defers();
-        // A node that may have forgotten the lock's last fence only counts once other nodes have confirmed the fence.
+        // A node with `Trust::Holds` may have forgotten the lock's last fence. Its vote only counts once other nodes have confirmed
+        // that they know no later fence.
         let least_trust = if self.is_fence_confirmed { Trust::Holds } else { Trust::Full };
         if !others_go_first && let Some(grant) = self.agreed_grant(least_trust) {
             return Some(Decision::Granted(grant));
         }
         if self.is_outbid() {
-            return Some(self.without_agreement());
+            return Some(self.decide_without_agreement());
         }
         let has_lost = others_go_first || !self.may_get_enough_grants();
         if has_lost && !self.needs_answer_of_home() {
-            return Some(self.without_agreement());
+            return Some(self.decide_without_agreement());
         }
         None
     }
@@ -203,8 +213,8 @@ impl Round<'_> {
 
     /// Whether enough nodes have granted the lock under that fence, or may still do so.
     fn may_agree_on(&self, fence: u64) -> bool {
-        // A round with a later fence costs less than waiting for a slow node. But an owner that holds the lock already keeps its
-        // fence, so a request with an owner waits.
+        // A request stops counting on slow nodes, because another round with a later fence costs less than waiting for them. A
+        // request with an owner does wait: its owner may hold the lock already, and then has to keep its fence.
         let waits_for_pending_nodes = self.ballot.has_owner() || !self.is_slow;
         self.ballot.voters.agree(|node| match self.votes[node] {
             Vote::Pending => waits_for_pending_nodes,
@@ -249,12 +259,13 @@ impl Round<'_> {
         })
     }
 
-    /// The decision where the nodes do not agree on a fence.
-    pub(super) fn without_agreement(&self) -> Decision {
-        // Waiters go first. A holder that only a minority has stops an exclusive request, but not readers, because they outbid
-        // each other all the time.
+    /// The decision if the nodes do not agree on a fence: the request is outbid, it is refused, or too few nodes have answered.
+    pub(super) fn decide_without_agreement(&self) -> Decision {
+        // Waiters at any node go first. An exclusive request also gives way to a holder at any node. Readers do not, because they
+        // outbid each other all the time.
         let is_exclusive = self.ballot.op.permits.is_exclusive();
-        let others_go_first = self.votes.iter().any(|vote| vote.has_waiters() || (is_exclusive && vote.is_busy()));
+        let has_rival_to_go_first = |vote: &Vote| vote.has_waiters() || (is_exclusive && vote.is_busy());
+        let others_go_first = self.votes.iter().any(has_rival_to_go_first);
         if self.is_held_under_any_fence() && !others_go_first {
             let latest_fence = self.votes.iter().filter_map(Vote::fence).max().unwrap_or_default();
             return Decision::Outbid { latest_fence };
@@ -270,7 +281,8 @@ impl Round<'_> {
         let is_owner_allowed = self.is_owner_allowed();
         let refusal_of = |node: usize| {
             let mut reply = self.votes[node].refusal()?;
-            // Only a minority counts too many requests of the owner. It may have missed the release of the owner's last hold.
+            // This node says that the owner is at its limit, but enough other nodes do not. So this node has perhaps missed the
+            // release of the owner's last hold, and its refusal is not final.
             if is_owner_allowed && is_at_owner_limit(&reply) {
                 reply.outcome = BUSY_FOR_A_MOMENT;
             }
@@ -305,25 +317,30 @@ impl Round<'_> {
         self.owner_fence().unwrap_or(self.fence)
     }
 
-    /// The fence under which the request's owner holds the lock already, if a node has answered with one. Only in that case
-    /// does a node grant an earlier fence than the proposed one. If the nodes differ, the most frequent fence counts.
+    /// The fence under which the request's owner holds the lock already, if a node has answered with one. Such a fence is earlier
+    /// than the proposed one, which a node grants in no other case. If the nodes differ, the most frequent fence counts, and among
+    /// equally frequent ones the latest.
     ///
-    /// This fence can be proposed to the other nodes. As long as a node has held the lock for the owner, it has granted
-    /// it to nobody whom the owner excludes. And a node takes the fence only if it is later than its last one. That check needs
-    /// the nodes to remember later fences, so a fence that is too old does not count.
+    /// It is safe to propose this fence to the other nodes. While a node has held the lock for the owner, it has granted it to nobody
+    /// whom the owner excludes. And a node takes the fence only if it is later than its last one. For that check the nodes must still
+    /// remember later fences, so a fence that is too old does not count.
     fn owner_fence(&self) -> Option<u64> {
         if !self.ballot.has_owner() {
             return None;
         }
         // The proposed fence comes from a clock, so it stands for the present time.
         let now = self.fence;
-        let is_candidate = |fence: &u64| *fence < self.fence && is_remembered(*fence, self.ballot.op.retention, now);
+        let is_candidate = |fence: &u64| {
+            let is_earlier_than_proposed = *fence < self.fence;
+            is_earlier_than_proposed && is_remembered(*fence, self.ballot.op.retention, now)
+        };
         let candidates = || self.votes.iter().filter_map(Vote::fence).filter(is_candidate);
         let frequency = |fence: u64| candidates().filter(|other| *other == fence).count();
         candidates().max_by_key(|fence| (frequency(*fence), *fence))
     }
 
-    /// Whether the nodes that were not asked at first have to be asked now, because one of the first disagrees or is slow.
+    /// A round first asks only as many nodes as are enough if all agree. This says whether it has to ask the remaining nodes now,
+    /// because one of the first is slow, or has not given a fully trusted grant under the proposed fence.
     pub(super) fn needs_others(&self) -> bool {
         if self.ballot.has_owner() {
             return self.owner_needs_others();
@@ -336,8 +353,11 @@ impl Round<'_> {
         self.is_slow || self.votes.iter().any(disagrees)
     }
 
-    /// The same for a request with an owner. The owner may hold the lock already, so a slow node that knows its fence is worth
-    /// waiting for. The others are asked once that fence is known, or once few nodes are left that may know it.
+    /// Whether a request with an owner has to ask the remaining nodes now.
+    ///
+    /// The owner may hold the lock already, so a slow node that knows the owner's fence is worth waiting for. The remaining nodes are
+    /// asked once that fence is known. They are also asked once the round is slow, and the nodes that may still know such a fence
+    /// are no more than a grant needs.
     fn owner_needs_others(&self) -> bool {
         if self.owner_fence().is_some() {
             return true;
@@ -390,6 +410,7 @@ pub(super) fn common_grant(
 ) -> Option<Grant> {
     let left = common_time_left(voters, votes, &counts)?;
     let grants = || votes.iter().filter_map(|vote| vote.grant_if(&counts));
+    // The time left counts from the answer, so the clock of any one node will do.
     let answered_at = grants().next()?.answered_at;
     // Waiters are queued at one node, so the largest number counts.
     let waiting = grants().map(|grant| grant.waiting).max()?;

@@ -13,6 +13,11 @@
 //! Two changes that begin at once could stop each other. So a client holds a lock of the quorum itself until both groups are
 //! written. Safety does not depend on that lock: before a change writes anything, the nodes promise to take no earlier epoch. So
 //! they refuse a change that was held up while another one began.
+//!
+//! Each node stores the lists of members as the holders of a lock record. Such a holder is an *entry*: an `Acquire` adds it, and a
+//! `Release` removes it. Its fence is its *epoch*, which rises with each change. A *view* is a list of members as this client uses
+//! it. *Notes* are the stored state of jobs. In a *ring*, each key has one node instead of a majority. A node *has a vote* once it
+//! has kept its data for so long that it cannot have forgotten a hold.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,10 +28,10 @@ use futures_util::future::{BoxFuture, join_all};
 use serde::Serialize;
 
 use super::View;
-use super::stored::{Membership, change_key, members_key, remove_entry};
+use super::stored::{Membership, change_key, members_key, op_to_remove_entry};
 use crate::base::error::{Error, Result, invalid};
 use crate::record::{Acquire, Op, Outcome, Permits, RequestId};
-use crate::store::builtin::quorum::node::with_reasons;
+use crate::store::builtin::quorum::node::error_with_reasons;
 use crate::store::builtin::quorum::voters::Voters;
 use crate::store::builtin::quorum::{Inner, Quorum, unavailable};
 
@@ -136,11 +141,14 @@ impl Quorum {
             return Err(invalid("a member is named twice. It must not vote twice"));
         }
         let inner = &self.0;
+        // Take the quorum's own lock on changes, under a random id. The remaining fields are as for an entry with the members: no
+        // owner, and no waiting in the queue.
         let lock = Acquire {
             id: RequestId::new(inner.env.bits()),
             permits: Permits::EXCLUSIVE,
             ttl: CHANGE_LOCK_TTL.min(inner.longest_ttl),
             meta: Bytes::new(),
+            // Zero leaves the choice of the fence to the quorum.
             fence: 0,
             ..inner.view().membership.to_acquire()
         };
@@ -150,7 +158,7 @@ impl Quorum {
         }
         let begun = inner.begin_change(names).await;
         // The lock is released also if the change could not begin.
-        let _ = inner.release(&change_key(), &remove_entry(lock.id)).await;
+        let _ = inner.release(&change_key(), &op_to_remove_entry(lock.id)).await;
         match begun? {
             Some(change) => inner.end_change(change, progress).await,
             None => Ok(()),
@@ -166,9 +174,11 @@ impl Inner {
             let before = self.read_members().await?;
             let new_members: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
             let Some(joint) = joint_membership(&before.membership, &new_members)? else { return Ok(None) };
+            // This view has two groups: the old members and the new ones.
             let mut both = self.view_of(joint)?;
+            // Only a new change is checked, and not one that is being finished or undone.
             if !before.is_changing() {
-                self.check_staying(&both).await?;
+                self.check_staying_members(&both).await?;
             }
             for node in both.nodes() {
                 let is_joining = !before.nodes().contains(&node);
@@ -181,21 +191,22 @@ impl Inner {
             // epoch, and the nodes refuse this one.
             both.membership.epoch = self.next_epoch(&before, &both).await;
             self.get_promise(&both).await?;
-            // Another change may have been written before the promise. If so, it can be read now.
+            // The promise stops only the changes that are written after it. So read the members again, to find one that came before.
             if self.read_members().await?.membership != before.membership {
                 return Err(unavailable("somebody else has just changed the members. Look at them, and try again"));
             }
 
             let written_at = self.env.now();
-            self.write(Write {
+            self.write_entry(Write {
                 entry: &both.membership.to_acquire(),
                 replaces: Some(&before.membership),
                 send_to: &both,
                 needed: &both.majority(),
             })
             .await?;
-            self.follow(View { read_at: Some(written_at), ..both.clone() });
-            self.store_options(&both).await?;
+            // This client has just written these members, so they are as fresh as if it had read them then.
+            self.adopt_view(View { read_at: Some(written_at), ..both.clone() });
+            self.check_or_store_options(&both).await?;
             Ok(Some(Change { both, new_members }))
         })
     }
@@ -203,13 +214,15 @@ impl Inner {
     /// Chooses an epoch that is later than all that the old and the new members have seen.
     async fn next_epoch(&self, before: &View, both: &View) -> u64 {
         let key = &members_key();
-        let reads = both.nodes().into_iter().map(|node| self.record_at(node, key));
+        let reads = both.nodes().into_iter().map(|node| self.read_record_at(node, key));
         let mut latest = before.membership.epoch;
         for snapshot in join_all(reads).await.into_iter().filter_map(Result::ok) {
             latest = latest.max(snapshot.record.fence);
         }
-        // One step is left free. A node that refuses a write stores it under its next fence, and that must not use up the epoch.
+        // Go two steps ahead, so that a whole step stays free after the rounding below. A node that refuses a write stores it under
+        // its next fence, and that must not use up the epoch. Like any fence, the epoch also keeps up with the clock.
         let earliest = (latest + 2 * EPOCH_STEP).max(self.fence_clock());
+        // Round down to a multiple of the step.
         earliest - earliest % EPOCH_STEP
     }
 
@@ -218,17 +231,19 @@ impl Inner {
     async fn get_promise(self: &Arc<Self>, both: &View) -> Result<()> {
         let promise = Acquire {
             id: RequestId::new(self.env.bits()),
+            // The entry may expire soon, because only the fence that it leaves in the record matters.
             ttl: Duration::from_secs(1),
             meta: Bytes::new(),
             fence: both.membership.epoch - HALF_STEP,
             ..both.membership.to_acquire()
         };
-        self.write(Write { entry: &promise, replaces: None, send_to: both, needed: &both.majority() }).await
+        self.write_entry(Write { entry: &promise, replaces: None, send_to: both, needed: &both.majority() }).await
     }
 
     /// Waits until nothing depends on the old members alone, copies the notes, and writes the new members.
     async fn end_change(self: &Arc<Self>, change: Change, progress: impl Fn(ChangeStep) + Send + Sync) -> Result<()> {
         let Change { both, new_members } = change;
+        // The drain time covers the three waits that the top of this file lists.
         let wait = self.options(&both).drain_time() + self.node_timeout;
         progress(ChangeStep::Joint { wait_ms: wait.as_millis() as u64 });
         self.env.sleep(wait).await;
@@ -243,7 +258,7 @@ impl Inner {
         })?;
 
         let written_at = self.env.now();
-        self.write(Write {
+        self.write_entry(Write {
             entry: &after.membership.to_acquire(),
             replaces: Some(&both.membership),
             // Former members get the entry as well, for the clients that still ask them.
@@ -251,17 +266,19 @@ impl Inner {
             needed: &after.majority(),
         })
         .await?;
-        self.follow(View { read_at: Some(written_at), ..after });
+        // This client has just written these members, so they are as fresh as if it had read them then.
+        self.adopt_view(View { read_at: Some(written_at), ..after });
         progress(ChangeStep::Done);
         Ok(())
     }
 
     /// Refuses to remove a member that works while a faulty member stays, because holds would come to depend on the faulty one.
     /// This only concerns a ring, and a quorum that shrinks.
-    async fn check_staying(&self, both: &View) -> Result<()> {
+    async fn check_staying_members(&self, both: &View) -> Result<()> {
         let old = &both.groups[0];
         let new = &both.groups[1];
-        if !self.is_ring && new.len() >= old.len() {
+        let quorum_does_not_shrink = !self.is_ring && new.len() >= old.len();
+        if quorum_does_not_shrink {
             return Ok(());
         }
         let checks = old.iter().copied().map(|node| async move { (node, self.check_can_vote(node).await) });
@@ -272,24 +289,25 @@ impl Inner {
             match check {
                 Err(fault) if stays => faults_of_staying.push(fault),
                 Ok(()) if !stays => working_member_leaves = true,
+                // A faulty member that leaves, or a working one that stays, does no harm.
                 _ => {}
             }
         }
         if working_member_leaves && !faults_of_staying.is_empty() {
             let what = "the members were not changed, because locks would be lost to a member that does not work. Wait for that one, \
                         or replace it first";
-            return Err(with_reasons(what, &faults_of_staying));
+            return Err(error_with_reasons(what, &faults_of_staying));
         }
         Ok(())
     }
 
     /// Fails unless the node answers and has a vote.
     async fn check_can_vote(&self, node: usize) -> Result<()> {
-        let snapshot = self.record_at(node, &members_key()).await?;
+        let snapshot = self.read_record_at(node, &members_key()).await?;
         if self.has_vote(node, snapshot.now) { Ok(()) } else { Err(self.no_vote_error(node)) }
     }
 
-    /// Lets a new member vote at once. It had no holds before, so it cannot have forgotten one.
+    /// Prepares a node that joins: deletes its old notes, and lets it vote at once. It had no holds, so it cannot have forgotten one.
     async fn admit(self: &Arc<Self>, node: usize) -> Result<()> {
         self.clear_notes(node).await?;
         let is_certainly_new = true;
@@ -297,9 +315,11 @@ impl Inner {
         if self.has_vote(node, self.env.wall()) { Ok(()) } else { Err(self.unknown_uptime_error()) }
     }
 
-    /// Writes an entry to the nodes' records of the members. A node has taken the entry only if it stores it under the entry's own
-    /// fence. A node that has seen a later epoch gives it another fence.
-    async fn write(self: &Arc<Self>, write: Write<'_>) -> Result<()> {
+    /// Writes an entry to the nodes' records of the members, and fails unless the needed nodes take it.
+    ///
+    /// A node has *taken* the entry if it stores it under the entry's own fence. A node that has seen a later epoch stores it under
+    /// another fence, which is a refusal. Refused entries, and the entry that this one replaces, are removed in the background.
+    async fn write_entry(self: &Arc<Self>, write: Write<'_>) -> Result<()> {
         let Write { entry, replaces, send_to, needed } = write;
         let key = &members_key();
         let op = &Op::Acquire(entry.clone());
@@ -311,7 +331,7 @@ impl Inner {
             match reply.map(|reply| reply.outcome) {
                 Ok(Outcome::Held { fence, .. }) if fence == entry.fence => taken_by.push(node),
                 Ok(_) => {
-                    removals.push((node, remove_entry(entry.id)));
+                    removals.push((node, op_to_remove_entry(entry.id)));
                     errors.push(self.node(node).objection("somebody else changes the members"));
                 }
                 Err(error) => errors.push(error),
@@ -320,11 +340,11 @@ impl Inner {
         let is_taken = needed.agree(|node| taken_by.contains(&node));
         if is_taken && let Some(replaced) = replaces {
             for node in taken_by {
-                removals.push((node, remove_entry(replaced.id())));
+                removals.push((node, op_to_remove_entry(replaced.id())));
             }
         }
         self.release_later(key, removals);
-        if is_taken { Ok(()) } else { Err(with_reasons("too few nodes took the new members", &errors)) }
+        if is_taken { Ok(()) } else { Err(error_with_reasons("too few nodes took the new members", &errors)) }
     }
 }
 

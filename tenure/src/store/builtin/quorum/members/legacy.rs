@@ -28,6 +28,7 @@ struct Member {
 /// The membership in an entry, if the first release wrote it.
 pub(super) fn read(entry: &Entry) -> Option<Parts> {
     let Stored { epoch, groups } = serde_json::from_slice(&entry.meta).ok()?;
+    // A node refuses an outdated epoch by storing the entry under a later fence. Such an entry does not count.
     if epoch != entry.fence {
         return None;
     }

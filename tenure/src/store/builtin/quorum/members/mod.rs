@@ -14,6 +14,10 @@
 //! reads again, and follows the latest epoch that it finds. So a client that missed a change catches up, and a client that
 //! cannot read the members stops.
 //!
+//! A [`View`] is what a client has read. A node *has a vote* once it has kept its data for the option `longest_ttl`: before that,
+//! it may have forgotten a hold. To tell how long that is, each node has a *marker*: a value that never expires, and is missing
+//! only after a loss of data. In a *ring*, each key has one node instead of a majority.
+//!
 //! `change.rs` changes the members, and `options.rs` has the options that all clients share. `stored.rs` says how the
 //! nodes store both, and `legacy.rs` reads the members of the first release.
 
@@ -24,8 +28,8 @@ use futures_util::future::{BoxFuture, join_all, try_join};
 use tokio::sync::oneshot;
 use tracing::Level;
 
-use self::stored::{Membership, is_reserved, members_key, needs_extension, options_key, remove_entry};
-use super::node::{Node, no_opener};
+use self::stored::{Membership, is_reserved, members_key, needs_extension, op_to_remove_entry, options_key};
+use super::node::{Node, no_opener_error};
 use super::voters::{Group, Voters, votes_needed};
 use super::{Inner, Quorum, unavailable, write_lock};
 use crate::base::env::{self, Moment};
@@ -55,7 +59,7 @@ pub(super) struct View {
     /// The nodes that have no vote.
     pub(super) without_vote: Vec<usize>,
     /// The nodes whose clocks are ahead of the others by more than the retention.
-    pub(super) ahead: Vec<usize>,
+    pub(super) with_clock_ahead: Vec<usize>,
     /// Why this client takes no new locks, if a node votes for other members.
     pub(super) conflict: Option<Error>,
     /// Whether the nodes have the options of this client.
@@ -114,7 +118,7 @@ impl View {
             read_at: None,
             is_new: false,
             without_vote: Vec::new(),
-            ahead: Vec::new(),
+            with_clock_ahead: Vec::new(),
             conflict: None,
             options: Agreement::NotStored,
         }
@@ -175,6 +179,7 @@ impl Quorum {
     pub async fn init(&self) -> Result<()> {
         let inner = &self.0;
         let view = inner.read_members().await?;
+        // A node belongs to another quorum.
         if let Some(conflict) = &view.conflict {
             return Err(conflict.clone());
         }
@@ -182,8 +187,9 @@ impl Quorum {
         view.options.check()?;
         let is_ready = !view.is_new && view.enough_can_vote(&all);
         if is_ready {
-            return inner.store_options(&view).await;
+            return inner.check_or_store_options(&view).await;
         }
+        // No node may have a user's lock. The reserved names are the quorum's own records.
         for (node, names) in inner.scan_all(&all).await? {
             if let Some(name) = names.iter().find(|name| !is_reserved(name)) {
                 let node = &inner.node(node).name;
@@ -193,16 +199,18 @@ impl Quorum {
             }
         }
         let view = inner.register(Registration::Init).await?;
+        // The nodes are now marked as new. So a node only lacks a vote if it does not say how long it has been running.
         if !view.enough_can_vote(&all) {
             return Err(inner.unknown_uptime_error());
         }
-        inner.store_options(&view).await
+        inner.check_or_store_options(&view).await
     }
 }
 
 impl Inner {
-    /// The nodes that must grant a lock with so many `permits`. This reads the members again if they are old, and fails if the
-    /// quorum cannot grant locks to this client.
+    /// The nodes that must grant a lock with so many `permits`. Fails if the quorum cannot grant locks to this client.
+    ///
+    /// This reads the members again if they are old. If the quorum is new, it writes the members and the options to the nodes.
     pub(super) async fn checked_voters(self: &Arc<Self>, key: &Key, permits: u32) -> Result<Voters> {
         let mut view = self.fresh_view().await?;
         view.options.check()?;
@@ -211,25 +219,26 @@ impl Inner {
         }
         let mut voters = self.voters_for_grant(&view, key, permits);
         if !view.enough_can_vote(&voters) {
-            // The nodes may have got their votes since this client last asked.
+            // Too few nodes had a vote when this client last asked. They may have one by now.
             view = self.read_members_if_older_than(READ_AGAIN).await?;
             voters = self.voters_for_grant(&view, key, permits);
         }
-        // The quorum's own lock on changes stays available during a conflict, because a change of members solves the conflict.
+        // While a node belongs to another quorum, users get no locks. But a change of members solves that conflict, so the lock
+        // for such a change, which has a reserved key, stays available.
         if let Some(conflict) = &view.conflict
             && !is_reserved(key)
         {
             return Err(conflict.clone());
         }
         if !view.enough_can_vote(&voters) {
-            // No request for a lock was sent to the nodes, so `init` still finds them unused.
+            // Fail before any request for a lock reaches the nodes. Otherwise `init` would no longer find them unused.
             return Err(unavailable(format!(
                 "this quorum cannot grant locks yet: a node that is new or lost its data has no vote for {:?}. If nobody has \
                  used this quorum yet, run `tenure quorum init`",
                 self.longest_ttl
             )));
         }
-        self.store_options(&view).await?;
+        self.check_or_store_options(&view).await?;
         Ok(voters)
     }
 
@@ -251,21 +260,23 @@ impl Inner {
                 self.refresh_if_due(&view, age);
                 Ok(view)
             }
+            // The members were never read, or too long ago.
             _ => self.read_members_if_older_than(self.members_ttl).await,
         }
     }
 
-    /// Reads the members in the background well before they are too old, so that no request has to wait for them.
+    /// Reads the members in the background well before they are too old, so that no request has to wait for them. `age` is the
+    /// time since `view` was read.
     fn refresh_if_due(self: &Arc<Self>, view: &View, age: Duration) {
         let mut interval = self.members_ttl / 2;
         if view.is_changing() {
-            // Former members may be stopped as soon as a change has ended, so a client must notice that soon.
+            // An operator may shut down the former members as soon as the change has ended. So a client must notice the end soon.
             interval = interval.min(READ_AGAIN);
         }
         if age < interval {
             return;
         }
-        let another_task_reads = self.reading.try_lock().is_err();
+        let another_task_reads = self.view_update.try_lock().is_err();
         if another_task_reads {
             return;
         }
@@ -283,8 +294,8 @@ impl Inner {
     /// Reads the members, unless another task began to do so less than `max_age` ago, or after this call. So on a slow network the
     /// callers that wait together share one reading.
     ///
-    /// The reading runs in a task of its own. Renewals may wait for it, so a blocked caller must not hold it up. And if the caller
-    /// has less time than a dead node takes, the node must count as failed all the same.
+    /// The reading runs in a task of its own, for two reasons. Renewals may wait for it, so a blocked caller must not hold it up.
+    /// And a dead node must reach its time limit and count as failed, even if the caller gives up earlier.
     pub(super) async fn read_members_if_older_than(self: &Arc<Self>, max_age: Duration) -> Result<Arc<View>> {
         let inner = self.clone();
         let (sender, receiver) = oneshot::channel();
@@ -294,14 +305,16 @@ impl Inner {
         receiver.await.unwrap_or_else(|_| Err(unavailable("the async runtime has ended")))
     }
 
+    /// Does the work of [`read_members_if_older_than`](Self::read_members_if_older_than).
     fn read_members_in_this_task(self: &Arc<Self>, max_age: Duration) -> BoxFuture<'_, Result<Arc<View>>> {
         Box::pin(async move {
             let called_at = self.env.now();
-            let _reading = self.reading.lock().await;
+            let _only_update = self.view_update.lock().await;
             let view = self.view();
             if let Some(read_at) = view.read_at {
                 let age = self.env.now() - read_at;
-                if age < max_age || read_at > called_at {
+                let was_read_during_this_call = read_at > called_at;
+                if age < max_age || was_read_during_this_call {
                     return Ok(view);
                 }
             }
@@ -309,11 +322,12 @@ impl Inner {
         })
     }
 
-    /// Asks the members in `view` for the latest members and the options, and uses those from now on.
+    /// Asks the members in `view` for the latest members and the options, and uses those from now on. It also writes both to the
+    /// nodes that lack them.
     async fn ask_for_members(&self, mut view: Arc<View>) -> Result<Arc<View>> {
         loop {
             let asked_at = self.env.now();
-            let gathered = self.gather_any(&view.majority(), |node| self.own_records_at(node)).await;
+            let gathered = self.gather_even_too_few(&view.majority(), |node| self.own_records_at(node)).await;
             let mut members_records = Vec::new();
             let mut options_records = Vec::new();
             for (node, records) in gathered.answers {
@@ -322,12 +336,13 @@ impl Inner {
             }
 
             let latest = latest_membership(&members_records);
+            // The quorum seems new if no node has stored any members.
             let is_new = latest.is_none();
             if let Some(latest) = latest
                 && latest.epoch > view.membership.epoch
             {
-                // The members have changed, so the new ones have to be asked. Too few answers are no error yet, because the
-                // former members may be gone.
+                // The members have changed, so start again and ask the new ones. It does not matter if too few of the former members
+                // have answered, because they may be gone.
                 view = Arc::new(self.view_of(latest)?);
                 continue;
             }
@@ -342,23 +357,24 @@ impl Inner {
             }
 
             if !is_new {
-                self.spread(&view.membership, &members_records).await;
+                self.spread_members(&view.membership, &members_records).await;
             }
-            let options = self.learn_options(&view, &options_records).await;
+            let options = self.compare_and_spread_options(&view, &options_records).await;
             let confirmed = View { read_at: Some(asked_at), is_new, options, ..View::clone(&view) };
-            return self.learn(confirmed, &members_records).await;
+            return self.complete_and_adopt_view(confirmed, &members_records).await;
         }
     }
 
     async fn own_records_at(&self, node: usize) -> Result<OwnRecords> {
         let limit = || self.time_limit(node);
-        self.node(node).query_to_the_end(&self.env, limit, |store| Box::pin(read_and_mark(store))).await
+        self.node(node).query_with_growing_limit(&self.env, limit, |store| Box::pin(read_and_mark(store))).await
     }
 
     /// Writes the members to nodes that were away or forgot them, and to those that would soon forget them.
-    async fn spread(&self, membership: &Membership, snapshots: &[(usize, Snapshot)]) {
+    async fn spread_members(&self, membership: &Membership, snapshots: &[(usize, Snapshot)]) {
         let mut writes = Vec::new();
         for (node, snapshot) in snapshots {
+            // An `Acquire` with a new id adds the entry. With the id of an existing entry, it extends that entry's ttl.
             let id = match entry_of(membership, snapshot) {
                 None => membership.id(),
                 Some(entry) if needs_extension(entry, snapshot.now) => entry.id,
@@ -367,12 +383,14 @@ impl Inner {
             let op = Op::Acquire(Acquire { id, ..membership.to_acquire() });
             writes.push(async move { self.apply_at(*node, &members_key(), &op).await });
         }
+        // Errors are ignored, because the next reading of the members tries again.
         join_all(writes).await;
     }
 
     /// Whether the nodes that answered would know of a change since the members were last read. They would if a majority has
     /// forgotten nothing since then, or if all members have answered.
     fn would_know_of_change(&self, view: &View, snapshots: &[(usize, Snapshot)]) -> bool {
+        // At the first reading, there is no earlier one since which a change could have been forgotten.
         let Some(read_at) = view.read_at else { return true };
         let age = self.env.now() - read_at;
         // The clocks of the nodes may run faster by a hundredth.
@@ -385,20 +403,21 @@ impl Inner {
         view.majority().agree(has_forgotten_nothing) || all_have_answered
     }
 
-    /// Uses those members from now on, unless this client knows later ones. Returns the members that it uses.
-    pub(super) fn follow(&self, view: View) -> Arc<View> {
+    /// Makes `view` the one that this client uses, unless the present view has a later epoch. Returns the view that is used now.
+    pub(super) fn adopt_view(&self, view: View) -> Arc<View> {
         let mut present = write_lock(&self.view);
         if view.membership.epoch > present.membership.epoch {
             let members = view.membership.to_string();
             env::log(Level::INFO, move || tracing::info!(%members, "the members have changed"));
         }
+        // A view of the same epoch has the same members, but newer facts about them.
         if view.membership.epoch >= present.membership.epoch {
             *present = Arc::new(view);
         }
         present.clone()
     }
 
-    /// Makes a view of a membership, by finding the number of each member.
+    /// Makes a view of a membership, by finding the number of each member. Members that are new to this client are added to its nodes.
     pub(super) fn view_of(&self, membership: Membership) -> Result<View> {
         let mut nodes = write_lock(&self.nodes);
         let mut groups = Vec::new();
@@ -417,7 +436,7 @@ impl Inner {
         if let Some(number) = nodes.iter().position(|node| &*node.name == name) {
             return Ok(number);
         }
-        let opener = self.opener.clone().ok_or_else(|| no_opener(name))?;
+        let opener = self.opener.clone().ok_or_else(|| no_opener_error(name))?;
         let not_opened_yet = None;
         nodes.push(Arc::new(Node::new(name, not_opened_yet, Some(opener), self.listeners.clone(), self.executor)));
         Ok(nodes.len() - 1)
@@ -425,10 +444,12 @@ impl Inner {
 
     // -- a quorum that is new, and nodes that lost their data ---------------------------------------------------------
 
-    /// Writes the members of a new quorum to each of them. All have to take them: a node that did not could be the only one
-    /// that another client names. At the first use of a ring a majority is enough, because one dead store must not stop the others.
+    /// Writes the members of a new quorum to each of them, and updates the view of this client.
+    ///
+    /// All members have to store the list. Otherwise another client could name only a node that lacks it, and found a second quorum
+    /// there. At the first use of a ring a majority is enough, because one dead store must not stop the others.
     async fn register(&self, reason: Registration) -> Result<Arc<View>> {
-        let _reading = self.reading.lock().await;
+        let _only_update = self.view_update.lock().await;
         let view = self.view();
         if reason == Registration::FirstUse && !view.is_new {
             // Another task has found or written the members while this one waited for the mutex.
@@ -438,7 +459,9 @@ impl Inner {
             Registration::FirstUse if self.is_ring => view.majority(),
             _ => view.all_members(),
         };
-        // No node takes the members before all have answered. Otherwise a client that names fewer nodes would be refused.
+        // First write each node's marker. After `init`, the marker says that the node has never granted a lock, so it votes at once.
+        // This step also shows that all nodes answer before any of them stores the members. Otherwise a failed attempt would leave
+        // members behind, and a client that names fewer nodes would be refused.
         let is_certainly_new = reason == Registration::Init;
         let mark = |store: Arc<dyn Store>| async move { store.mark(is_certainly_new).await };
         self.ask_all(&needed, mark).await.map_err(registration_error)?;
@@ -450,30 +473,31 @@ impl Inner {
             store.read(key).await
         };
         let snapshots = self.ask_all(&needed, write_and_read).await.map_err(registration_error)?;
-        self.learn(View { is_new: false, ..View::clone(&view) }, &snapshots).await
+        self.complete_and_adopt_view(View { is_new: false, ..View::clone(&view) }, &snapshots).await
     }
 
-    /// Adds to the view what the nodes' records of the members show, and uses it from now on.
-    async fn learn(&self, mut view: View, snapshots: &[(usize, Snapshot)]) -> Result<Arc<View>> {
+    /// Adds to the view what the nodes' records of the members show: conflicts, nodes without a vote, and clocks that are ahead.
+    /// This client then uses the view.
+    async fn complete_and_adopt_view(&self, mut view: View, snapshots: &[(usize, Snapshot)]) -> Result<Arc<View>> {
         self.settle_conflicts(&mut view, snapshots).await?;
 
         let without_vote = snapshots.iter().filter(|(node, snapshot)| !self.has_vote(*node, snapshot.now));
         view.without_vote = without_vote.map(|(node, _)| *node).collect();
 
         let agreed_time = self.agreed_clock(snapshots.iter().map(|(_, snapshot)| snapshot.now));
-        // The nodes answered within `node_timeout` of each other, so their times may differ by that much more.
+        // A clock may be ahead by the retention. The answers may also be `node_timeout` apart, which adds to the difference.
         let latest_allowed = agreed_time + micros(self.retention + self.node_timeout);
         let ahead = snapshots.iter().filter(|(_, snapshot)| snapshot.now > latest_allowed);
-        view.ahead = ahead.map(|(node, _)| *node).collect();
-        Ok(self.follow(view))
+        view.with_clock_ahead = ahead.map(|(node, _)| *node).collect();
+        Ok(self.adopt_view(view))
     }
 
-    /// Deals with nodes that have other members than this client, and sets `view.conflict`. It fails if there is such a node, and no
-    /// majority has the members of this client.
+    /// Deals with *dissenters*: nodes that have other members than this client for the same epoch. A node becomes one if it loses
+    /// its data, and the first client that comes has a wrong URL.
     ///
-    /// A node that lost its data takes the members of the first client that comes, also of one with a wrong URL. While the node
-    /// has no vote, it has granted nothing to such clients, and this client writes its members over theirs. Once the node has
-    /// a vote, this client takes no new locks, and keeps those that it holds.
+    /// * If no majority has the members of this client, this client is the wrong one, and the call fails.
+    /// * If the dissenter cannot have granted a lock yet, this client writes its own members over those of the dissenter.
+    /// * Otherwise this sets `view.conflict`. The client then takes no new locks, and keeps those that it holds.
     async fn settle_conflicts(&self, view: &mut View, snapshots: &[(usize, Snapshot)]) -> Result<()> {
         let ours = &view.membership;
         let (agreeing, dissenters) = compare_members(ours, snapshots);
@@ -489,8 +513,9 @@ impl Inner {
                 )));
             }
             if self.may_overwrite(&dissenter, ours) {
-                // The new entry has the id of the old one, which has to go first.
-                for op in [Op::Release(remove_entry(ours.id())), Op::Acquire(ours.to_acquire())] {
+                // The id of an entry comes from its epoch, so the dissenter's entry has the same id as ours, and has to be removed
+                // first. Errors are ignored, because the next reading of the members tries again.
+                for op in [Op::Release(op_to_remove_entry(ours.id())), Op::Acquire(ours.to_acquire())] {
                     let _ = self.apply_at(dissenter.node, &members_key(), &op).await;
                 }
             } else {
@@ -503,17 +528,22 @@ impl Inner {
         Ok(())
     }
 
-    /// Whether this client may write its members over those of the dissenter. That is safe if the other quorum cannot grant a lock:
-    /// the dissenter has no vote for as long as a client may still use its members, and those cannot decide without our nodes.
+    /// Whether this client may write its members over those of the dissenter. That is safe if the dissenter's quorum cannot grant a
+    /// lock, which takes two things:
+    ///
+    /// 1. The dissenter has no vote for as long as a client may still use the members that it has read there.
+    /// 2. That quorum has no majority without nodes that are also ours.
     fn may_overwrite(&self, dissenter: &Dissenter, ours: &Membership) -> bool {
-        let last_use = dissenter.now + micros(self.members_ttl + self.node_timeout);
-        if self.has_vote(dissenter.node, last_use) {
+        let members_used_until = dissenter.now + micros(self.members_ttl + self.node_timeout);
+        if self.has_vote(dissenter.node, members_used_until) {
             return false;
         }
         let is_ours = |name: &String| ours.groups.iter().any(|group| group.contains(name));
         let needs_our_nodes = |group: &Vec<String>| {
             let foreign_nodes = group.iter().filter(|name| !is_ours(name)).count();
-            foreign_nodes < votes_needed(group.len(), Permits::ALL)
+            // A mutex, whose number of permits is `Permits::ALL`, needs a majority.
+            let majority = votes_needed(group.len(), Permits::ALL);
+            foreign_nodes < majority
         };
         dissenter.membership.groups.iter().any(needs_our_nodes)
     }

@@ -2,6 +2,10 @@
 //!
 //! So the nodes store them beside the members, and clients read both together. The first client that asks for a lock writes
 //! them. A client is granted locks only while a majority of the nodes has its options.
+//!
+//! The options are stored as a lock record with a reserved key. Each holder of that record is an *entry* that carries JSON. So an
+//! `Acquire` adds an entry, or extends its ttl if it exists, and a `Release` removes it. A *view* is what this client last read
+//! about the members and the options. The *place* of a node is the part of its server that has the locks, such as `prefix=shop`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,7 +14,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
-use super::stored::{add_entry, needs_extension, options_key, remove_entry};
+use super::stored::{needs_extension, op_to_add_entry, op_to_remove_entry, options_key};
 use super::{Agreement, View};
 use crate::base::error::{Result, invalid};
 use crate::record::{Acquire, Entry, Op, RequestId};
@@ -20,7 +24,7 @@ use crate::store::shared::{Snapshot, Store};
 /// The id of the entry with the options. All clients use the same id, so a node keeps the options that came first.
 const OPTIONS: RequestId = RequestId::new(1);
 
-/// How much longer than planned a change of the options may take.
+/// How much longer than planned a change of the options may take. The entry that pauses the clients lasts for that much longer.
 const SPARE: Duration = Duration::from_secs(60);
 
 /// Returns the options in a node's URL that choose a part of its server, such as `prefix=shop`, by the node's name.
@@ -48,20 +52,20 @@ impl Options {
         (self.members_ttl + self.longest_ttl + self.retention).mul_f64(1.02)
     }
 
-    /// Describes each of these stored options for which the client has another value.
+    /// Compares these stored options with those of a `client`, and returns a text for each difference.
     fn differences(&self, client: &Self) -> Vec<String> {
         let mut differences = Vec::new();
-        let mut compare = |stored: String, own: String| {
+        let mut add_if_different = |stored: String, own: String| {
             if stored != own {
                 differences.push(format!("{stored} (this client: {own})"));
             }
         };
         for (stored, own) in self.texts().into_iter().zip(client.texts()) {
-            compare(stored, own);
+            add_if_different(stored, own);
         }
         for (node, stored_place) in &self.places {
             if let Some(own_place) = client.places.get(node) {
-                compare(format!("{node}?{stored_place}"), format!("{node}?{own_place}"));
+                add_if_different(format!("{node}?{stored_place}"), format!("{node}?{own_place}"));
             }
         }
         differences
@@ -109,30 +113,35 @@ impl Quorum {
         let snapshots = inner.read_options_at_all(&view).await?;
         let stored = snapshots.iter().filter_map(|(_, snapshot)| Options::read(snapshot));
         let different = stored.filter(|stored| !stored.differences(&ours).is_empty());
+        // The drain time is how long the holds and fences that were granted under the stored options can still matter.
         let Some(drain_time) = different.map(|stored| stored.drain_time()).max() else {
             // No node has other options, so no client has to be paused.
-            return inner.store_options(&view).await;
+            return inner.check_or_store_options(&view).await;
         };
         let wait = drain_time + inner.node_timeout;
 
-        // Pause all clients, and wait until nothing is left of what they were granted.
+        // Pause all clients, and wait until nothing is left of what they were granted. Any further entry in the record pauses
+        // them, so this one has a random id and no value.
         let pause_id = RequestId::new(inner.env.bits());
         let paused_at = inner.env.now();
-        let pause = Acquire { ttl: wait + SPARE, ..add_entry(pause_id, &()) };
+        let pause = Acquire { ttl: wait + SPARE, ..op_to_add_entry(pause_id, &()) };
         inner.write_options_at_all(&view, &[Op::Acquire(pause)]).await?;
         progress(ChangeStep::Paused { wait_ms: wait.as_millis() as u64 });
         inner.env.sleep(wait).await;
-        // A quorum that becomes a ring, or the reverse, needs its notes at other nodes.
+        // A quorum that becomes a ring, or the reverse, needs its notes (the stored state of jobs) at other nodes. The members do
+        // not change, so the same view stands for the members before and after.
         inner.copy_notes(&view, &view).await?;
+        // The options must be replaced while the pause lasts, so at least half of its spare time has to be left.
         let pause_expires_soon = inner.env.now() - paused_at > wait + SPARE / 2;
         if pause_expires_soon {
             return Err(unavailable("the options were not changed, because this process was held up. Try again"));
         }
 
         // Replace the options, and end the pause.
-        let replacement = [Op::Release(remove_entry(OPTIONS)), Op::Acquire(add_entry(OPTIONS, &ours))];
+        let replacement = [Op::Release(op_to_remove_entry(OPTIONS)), Op::Acquire(op_to_add_entry(OPTIONS, &ours))];
         inner.write_options_at_all(&view, &replacement).await?;
-        inner.write_options_at_all(&view, &[Op::Release(remove_entry(pause_id))]).await?;
+        inner.write_options_at_all(&view, &[Op::Release(op_to_remove_entry(pause_id))]).await?;
+        // Read the options back, and fail if the nodes still refuse those of this client.
         inner.read_members().await?.options.check()
     }
 }
@@ -141,6 +150,7 @@ impl Inner {
     /// The options of this client.
     pub(crate) fn options(&self, view: &View) -> Options {
         let mut places = BTreeMap::new();
+        // A client knows the places only if each node has a URL of its own.
         if let Some(place_of) = &self.place_of {
             for name in view.membership.groups.iter().flatten() {
                 places.insert(name.clone(), place_of(name));
@@ -157,23 +167,28 @@ impl Inner {
 
     /// Compares the options at the nodes with those of this client. If a majority has the same ones, this writes them to the nodes
     /// that lack them or would soon forget them.
-    pub(super) async fn learn_options(&self, view: &View, snapshots: &[(usize, Snapshot)]) -> Agreement {
+    pub(super) async fn compare_and_spread_options(&self, view: &View, snapshots: &[(usize, Snapshot)]) -> Agreement {
         let agreement = self.compare_options(view, snapshots);
         if let Agreement::Same = agreement {
             let key = options_key();
-            let op = Op::Acquire(add_entry(OPTIONS, &self.options(view)));
+            let op = Op::Acquire(op_to_add_entry(OPTIONS, &self.options(view)));
             let mut writes = Vec::new();
             for (node, snapshot) in snapshots {
-                let needs_write = options_entry(snapshot).is_none_or(|entry| needs_extension(entry, snapshot.now));
+                let needs_write = match options_entry(snapshot) {
+                    Some(entry) => needs_extension(entry, snapshot.now),
+                    None => true,
+                };
                 if needs_write {
                     writes.push(self.apply_at(*node, &key, &op));
                 }
             }
+            // Errors are ignored, because the next reading of the members tries again.
             join_all(writes).await;
         }
         agreement
     }
 
+    /// Says whether the nodes have the options of this client. `snapshots` has the record of the options at each node that answered.
     fn compare_options(&self, view: &View, snapshots: &[(usize, Snapshot)]) -> Agreement {
         if snapshots.iter().any(|(_, snapshot)| is_paused(snapshot)) {
             return Agreement::Refused(unavailable("somebody changes the options of the quorum. Wait until that ends"));
@@ -185,11 +200,13 @@ impl Inner {
                 differences_by_node.insert(*node, stored.differences(&ours));
             }
         }
+        // A node that is missing from the map did not answer or has no options.
         let has_our_options = |node| differences_by_node.get(&node).is_some_and(Vec::is_empty);
         if view.majority().agree(has_our_options) {
             return Agreement::Same;
         }
-        // One node with other options is enough to refuse. The rest may have lost their data while a hold under those options lasts.
+        // No majority has our options. Then one node with other options is enough to refuse this client, because the other nodes
+        // may have lost their data while a hold under those options still lasts.
         let Some(differences) = differences_by_node.values().find(|differences| !differences.is_empty()) else {
             return Agreement::NotStored;
         };
@@ -200,21 +217,23 @@ impl Inner {
         )))
     }
 
-    /// Checks that the nodes have the options of this client, and writes them if they have none.
-    pub(crate) async fn store_options(&self, view: &View) -> Result<()> {
+    /// Fails unless the nodes have the options of this client. If they have no options yet, this writes them first, and updates
+    /// the view of this client.
+    pub(crate) async fn check_or_store_options(&self, view: &View) -> Result<()> {
         if view.options.is_stored() {
             return view.options.check();
         }
-        let _reading = self.reading.lock().await;
+        let _only_update = self.view_update.lock().await;
         // Another task may have stored them while this one waited for the mutex.
         let latest_view = self.view();
         if latest_view.options.is_stored() {
             return latest_view.options.check();
         }
-        let ops = &[Op::Acquire(add_entry(OPTIONS, &self.options(&latest_view)))];
-        let snapshots = Box::pin(self.ask_all(&latest_view.majority(), |store| write(store, ops))).await?;
+        // A node that has got options from another client meanwhile keeps those. So the records are read back and compared.
+        let ops = &[Op::Acquire(op_to_add_entry(OPTIONS, &self.options(&latest_view)))];
+        let snapshots = Box::pin(self.ask_all(&latest_view.majority(), |store| apply_and_read(store, ops))).await?;
         let agreement = self.compare_options(&latest_view, &snapshots);
-        self.follow(View { options: agreement.clone(), ..View::clone(&latest_view) });
+        self.adopt_view(View { options: agreement.clone(), ..View::clone(&latest_view) });
         match agreement {
             Agreement::Same => Ok(()),
             Agreement::Refused(error) => Err(error),
@@ -230,12 +249,12 @@ impl Inner {
 
     /// Applies the operations to the record of the options at each member, and returns the records. All members must answer.
     async fn write_options_at_all(&self, view: &View, ops: &[Op]) -> Result<Vec<(usize, Snapshot)>> {
-        self.ask_all(&view.all_members(), |store| write(store, ops)).await
+        self.ask_all(&view.all_members(), |store| apply_and_read(store, ops)).await
     }
 }
 
 /// Applies the operations to a node's record of the options, and returns the record.
-async fn write(store: Arc<dyn Store>, ops: &[Op]) -> Result<Snapshot> {
+async fn apply_and_read(store: Arc<dyn Store>, ops: &[Op]) -> Result<Snapshot> {
     let key = options_key();
     for op in ops {
         store.apply(&key, op).await?;

@@ -1,4 +1,6 @@
 //! What a quorum stores about itself at each node: lock records with reserved names, whose holders carry JSON. Pure values.
+//!
+//! Each holder of such a record is an *entry*. An *epoch* numbers the lists of members, and is the fence of the list's entry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -51,7 +53,9 @@ pub(crate) fn counter_key(lock: &Key, members: usize) -> Key {
 
 /// The operation that adds an entry with that value to one of the quorum's own records. If the record has an entry with that id,
 /// the operation only extends that one.
-pub(crate) fn add_entry(id: RequestId, value: &impl Serialize) -> Acquire {
+///
+/// The entry is a shared hold without an owner, so that several entries fit into one record and none has to wait.
+pub(crate) fn op_to_add_entry(id: RequestId, value: &impl Serialize) -> Acquire {
     Acquire {
         id,
         permits: Permits::SHARED,
@@ -61,12 +65,13 @@ pub(crate) fn add_entry(id: RequestId, value: &impl Serialize) -> Acquire {
         owner_limit: 1,
         retention: Duration::from_secs(60),
         meta: Bytes::from(serde_json::to_vec(value).expect("names and numbers can be written as JSON")),
+        // This is the lowest fence. With zero, the node would choose a fence by its clock.
         fence: 1,
     }
 }
 
 /// The release that removes an entry from the record.
-pub(crate) fn remove_entry(id: RequestId) -> Release {
+pub(crate) fn op_to_remove_entry(id: RequestId) -> Release {
     Release { id, tombstone: Duration::ZERO, fence: 0 }
 }
 
@@ -111,14 +116,17 @@ impl Membership {
     /// The membership in an entry of the record; `None` if the entry has none that counts.
     pub(crate) fn from_entry(entry: &Entry) -> Option<Self> {
         let Ok(mut membership) = serde_json::from_slice::<Self>(&entry.meta) else {
+            // The entry may be in the format of the first release.
             return legacy::read(entry).map(|old| Self::new(old.epoch, old.groups, old.weights));
         };
         if !membership.weights.is_empty() {
+            // With weights, each name is stored with a prefix. An entry that lacks the prefix does not count.
             for name in membership.groups.iter_mut().flatten() {
                 *name = name.strip_prefix(WEIGHTED)?.to_owned();
             }
         }
-        // A node refuses an outdated epoch by storing the entry under a later fence.
+        // A node accepts an epoch by storing the entry under that fence, and refuses an outdated one by choosing a later fence. The
+        // first epoch is zero, which is no fence, so it counts under any fence.
         let is_accepted = membership.epoch == Self::FIRST_EPOCH || membership.epoch == entry.fence;
         if is_accepted && membership.id() == entry.id { Some(membership) } else { None }
     }
@@ -131,7 +139,7 @@ impl Membership {
                 name.insert_str(0, WEIGHTED);
             }
         }
-        Acquire { fence: self.fence(), ..add_entry(self.id(), &stored) }
+        Acquire { fence: self.fence(), ..op_to_add_entry(self.id(), &stored) }
     }
 
     /// Whether both have the same members and weights, in any order.
