@@ -1,17 +1,19 @@
 //! One candidate between its terms: it pauses, and waits for the lock through outages.
+//!
+//! A *term* is the time for which a candidate holds the lock and leads.
 
 #![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports this"))]
 
 use std::time::Duration;
 
-use super::work::{Denials, LONGEST_PAUSE, exclusive, pause_after, rest};
+use super::work::{Denials, LONGEST_PAUSE, exclusive_lock, pause_after, sleep_unless_closed};
 use super::{Election, observe};
 use crate::base::error::{ErrorKind, Result};
 use crate::client::guard::Guard;
 use crate::client::lock::Lock;
 
 /// The pause after a request for the lock has failed.
-const AFTER_ERROR: Duration = Duration::from_secs(1);
+const PAUSE_AFTER_ERROR: Duration = Duration::from_secs(1);
 
 /// One candidate. Its caller runs the work of each term, and releases the lock afterwards.
 #[derive(Debug)]
@@ -45,7 +47,7 @@ impl<'a> Campaign<'a> {
         let Election { client, name, address, ttl, .. } = election;
         let meta = observe::metadata(client.options.purpose.clone(), address.clone(), details)?;
         let max_hold = None;
-        let lock = exclusive(client, name, *ttl, max_hold).meta(meta).build()?;
+        let lock = exclusive_lock(client, name, *ttl, max_hold).meta(meta).build()?;
         Ok(Self { election, lock, pause: Duration::ZERO, failures: 0 })
     }
 
@@ -64,27 +66,33 @@ impl<'a> Campaign<'a> {
         let mut pause = self.pause;
         let mut denials = Denials::default();
         loop {
-            rest(client, pause).await;
+            sleep_unless_closed(client, pause).await;
             let asked_at = env.now();
             let locked = self.lock.lock().await;
-            // A denial comes within one operation. If we have waited for longer, the store has served us in between.
+            // We give up if the store keeps denying us access. The store denies a request within `op_timeout`, so a longer wait shows
+            // that it has accepted us in between.
             if env.now() - asked_at > client.options.op_timeout {
-                denials.end();
+                denials.end_series();
             }
             match locked {
                 Ok(guard) if guard.remaining() > *ttl / 2 => return Ok(guard),
-                // After a slow reply or a pause of this process, the term would end as it begins. So we renew the lock first.
+                // Half of the ttl is gone already, after a slow reply or a stall of this process. The term might end as it begins, so we
+                // renew the lock first. If that fails, we drop the guard, and ask for the lock again at once.
                 Ok(guard) => match guard.refresh().await {
                     Ok(()) => return Ok(guard),
                     Err(_) => pause = Duration::ZERO,
                 },
-                Err(error) if error.is_transient() || error.kind() == ErrorKind::Overloaded => pause = AFTER_ERROR,
+                // The store is down, or the lock's queue is full.
+                Err(error) if error.is_transient() || error.kind() == ErrorKind::Overloaded => {
+                    pause = PAUSE_AFTER_ERROR
+                }
                 Err(error) => {
-                    let may_pass = denials.tolerate(client, &error);
-                    if !may_pass {
+                    // Of all other errors, we only wait through a short series of denials, as when a password is being replaced.
+                    let is_temporary = denials.count_and_tolerate(client, &error);
+                    if !is_temporary {
                         return Err(error);
                     }
-                    pause = AFTER_ERROR;
+                    pause = PAUSE_AFTER_ERROR;
                 }
             }
         }
@@ -94,11 +102,12 @@ impl<'a> Campaign<'a> {
     pub fn end_term(&mut self, end: TermEnd, lasted: Duration) -> Duration {
         self.failures = match end {
             TermEnd::Stopped | TermEnd::Returned => 0,
-            // A term that outlasts the longest pause starts the count again.
+            // The work has run well for a long time, so this counts as its first failure.
             TermEnd::Failed if lasted > LONGEST_PAUSE => 1,
             TermEnd::Failed => self.failures.saturating_add(1),
         };
         let env = &self.election.client.client.store.env;
+        // Work that has ended by itself might do so again at once, so the candidate pauses. A candidate that was stopped does not.
         self.pause = if end == TermEnd::Stopped { Duration::ZERO } else { env.jitter(pause_after(self.failures)) };
         self.pause
     }

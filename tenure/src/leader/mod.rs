@@ -2,6 +2,9 @@
 //!
 //! Begin at [`Client::leader`]. The leader is the holder of the lock of that name, so this works on every store. It is a layer
 //! above the client.
+//!
+//! A candidate *campaigns* by waiting for the lock, and its *term* is the time for which it then leads. The *grace* is the time that its
+//! work gets to end by itself. A *lasting error* is one that waiting cannot help with, so it ends the campaign.
 
 mod campaign;
 mod observe;
@@ -137,7 +140,7 @@ impl Election {
     }
 
     fn start_boxed(&self, mut work: BoxedWork<Term>) -> Result<Started> {
-        // The caller gets the error for a wrong option. The task builds the campaign again for itself.
+        // We build the campaign here only to return the error for a wrong option. The task builds its own.
         self.build()?;
         let election = self.clone();
         // The handle learns of each term, so that it can say whether this candidate leads.
@@ -211,10 +214,11 @@ impl Election {
         F: Future<Output = Result<(), WorkError>>,
     {
         let (mut campaign, grace) = self.build()?;
+        // The future is fused, so that the loop can ask whether it has completed during a term.
         let mut shutdown = pin!(shutdown.map(drop).fuse());
         let op_timeout = self.client.options.op_timeout;
-        // `Client::close` waits until such a value is dropped, but for no longer than the given time.
         let closing = &self.client.client.closing;
+        // `wait_for` returns a guard. `Client::close` waits until that guard is dropped, but for no longer than the given time.
         let _delays_close = closing.wait_for(op_timeout);
         while !shutdown.is_terminated() {
             let guard = tokio::select! {
@@ -224,8 +228,10 @@ impl Election {
             };
             let _term_delays_close = closing.wait_for(grace + op_timeout);
             let end = self.lead(&guard, grace, shutdown.as_mut(), &mut work).await;
+            // This chooses the pause with which the next `win` begins.
             campaign.end_term(end, guard.held_for());
-            // If another thread is just using the guard, or the store fails, the release goes on in the background.
+            // `into_inner` fails if another thread is using the guard in `Term::is_leader` at this moment. The lock is then released in
+            // the background when the guard is dropped. The release also goes on in the background if the store fails.
             if let Some(guard) = Arc::into_inner(guard) {
                 let _ = guard.release().await;
             }
@@ -233,7 +239,8 @@ impl Election {
         Ok(())
     }
 
-    /// Runs the work of one term. The work has ended or was dropped when this returns.
+    /// Runs the work of one term, until the work returns or the term has to end. In the second case, the work gets its `grace`. The work
+    /// has ended or was dropped when this returns.
     async fn lead<F>(
         &self,
         guard: &Arc<Guard>,
@@ -248,7 +255,9 @@ impl Election {
         // The work learns that it has to end when the sender is dropped.
         let (ending_sender, ending) = watch::channel(());
         let term = Term { fence: guard.fence(), guard: Arc::downgrade(guard), ending };
-        let mut running = pin!(guard.protect(async { work(term).await }));
+        // The work starts when the `select!` below polls it. `protect` drops the work if the lock is lost.
+        let mut protected_work = pin!(guard.protect(async { work(term).await }));
+        // This future completes when only the grace is left of the lock. Each renewal extends the lock, so it checks again after a sleep.
         let expires_soon = async {
             while guard.remaining() > grace {
                 env.sleep(guard.remaining().saturating_sub(grace)).await;
@@ -260,13 +269,13 @@ impl Election {
             () = self.step_down.notified() => None,
             () = self.client.client.closed() => None,
             () = expires_soon => None,
-            result = &mut running => Some(result),
+            result = &mut protected_work => Some(result),
         };
         drop(ending_sender);
         if let Some(result) = ended_by_itself {
             return self.end_of_work(result, TermEnd::Returned);
         }
-        match env.timeout(grace, running).await {
+        match env.timeout(grace, protected_work).await {
             Some(result) => self.end_of_work(result, TermEnd::Stopped),
             None => {
                 let name: &str = &self.name;
@@ -276,7 +285,8 @@ impl Election {
         }
     }
 
-    /// Why a term has ended, by the result of [`Guard::protect`] for its work. It logs an error of the work.
+    /// Why a term has ended, by the result of [`Guard::protect`] for its work. If the work has succeeded, that is `after_success`. It logs
+    /// an error of the work.
     fn end_of_work(&self, protected: Result<Result<(), WorkError>>, after_success: TermEnd) -> TermEnd {
         let Ok(result_of_work) = protected else {
             // The lock was lost. The client reports that.

@@ -117,6 +117,7 @@ struct Observer {
 }
 
 impl Observer {
+    /// Reads the leader again and again, until the result differs from the last one that this has returned.
     async fn next_change(&mut self) -> Leadership {
         let env = &self.election.client.client.store.env;
         loop {

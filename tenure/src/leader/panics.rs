@@ -13,7 +13,7 @@ type WorkFuture = BoxFuture<'static, Result<(), WorkError>>;
 /// Work that never panics. It is boxed, so that the loop around it is compiled once, and not for each closure of a program.
 pub(crate) type BoxedWork<A> = Box<dyn FnMut(A) -> WorkFuture + Send>;
 
-/// Calls a clone of `work` each time, and turns its panics into errors.
+/// Wraps `work` in a closure that calls a fresh clone of it each time, and turns its panics into errors.
 pub(crate) fn catch_panics<A, W, F, E>(work: W) -> BoxedWork<A>
 where
     A: Send + 'static,
@@ -22,14 +22,14 @@ where
     E: Into<WorkError>,
 {
     Box::new(move |argument| {
-        // Cloning runs code of the program too.
+        // The `Clone` of a captured value is the program's code, so it may panic too.
         let work = match catch_unwind(AssertUnwindSafe(|| work.clone())) {
             Ok(clone) => clone,
             Err(panic) => return ready(Err(as_error(panic.as_ref()))).boxed(),
         };
-        // The error becomes text inside the call, because its `Display` may panic too.
+        // We turn the error into text inside the future, where panics are caught, because the error's `Display` may panic too.
         let future = Box::pin(async move { work(argument).await.map_err(as_text) });
-        Call { future }.catch()
+        WorkCall { future }.into_future_without_panics()
     })
 }
 
@@ -44,12 +44,13 @@ fn as_error(panic: &(dyn Any + Send)) -> WorkError {
 }
 
 /// One call of the work. It is dropped halfway if the lock is lost or the grace ends, and its destructors may panic then.
-struct Call {
+struct WorkCall {
     future: WorkFuture,
 }
 
-impl Call {
-    fn catch(mut self) -> WorkFuture {
+impl WorkCall {
+    /// A future that runs the call, and returns its panic as an error.
+    fn into_future_without_panics(mut self) -> WorkFuture {
         Box::pin(async move {
             match AssertUnwindSafe(&mut self.future).catch_unwind().await {
                 Ok(result) => result,
@@ -59,7 +60,7 @@ impl Call {
     }
 }
 
-impl Drop for Call {
+impl Drop for WorkCall {
     fn drop(&mut self) {
         let future = std::mem::replace(&mut self.future, std::future::pending().boxed());
         // The panic hook has printed the message, and the caller reports why it dropped the work.

@@ -29,7 +29,8 @@ pub struct Started {
 }
 
 impl Started {
-    /// Spawns the future that `run_until` makes for a shutdown signal. `role` names the task in messages.
+    /// Spawns the task. `run_until` gets a future that completes when [`stop`](Self::stop) is called, and returns the future to run.
+    /// `role` names the task in messages.
     pub(crate) fn spawn<F>(
         client: &Client,
         role: &'static str,
@@ -45,10 +46,11 @@ impl Started {
         let started = Self { stop: stop.clone(), result, term: None };
         let report = Report { client: client.clone(), role, name: name.clone(), sender };
         let shutdown = async move { stop.notified().await }.boxed();
-        let running = run_until(shutdown);
+        let main_loop = run_until(shutdown);
         let task = async move {
-            // The work's panics do not get here. But tokio panics in a runtime without timers.
-            let result = AssertUnwindSafe(running).catch_unwind().await.unwrap_or_else(|panic| {
+            // We catch the panic that tokio raises in a runtime without timers, and report it as `Unsupported`. The panics of the program's
+            // work were caught before they get here.
+            let result = AssertUnwindSafe(main_loop).catch_unwind().await.unwrap_or_else(|panic| {
                 let subject = format!("the {role} {:?}", report.name);
                 Err(Error::new(ErrorKind::Unsupported, panicked(&subject, panic.as_ref())))
             });

@@ -80,18 +80,25 @@ pub(super) fn is_from_close(client: &Client, error: &Error) -> bool {
     error.kind() == ErrorKind::Closed && client.client.check_open().is_err()
 }
 
-/// A lock with one holder, which is renewed and handed over in order, whatever the client's defaults are.
-pub(crate) fn exclusive(client: &Client, name: &Arc<str>, ttl: Duration, max_hold: Option<Duration>) -> LockBuilder {
+/// The lock of a job or a leader. It has one holder, and is renewed and handed over in order, whatever the client's defaults are.
+pub(crate) fn exclusive_lock(
+    client: &Client,
+    name: &Arc<str>,
+    ttl: Duration,
+    max_hold: Option<Duration>,
+) -> LockBuilder {
     let options = Options {
         ttl,
         max_hold,
         queue_ttl: client.options.queue_ttl,
         op_timeout: client.options.op_timeout,
         purpose: client.options.purpose.clone(),
-        // Observers must find each holder's own fence and metadata in the store.
+        // A local queue would pass the lock on inside this process. But observers must find each holder's own fence and metadata in
+        // the store.
         local_queue: false,
         ..Options::default()
     };
+    // Requests with the same owner do not exclude each other, so we drop the client's owner.
     LockBuilder { owner: None, options: Arc::new(options), ..client.lock(name.clone()) }
 }
 
@@ -102,7 +109,7 @@ pub(crate) fn pause_after(failures: u32) -> Duration {
 }
 
 /// Sleeps, unless the client is closed.
-pub(crate) async fn rest(client: &Client, pause: Duration) {
+pub(crate) async fn sleep_unless_closed(client: &Client, pause: Duration) {
     tokio::select! {
         biased;
         () = client.client.store.env.sleep(pause) => {}
@@ -112,9 +119,10 @@ pub(crate) async fn rest(client: &Client, pause: Duration) {
 
 /// How long a store may deny a client that it has accepted before. In a rotation, one side may have the new password or
 /// certificate first, and a file may be missing for a moment.
-const ROTATION: Duration = Duration::from_secs(60);
+const ROTATION_TIME: Duration = Duration::from_secs(60);
 
-/// The present series of [denials](Error::is_denial), if there is one.
+/// The present series of [denials](Error::is_denial), if there is one. A denial is an error in which a login, a right or a certificate
+/// has failed.
 #[derive(Debug, Default)]
 pub(crate) struct Denials {
     series: Option<Series>,
@@ -129,12 +137,13 @@ struct Series {
 
 impl Denials {
     /// Ends the series, because the store has served us.
-    pub(crate) fn end(&mut self) {
+    pub(crate) fn end_series(&mut self) {
         self.series = None;
     }
 
-    /// Adds the error to the series if it is a denial. Returns whether it is a denial that is still worth waiting through.
-    pub(crate) fn tolerate(&mut self, client: &Client, error: &Error) -> bool {
+    /// Adds the error to the series if it is a denial. Returns `true` if the caller should wait and try again: the error is a denial, the
+    /// store has accepted this client before, and the series has lasted for less than [`ROTATION_TIME`].
+    pub(crate) fn count_and_tolerate(&mut self, client: &Client, error: &Error) -> bool {
         let store = &client.client.store;
         let now = store.env.now();
         if !error.is_denial() {
@@ -145,12 +154,12 @@ impl Denials {
         if !was_ever_accepted {
             return false;
         }
-        // No pause between two tries is as long as two rotations. So a denial after such a time begins a new series.
+        // Callers try again within about a minute. So if the last denial is twice as old as that, this one begins a new series.
         let first = match self.series {
-            Some(series) if now - series.last < 2 * ROTATION => series.first,
+            Some(series) if now - series.last < 2 * ROTATION_TIME => series.first,
             _ => now,
         };
         self.series = Some(Series { first, last: now });
-        now - first < ROTATION
+        now - first < ROTATION_TIME
     }
 }
