@@ -1,10 +1,15 @@
 //! Decides which slots were missed or skipped, and why, and adds them to the job's [gaps](super::gaps).
 //!
-//! A cause needs evidence: the pause, the latest run, or the [obstacle](super::obstacle) of a machine that has tried. A slot gets
-//! the first cause that covers its time.
+//! A *slot* is a scheduled time, and a *gap* is slots in a row that did not run. Such a slot was *skipped* if the user has asked for
+//! that, and otherwise it was *missed*. The job's *state* in the store names the slot that is *expected* to run next.
+//!
+//! A *cause* is a reason together with the time that it covers. A slot gets the first cause that covers its time, or else a *fallback*.
+//! A cause needs evidence: the job's pause, its latest run, or an [obstacle](super::obstacle) that has kept a machine from starting it.
+
+use std::time::Duration;
 
 use super::clock::{Clock, MAX_SKEW};
-use super::companion::{Part, write_history};
+use super::companion::{Part, try_write_history};
 use super::gaps::{Entry, Fallback, GapReason, Gaps};
 use super::info::is_running;
 use super::obstacle::Obstacle;
@@ -15,7 +20,10 @@ use super::state::State;
 use crate::base::error::Result;
 use crate::record::Micros;
 
+/// The detail for a slot that is too late, when the slot before it did not run either.
 const LATE_AGAIN: &str = "the latest slot was already older than the job allows";
+/// A machine counts the present slot as missed after it has tried to start the slot for this long.
+const MISSED_AFTER: Duration = MAX_SKEW;
 
 /// A machine has come to a job at one of its slots, and decides which earlier slots were missed or skipped.
 pub(super) struct Visit<'a> {
@@ -27,7 +35,7 @@ pub(super) struct Visit<'a> {
     pub(super) state: &'a State,
     pub(super) pause: &'a Pause,
     /// Why the machine leaves out its own slot, if it does.
-    pub(super) skipped: Option<GapReason>,
+    pub(super) skip_reason: Option<GapReason>,
 }
 
 /// The slots that matter for a visit. They are slots of the stored schedule, unless the field says otherwise.
@@ -64,11 +72,12 @@ struct Findings {
     end: Micros,
     causes: Vec<Entry>,
     /// Why this machine cannot start the present slot, while that slot is not missed yet.
-    tried: Option<Entry>,
+    present_cause: Option<Entry>,
 }
 
 impl Visit<'_> {
-    /// Adds the slots to the gaps that the state expects, but that did not run.
+    /// Adds the slots that the state expects, but that did not run, to the stored gaps. If that changes the gaps, it asks for a check
+    /// for new alerts.
     pub(super) async fn record_gaps(&self) -> Result<()> {
         let Plan { client, key, alerts, .. } = self.plan;
         let stored_text = &self.state.timetable.schedule;
@@ -76,14 +85,17 @@ impl Visit<'_> {
             // The job is new, so no slot was expected.
             return Ok(());
         }
-        // The slots of the stored schedule count. If this program cannot read that schedule, ours count.
-        let other_schedule = if self.plan.agrees_with(self.state) { None } else { Schedule::of_text(stored_text) };
+        // We record the slots of the stored schedule. We use our own schedule if it is the same, or if we cannot parse the stored one.
+        let other_schedule =
+            if self.plan.has_same_schedule(self.state) { None } else { Schedule::of_text(stored_text) };
         let slots = self.slots(other_schedule.as_ref().unwrap_or(&self.plan.schedule))?;
         let findings = self.findings(&slots).await?;
 
         let gaps_before = alerts.gaps.get();
         let add_findings = |gaps: &mut Gaps| self.add_to(gaps, &slots, &findings);
-        let written = write_history(client, key, || alerts.gaps.change(client, key, Part::Gaps, add_findings)).await;
+        let change_gaps = || alerts.gaps.change(client, key, Part::Gaps, add_findings);
+        let written = try_write_history(client, key, change_gaps).await;
+        // Our own copy of the gaps has the change even if the write has failed. So we ask for the check before we return the error.
         let has_left_out_slots = slots.expected < findings.end;
         if has_left_out_slots && alerts.gaps.get() != gaps_before {
             alerts.look_again();
@@ -93,25 +105,27 @@ impl Visit<'_> {
     }
 
     fn slots<'s>(&self, schedule: &'s Schedule) -> Result<Slots<'s>> {
-        let is_other_schedule = !self.plan.agrees_with(self.state);
+        let is_other_schedule = !self.plan.has_same_schedule(self.state);
         let now = self.clock.now();
-        // The stored time may be none of our slots, if the machines have different data for the time zone.
+        // We round the stored time to the nearest slot, because it may come from a machine with different data for the time zone.
         let expected = schedule.nearest(self.state.timetable.next)?;
-        // The slot of the visit belongs to our schedule, so the clock chooses the present slot of another one.
+        // `self.at` is a slot of our own schedule. In another schedule, the clock has to choose the present slot.
         let present_time = if is_other_schedule { now } else { self.at };
         let (present, next) = schedule.around(present_time)?;
         let our_previous = self.plan.schedule.slot_before(self.at)?;
         Ok(Slots { schedule, is_other_schedule, now, expected, present, next, our_previous })
     }
 
+    /// Collects the causes in the order of their priority, and decides up to which slot the job did not run.
     async fn findings(&self, slots: &Slots<'_>) -> Result<Findings> {
         let mut causes = self.intended_causes(slots);
         if let Some(cause) = self.latest_run_as_cause(slots).await? {
             causes.push(cause);
         }
-        let is_present_left_out = slots.is_other_schedule || self.skipped.is_some();
+        // The present slot will not run if we skip it, or if it belongs to a schedule that ours replaces.
+        let is_present_left_out = slots.is_other_schedule || self.skip_reason.is_some();
         let end = if is_present_left_out { slots.next } else { slots.present };
-        let mut findings = Findings { end, causes, tried: None };
+        let mut findings = Findings { end, causes, present_cause: None };
         if let Some(obstacle) = self.obstacle {
             self.add_obstacle(&mut findings, obstacle, slots)?;
         }
@@ -120,18 +134,20 @@ impl Visit<'_> {
 
     /// The causes that the user has asked for: a pause, and a new schedule.
     fn intended_causes(&self, slots: &Slots<'_>) -> Vec<Entry> {
-        let mut causes = vec![Entry::plain_cause(self.pause.span(), GapReason::Paused)];
-        // Lateness only counts if nothing else explains the slot, so `fallback_for_present` deals with it.
-        if let Some(reason) = self.skipped
+        let mut causes = vec![Entry::cause_without_detail(self.pause.span(), GapReason::Paused)];
+        // If we skip the present slot, our reason is its cause. Being too late is the exception: it only counts if nothing else explains
+        // the slot, so `fallback_for_present` deals with it.
+        if let Some(reason) = self.skip_reason
             && !self.is_late()
         {
-            causes.push(Entry::plain_cause(slots.present..slots.next, reason));
+            causes.push(Entry::cause_without_detail(slots.present..slots.next, reason));
         }
-        // Nobody knows when the schedule was edited. So a slot of the old one is only missed if ours has missed a later one too.
+        // Nobody knows when the schedule was edited, so the edit excuses the old schedule's slots after our previous slot. It excuses
+        // none if an obstacle has kept us from running that previous slot too.
         let was_kept_from_running = slots.is_our_previous_left_out() && self.obstacle.is_some();
         if slots.is_other_schedule && !was_kept_from_running {
             let after_our_previous = slots.our_previous + 1;
-            causes.push(Entry::plain_cause(after_our_previous..slots.next, GapReason::ScheduleChanged));
+            causes.push(Entry::cause_without_detail(after_our_previous..slots.next, GapReason::ScheduleChanged));
         }
         causes
     }
@@ -143,13 +159,16 @@ impl Visit<'_> {
         if !needs_cause {
             return Ok(None);
         }
-        // The slot in which a run has ended could still have been caught up, unless that was too late.
+        // For a run without a recorded end, we only know that it has started.
         let ended = run.ended.unwrap_or(run.started);
+        // The run has blocked the slots before the one in which it ended. That last slot could still have started after the run.
         let mut blocked_until = slots.containing(ended)?;
         if let Some(late) = self.plan.late {
+            // But the run has blocked that slot too if the option `late` no longer allowed it by then.
             let oldest_allowed = ended.saturating_sub(late.as_micros() as Micros);
             blocked_until = blocked_until.max(oldest_allowed);
         }
+        // A run that still holds the lock also blocks the present slot.
         if is_running(&self.plan.client, &self.plan.key, run).await? {
             blocked_until = slots.next;
         }
@@ -160,9 +179,11 @@ impl Visit<'_> {
     fn add_obstacle(&self, findings: &mut Findings, obstacle: &Obstacle, slots: &Slots<'_>) -> Result<()> {
         let run = self.state.run.as_ref();
         let since = self.clock.time_of(obstacle.time.start);
+        // An obstacle that is still there has its end in the future, for which `time_of` returns the present time.
         let until = self.clock.time_of(obstacle.time.end);
         let first_blocked = slots.containing(since)?;
-        findings.causes.push(obstacle.cause(first_blocked..until + 1, run, self.clock));
+        let just_after_obstacle = until + 1;
+        findings.causes.push(obstacle.cause(first_blocked..just_after_obstacle, run, self.clock));
         let is_over = until < slots.now;
         if is_over {
             return Ok(());
@@ -171,32 +192,37 @@ impl Visit<'_> {
         // A daily job must not wait a day for its alert, so the present slot is missed once we have tried it for long enough.
         // An outage is the exception: we have reached the store again, so the slot is about to start.
         let tried_for = self.clock.since(since.max(slots.present));
-        let is_stuck = tried_for >= MAX_SKEW && self.pause.leaves_overdue(self.state, slots.now);
+        let is_stuck = tried_for >= MISSED_AFTER && self.pause.is_job_overdue(self.state, slots.now);
         if is_stuck && obstacle.reason != GapReason::StoreFailed {
             findings.end = slots.next;
         }
 
+        // If the present slot may still run, we store our obstacle for it, because we may be gone by the time that it is missed.
         let is_present_expected = slots.expected <= slots.present;
         let is_present_left_out = findings.end > slots.present;
         if is_present_expected && !is_present_left_out {
-            findings.tried = Some(obstacle.cause(slots.present..slots.next, run, self.clock));
+            findings.present_cause = Some(obstacle.cause(slots.present..slots.next, run, self.clock));
         }
         Ok(())
     }
 
+    /// Corrects the gaps, and adds the findings to them.
     fn add_to(&self, gaps: &mut Gaps, slots: &Slots<'_>, findings: &Findings) {
         let run = self.state.run.as_ref();
+        // A slot may have run after it was recorded in a gap, as after the end of a pause.
         gaps.remove_slot_of(run);
+        // Gaps that are far in the future were recorded with a wrong clock.
         let horizon = slots.next.max(slots.now).saturating_add(MAX_SKEW.as_micros() as Micros);
         gaps.drop_after(horizon);
 
-        // The earlier slots come first, because the fallback for the present slot depends on their reason.
-        // `add` only fails if the calendar does not reach a time, and the calendar has answered for both ends of the range.
+        // We first add the slots before the present one, because the fallback for the present slot depends on their reason. The second
+        // `add` passes over those slots. We ignore the errors: `add` only fails for a time that the schedule's calendar does not reach,
+        // and the calendar has answered for both ends of the range.
         let _ = gaps.add(slots.schedule, slots.expected..slots.present, run, &findings.causes, Fallback::UNKNOWN);
         let fallback = self.fallback_for_present(gaps, slots);
         let _ = gaps.add(slots.schedule, slots.expected..findings.end, run, &findings.causes, fallback);
 
-        if let Some(cause) = &findings.tried {
+        if let Some(cause) = &findings.present_cause {
             gaps.keep_cause(cause.clone());
         }
     }
@@ -210,10 +236,11 @@ impl Visit<'_> {
         if !slots.is_our_previous_left_out() {
             return excused;
         }
-        // The option `late` excuses no slot after one that was left out, unless the job was paused then. Otherwise a job could be
-        // too late for ever, and nobody would know.
+        // The slot before this one did not run either. The option `late` only excuses this slot if the job was paused then. Otherwise a
+        // job could be too late for ever, and nobody would know.
         match gaps.latest_reason() {
             Some(GapReason::Paused) => excused,
+            // The cause of the slot before is unknown, and this slot joins that gap.
             Some(GapReason::NotStarted) => Fallback::UNKNOWN,
             _ => Fallback { reason: GapReason::CannotStart, detail: Some(LATE_AGAIN) },
         }
@@ -221,6 +248,6 @@ impl Visit<'_> {
 
     /// Whether the machine leaves out its slot because that is older than the option `late` allows.
     fn is_late(&self) -> bool {
-        self.skipped == Some(GapReason::TooLate)
+        self.skip_reason == Some(GapReason::TooLate)
     }
 }

@@ -1,4 +1,7 @@
-//! An alert is an entry of the history that nobody has reported yet. Nothing here reads the store or a clock.
+//! An alert is an entry of a job's history that nobody has reported yet. Nothing here reads the store or a clock.
+//!
+//! A *slot* is a scheduled time, and a *gap* is slots in a row that did not run. They were *skipped* if the user has asked for that,
+//! and otherwise they were *missed*.
 
 #![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports some of this"))]
 
@@ -37,12 +40,13 @@ pub struct Alert {
 impl Alert {
     /// All entries of the history that need a report, the oldest of each kind first.
     ///
-    /// `attempts` is the job's option. `future_run` is the latest run if its slot is in the future, which blocks the job.
+    /// `attempts` is how many attempts the job allows for a slot. `future_run` is the latest run if its slot is in the future, which
+    /// blocks the job.
     pub(super) fn all(key: &Key, attempts: u32, history: &History, future_run: Option<&RunInfo>) -> Vec<Self> {
         let runs = history.runs.iter().chain(&history.last_failure);
         let mut all: Vec<Self> = runs.filter_map(|run| Self::of_attempt(key, run)).collect();
         for gap in &history.gaps {
-            // A joined gap with various reasons may contain skipped slots, and slots that have run.
+            // `Various` is the reason of old gaps that were joined to save space. They may contain skipped slots, and slots that have run.
             let needs_no_report = gap.reason.is_skipped() || gap.reason == GapReason::Various;
             if !needs_no_report {
                 all.push(Self::of_gap(key, attempts, gap));
@@ -57,9 +61,10 @@ impl Alert {
         all
     }
 
-    /// `None` if the attempt runs or has succeeded.
+    /// The alert for an attempt that has failed or was interrupted. `None` if the attempt runs or has succeeded.
     fn of_attempt(key: &Key, run: &RunInfo) -> Option<Self> {
         let cause = run.cause()?.to_owned();
+        // Only an interrupted attempt needs a line for the log. The machine of a failed attempt has logged the failure itself.
         let message = if run.result == RunResult::Interrupted {
             let slot = timestamp(micros(run.slot));
             Some(format!("the job {key:?} was interrupted on {:?}, in the slot {slot}: {cause}", run.host))

@@ -1,7 +1,11 @@
 //! Gives each [alert](super::alert) to one machine, until a report has succeeded.
 //!
-//! The [marks](super::marks) in the store say which alerts have been reported. If the store refuses to write them, each machine
-//! keeps its own, because several reports are better than none.
+//! An *alert* is about a failed or interrupted attempt, or about a *gap*, which is scheduled times (*slots*) in a row that did not run.
+//! A machine reports an alert to its log or to a *hook*, which is a command of the user. It first *claims* the alert, so that no other
+//! machine reports it at the same time. Each claim begins a *try*.
+//!
+//! The [marks](super::marks) are a value in the store that says which alerts have been reported, and which are still *open*. If the
+//! store refuses to write the marks, each machine keeps its own, because several reports are better than none.
 
 #![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports some of this"))]
 
@@ -28,10 +32,10 @@ use crate::client::client::Client;
 use crate::record::Micros;
 
 /// The pause after the history could not be read.
-const AFTER_ERROR: Duration = Duration::from_secs(10);
+const PAUSE_AFTER_ERROR: Duration = Duration::from_secs(10);
 /// After an outage, a run that has lost its lock gets this time to record its end.
-const LATE_END: Duration = Duration::from_millis(2_500);
-/// The random part of a claim's time is less than this: one second.
+const WAIT_FOR_LATE_END: Duration = Duration::from_millis(2_500);
+/// A claim adds a random time to the marks, so that two machines never write the same marks. That time is less than one second.
 const SALT_LIMIT: Micros = 1_000_000;
 /// The value of `Alerts::due_at` while no alert is open.
 const NOTHING_DUE: u64 = 0;
@@ -44,7 +48,7 @@ pub struct Alerts {
     attempts: u32,
     /// Whether the alerts go to a hook. A machine that only logs has marks of its own, so that it takes no alert from one that has
     /// a hook.
-    pub(super) by_hook: bool,
+    pub(super) has_hook: bool,
     pub(super) gaps: Kept<Gaps>,
     marks: Kept<Option<Marks>>,
     /// Notified when the history may have a new entry.
@@ -74,10 +78,10 @@ impl Reading {
         self.alerts.iter().any(|alert| self.marks.is_new_interruption(alert))
     }
 
-    /// Brings the marks up to date with this reading.
-    fn update(&self, marks: &mut Marks) {
+    /// Brings the marks up to date with this reading: it opens the new alerts, and drops those that have left the history.
+    fn update_marks(&self, marks: &mut Marks) {
         marks.reset_future_gap(self.horizon.max(self.latest_slot), self.latest_slot);
-        // If our own clock is behind, the gaps that we have left out are real, and their alerts must stay open.
+        // Gaps that are missing from this reading may be real, as when our own clock is behind. Their alerts must stay open.
         if self.has_all_gaps {
             marks.drop_vanished(&self.alerts, &self.marks);
         }
@@ -91,7 +95,7 @@ impl Alerts {
             client,
             key,
             attempts,
-            by_hook: false,
+            has_hook: false,
             gaps: Kept::default(),
             marks: Kept::default(),
             news: Notify::new(),
@@ -119,7 +123,8 @@ impl Alerts {
         }
     }
 
-    /// An alert that the caller is to report, and then to [`settle`](Self::settle).
+    /// Claims an alert that the caller is to report, and then to [`settle`](Self::settle). It also sets the time until which
+    /// [`until_due`](Self::until_due) waits.
     ///
     /// # Errors
     ///
@@ -143,7 +148,7 @@ impl Alerts {
                 Ok(None)
             }
             Err(error) => {
-                self.set_due_in(AFTER_ERROR);
+                self.set_due_in(PAUSE_AFTER_ERROR);
                 Err(error)
             }
         }
@@ -200,7 +205,8 @@ impl Alerts {
     /// Marks by which everything that has ended in this state counts as reported, so that a new hook gets no old alerts.
     async fn first_marks(&self, state: &State) -> Marks {
         let run = state.run.clone().unwrap_or_default();
-        // Version 0.1.3 has no marks. It stores a list of two claims, each with the fence of the latest run at the time of its alert.
+        // A machine with version 0.1.3 may have reported alerts already. That version has no marks, but stores a list of two claims: for
+        // an overdue slot, and for an interrupted run. Each has the fence of the run that was the latest one at the time of its alert.
         let claims = match Companion::<Value>::read(&self.client, &self.key, Part::Claims, Purpose::Show).await {
             Ok(stored) => stored.data,
             Err(_) => Value::Null,
@@ -208,6 +214,7 @@ impl Alerts {
         let overdue_claim = &claims[0];
         let interrupted_claim = &claims[1];
 
+        // Each run has a higher fence than the one before, so the marks name runs by their fences.
         let is_run_reported = run.ended.is_some() || interrupted_claim["fence"] == run.fence;
         let first_unreported_fence = if is_run_reported { run.fence.saturating_add(1) } else { run.fence };
         let is_next_slot_reported = overdue_claim["fence"] == run.fence;
@@ -222,7 +229,7 @@ impl Alerts {
         if let Some(recovered_at) = self.client.client.store.health.recovered_at()
             && reading.has_new_interruption()
         {
-            self.env().sleep_until(recovered_at + LATE_END).await;
+            self.env().sleep_until(recovered_at + WAIT_FOR_LATE_END).await;
             let Some(again) = self.read().await? else { return Ok(Claim::Nothing) };
             reading = again;
         }
@@ -230,19 +237,21 @@ impl Alerts {
         let reporter = Reporter { host: host_name(), has_failed: self.has_failed.load(Relaxed) };
         let salt = (self.env().bits() as Micros) % SALT_LIMIT;
         let claim_in = |marks: &mut Marks| {
-            reading.update(marks);
+            reading.update_marks(marks);
             marks.claim(&reading.alerts, &reporter, reading.now, salt)
         };
 
-        // We first claim in a copy of the marks. If that changes nothing, the store is not needed.
+        // We first claim in a copy of the marks. If that changes nothing, we have nothing to write.
         let mut copy = reading.marks.clone();
         let mut claim = claim_in(&mut copy);
         if copy == reading.marks {
             return Ok(claim);
         }
+        // Another machine may have changed the marks since we read them. So we claim again in the stored marks, and that result counts.
         let claim_in_store = |stored: &mut Option<Marks>| {
             claim = match stored {
                 Some(marks) => claim_in(marks),
+                // The marks are gone, as after an operator has deleted the job.
                 None => Claim::Nothing,
             };
         };
@@ -256,20 +265,23 @@ impl Alerts {
         let Some(observed) = observe(client, key).await? else { return Ok(None) };
         let marks = self.ensure_marks(&observed.state).await;
         let now = self.now().await;
-        let is_blocked = observed.state.is_blocked(now);
+        let has_future_run = observed.state.has_future_run(now);
         let latest_slot = observed.state.run.as_ref().map_or(0, Record::slot);
 
+        // The attempts may be on another server than the job. If only that server is down, we go on without them.
         let attempts = unless_its_server_is_down(client, key, || self.read_attempts(&marks)).await?;
         let (pages, latest_failure) = attempts.unwrap_or_default();
 
+        // If the store fails, we go on with our own copy of the gaps.
         let gaps_synced = self.gaps.sync(client, key, Part::Gaps).await;
+        // A gap that is far in the future was recorded with a wrong clock, so we leave it out.
         let horizon = now + MAX_SKEW.as_micros() as Micros;
         let mut gaps = self.gaps.get();
         gaps.drop_after(horizon);
         let has_all_gaps = gaps_synced.is_ok() && gaps == self.gaps.get();
 
-        let mut alerts = self.alerts_of(&History::of(observed, gaps, pages, latest_failure), is_blocked);
-        // The store's error may be the real cause of missed slots, as when a run cannot release the lock.
+        let mut alerts = self.alerts_of(&History::of(observed, gaps, pages, latest_failure), has_future_run);
+        // We add the store's error to the alerts about missed slots. It may be their real cause, as when a run cannot release the lock.
         if let Err(error) = gaps_synced {
             for alert in &mut alerts {
                 let is_about_slots = alert.run.is_none();
@@ -290,11 +302,12 @@ impl Alerts {
         Ok((pages, latest_failure))
     }
 
-    /// The alerts that this machine may report. `is_blocked` says whether the slot of the latest run is in the future.
-    fn alerts_of(&self, history: &History, is_blocked: bool) -> Vec<Alert> {
-        let future_run = if is_blocked { history.runs.first() } else { None };
+    /// The alerts that this machine may report. `has_future_run` says whether the slot of the latest run is in the future.
+    fn alerts_of(&self, history: &History, has_future_run: bool) -> Vec<Alert> {
+        let future_run = if has_future_run { history.runs.first() } else { None };
         let mut alerts = Alert::all(&self.key, self.attempts, history, future_run);
-        if !self.by_hook {
+        if !self.has_hook {
+            // Without a hook we only log. A failed attempt has no message for the log, because its own machine has logged it.
             alerts.retain(|alert| alert.message.is_some());
         }
         alerts
@@ -306,7 +319,7 @@ impl Alerts {
     }
 
     fn part_of_marks(&self) -> Part {
-        if self.by_hook { Part::Reported } else { Part::Logged }
+        if self.has_hook { Part::Reported } else { Part::Logged }
     }
 
     /// The time on the store's clock, or on our own if the store fails.
@@ -314,7 +327,7 @@ impl Alerts {
         let own = Clock::own(&self.client);
         let clock = match Clock::recent(&self.client) {
             Some(recent) => recent,
-            None => Clock::shared(&self.client, &self.key, own.clone()).await.unwrap_or(own),
+            None => Clock::of_store(&self.client, &self.key, own.clone()).await.unwrap_or(own),
         };
         clock.now()
     }

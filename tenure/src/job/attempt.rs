@@ -1,4 +1,7 @@
 //! An attempt that has begun, and the record of its end.
+//!
+//! An *attempt* is one start of a job's work. The store has the latest attempt in the job's *state*, and the earlier ones in the
+//! *pages* of the job's history. A job is *forgotten* when an operator deletes all of that.
 
 #![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports some of this"))]
 
@@ -9,7 +12,7 @@ use futures_util::TryFutureExt;
 use super::clock::Clock;
 use super::history::Pages;
 use super::info::RunInfo;
-use super::plan::{Plan, repeat};
+use super::plan::{Plan, repeat_in_outage};
 use super::state::{MAX_TEXT, Record, State, shorten};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
@@ -17,7 +20,7 @@ use crate::client::client::Client;
 use crate::client::info::time;
 
 /// How long the end of an attempt is written again while the store fails.
-const LONGEST_RECORD: Duration = Duration::from_secs(30);
+const KEEP_WRITING_END_FOR: Duration = Duration::from_secs(30);
 
 /// An attempt that is this caller's to make.
 #[derive(Debug)]
@@ -27,6 +30,7 @@ pub struct Attempt<'a> {
     pub(super) run: Record,
     /// The state that its beginning has stored.
     pub(super) state: State,
+    /// The pages as they were at its beginning.
     pub(super) history: Pages,
     /// The attempt before this one, if it recorded no end.
     pub(super) interrupted: Option<Record>,
@@ -35,13 +39,13 @@ pub struct Attempt<'a> {
 impl Attempt<'_> {
     /// The first one is 1.
     pub fn number(&self) -> u32 {
-        self.run.shown().attempt
+        self.run.shown_numbers().attempt
     }
 
     /// The number of the last attempt that the slot may get without a further retry.
     #[cfg(feature = "internals")]
     pub fn last_number(&self) -> u32 {
-        self.run.shown().attempts
+        self.run.shown_numbers().attempts
     }
 
     /// Whether it is outside the schedule.
@@ -53,7 +57,7 @@ impl Attempt<'_> {
     /// How long after its slot it has begun.
     #[cfg(feature = "internals")]
     pub fn delay(&self) -> Duration {
-        Duration::from_micros(self.run.started.saturating_sub(self.run.shown().slot))
+        Duration::from_micros(self.run.started.saturating_sub(self.run.shown_numbers().slot))
     }
 
     /// The attempt before this one, if it recorded no end.
@@ -63,7 +67,7 @@ impl Attempt<'_> {
 
     /// Its slot. For a retry after a change of the schedule, that is a slot of the earlier schedule.
     pub fn slot(&self) -> SystemTime {
-        time(self.run.shown().slot)
+        time(self.run.shown_numbers().slot)
     }
 
     /// Records the end: a success, unless there is an `error`. It needs no lock, so a late success still counts. The end of
@@ -84,12 +88,13 @@ impl Attempt<'_> {
         let run = Record { ended: Some(clock.now()), exit_code, error, ..run };
 
         let write = || write_end(client, key, &run, &state).map_err(denial_as_outage);
-        match repeat(client, LONGEST_RECORD, write).await? {
+        match repeat_in_outage(client, KEEP_WRITING_END_FOR, write).await? {
             FoundJob::Same => {}
-            // Writing the pages that we read before would restore the history that was forgotten.
+            // We drop the pages that we read before the run, because writing them would restore the history that was forgotten.
             FoundJob::New => history = Pages::default(),
             FoundJob::Gone => return Ok(None),
         }
+        // The end is in the state by now, so a failure to write the history does not fail this call.
         match history.add(client, key, &run, output).await {
             Ok(()) => Ok(None),
             Err(error) => {
@@ -120,18 +125,21 @@ enum FoundJob {
 async fn write_end(client: &Client, key: &Key, run: &Record, begun: &State) -> Result<FoundJob> {
     // We read the state again, because another machine may have stored a new schedule during the run.
     let Some(stored) = State::read(client, key).await? else { return Ok(FoundJob::Gone) };
+    // The version of a state only rises. A lower one shows that the job was forgotten and created again, without our attempt.
     let is_new_job = stored.version() < begun.version();
     let mut state = if is_new_job { begun.clone() } else { stored };
     state.run = Some(run.clone());
+    // The state only keeps the failure of the attempt before ours while ours runs.
     state.previous_failure = None;
     if run.has_succeeded() {
         state.success = run.ended;
+        // After a success, an operator's pending request for one more attempt is dropped.
         state.retry = false;
     }
-    // If we repeat this write after a lost reply, an operator's retry may have come in between. The lowest revision cannot
-    // overwrite that retry.
+    // The store only takes a higher version. The end of the attempt raises the version, and the revision only orders the changes after
+    // that end. We write the lowest revision, so that repeating this write after a lost reply cannot overwrite an operator's change.
     state.revision = 0;
-    state.raise(client, key).await?;
+    state.write_if_newer(client, key).await?;
     Ok(if is_new_job { FoundJob::New } else { FoundJob::Same })
 }
 

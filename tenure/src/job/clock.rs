@@ -35,16 +35,18 @@ impl Clock {
         Self::at(env, env.wall())
     }
 
-    /// The store's clock, which is never ahead of the real one there. It is `own` for stores without a wall clock.
-    pub(super) async fn shared(client: &Client, key: &Key, own: Self) -> Result<Self> {
+    /// Reads the store's clock. The reading ages on its way here, so it is never ahead of the real clock there. For a store without a
+    /// wall clock, this returns `own`.
+    pub(super) async fn of_store(client: &Client, key: &Key, own: Self) -> Result<Self> {
         let store = &client.client.store;
         if store.properties.wall_clock == WallClock::None {
             return Ok(own);
         }
+        // We read the job's lock only because the reply has the store's time.
         let snapshot = ask::for_job(store, key, client.options.op_timeout, |store, key| store.read(key)).await?;
         let clock = Self::at(&store.env, snapshot.now);
         if store.properties.wall_clock == WallClock::Common {
-            // The other jobs of the client get this reading from `recent`.
+            // All locks of this store have the same clock, so we keep the reading for the client's other jobs. They get it from `recent`.
             store.wall_clock.send_replace(Some((clock.time, clock.read_at)));
         }
         Ok(clock)

@@ -1,14 +1,16 @@
 //! A job's further notes, its *companions*: its pause, its history, its alerts and its source.
 //!
-//! Their version counts their writes, so a write only succeeds if nobody has written since the note was read. Clients of 0.1.1
-//! list every note as a job. For them, each companion is also the state of a job that has never run and is never overdue.
+//! A *note* is a small value with a version in the store, which only takes a write with a higher version. The note with the job's own
+//! name is its *state*. The version of a companion counts its writes, so a write only succeeds if nobody has written since the read.
+//!
+//! Clients of 0.1.1 list every note as a job. For them, each companion is also the state of a job that has never run and is never overdue.
 
 use futures_util::future::try_join_all;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use siphasher::sip128::SipHasher13;
 
-use super::state::{MAX_ROUNDS, MAX_TEXT, State, contended, raise, with_notes};
+use super::state::{MAX_ROUNDS, MAX_TEXT, State, contended, raise_note, with_notes};
 use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::client::client::Client;
@@ -42,7 +44,8 @@ pub(super) enum Part {
 }
 
 impl Part {
-    /// `tenure-job:NAME:HASH:pause`. Only the hash identifies the job, because a whole name may not fit.
+    /// The name of this companion's note, such as `tenure-job:NAME:HASH:pause`. A key is limited in length, so `NAME` is only the first
+    /// 48 characters of the job's name, and the hash identifies the job.
     pub(super) fn key(self, job: &Key) -> Key {
         let name = job.as_str();
         let hash = hash(job);
@@ -51,6 +54,7 @@ impl Part {
             Self::Failure => "failure".to_owned(),
             Self::Page(number) => format!("runs{number}"),
             Self::Gaps => "gaps".to_owned(),
+            // Version 0.1.3 has chosen this name.
             Self::Claims => "alerts".to_owned(),
             Self::Reported => "reported".to_owned(),
             Self::Logged => "logged".to_owned(),
@@ -108,9 +112,9 @@ where
     Ok(None)
 }
 
-/// The result of a write to the job's history, or `None` if it has failed. The job goes on without its history, so only an outage of
-/// the whole store is an error.
-pub(super) async fn write_history<T, F>(client: &Client, job: &Key, write: impl Fn() -> F) -> Result<Option<T>>
+/// Calls `write`, which writes a part of the job's history. If that fails, this logs a warning and returns `None`, because the job
+/// goes on without its history. Only an outage of the whole store is an error.
+pub(super) async fn try_write_history<T, F>(client: &Client, job: &Key, write: impl Fn() -> F) -> Result<Option<T>>
 where
     F: Future<Output = Result<T>>,
 {
@@ -174,12 +178,12 @@ pub(super) fn fits_with_spare(data: &impl Serialize, spare: usize) -> bool {
 }
 
 /// The data with the longest texts that fit into a companion. `shortened` makes the data for a limit of characters in each text.
-pub(super) fn fit<T: Serialize>(shortened: impl Fn(usize) -> T) -> T {
-    fit_with_spare(shortened, 0)
+pub(super) fn shorten_to_fit<T: Serialize>(shortened: impl Fn(usize) -> T) -> T {
+    shorten_to_fit_with_spare(shortened, 0)
 }
 
 /// The same, with so many bytes to spare.
-pub(super) fn fit_with_spare<T: Serialize>(shortened: impl Fn(usize) -> T, spare: usize) -> T {
+pub(super) fn shorten_to_fit_with_spare<T: Serialize>(shortened: impl Fn(usize) -> T, spare: usize) -> T {
     for max_chars in (1..=MAX_TEXT).rev().step_by(4) {
         let data = shortened(max_chars);
         if fits_with_spare(&data, spare) {
@@ -198,6 +202,7 @@ pub(super) fn data_of<T: DeserializeOwned>(note: &Note) -> Option<T> {
 impl<T: Default + Serialize + DeserializeOwned> Companion<T> {
     pub(super) async fn read(client: &Client, job: &Key, part: Part, purpose: Purpose) -> Result<Self> {
         let key = part.key(job);
+        // In a quorum, `get` may have to complete a write that was cut short. `peek` never writes.
         let note = match purpose {
             Purpose::Decide => with_notes(client, &key, |notes, key| notes.get(key)).await?,
             Purpose::Show => with_notes(client, &key, |notes, key| notes.peek(key)).await?,
@@ -255,12 +260,13 @@ impl<T: Default + Serialize + DeserializeOwned> Companion<T> {
         let revision = if self.version < u128::from(u32::MAX) {
             self.version as u32 + 1
         } else {
-            // Clients of 0.1.1 cannot read a higher version, so the count begins again.
+            // Clients of 0.1.1 cannot read a version above `u32::MAX`. So we delete the note, and count from 1 again.
             remove(client, &self.key).await?;
             1
         };
         let note = Note::new(u128::from(revision), encode(revision, data))?;
-        let stored = raise(client, &self.key, note.clone()).await?;
+        // The store only takes the note if its version is higher, and returns the note that it has afterwards.
+        let stored = raise_note(client, &self.key, note.clone()).await?;
         self.set_from(&stored);
         Ok(stored == note)
     }

@@ -1,4 +1,4 @@
-//! An operator deletes a job.
+//! An operator deletes a job: its *state*, which has the latest attempt, and its *companions*, such as its history and its pause.
 
 use std::time::Duration;
 
@@ -13,19 +13,22 @@ use crate::client::client::Client;
 /// How long a run may take to record its end, after it has seen that the job exists.
 const LAST_WRITES: Duration = Duration::from_secs(2);
 
+/// Deletes the job from the store. If a run is just ending, this deletes the job a second time after that run has written.
 pub(super) async fn forget(client: &Client, key: &Key) -> Result<()> {
     if readable_state(client, key).await.is_some() {
         // A machine may be about to record an attempt, which would write the job again after we have deleted it.
-        holder::until_recorded(client, key).await;
+        holder::until_free_or_recorded(client, key).await;
     }
     let unfinished = unfinished_run(client, key).await;
     remove(client, key).await?;
     let Some(unfinished) = unfinished else { return Ok(()) };
 
-    // A run that ends later writes nothing. A run that is just ending writes the job again, so we wait for it, and delete that.
-    let has_released = || holder::holds(client, key, &unfinished).map_ok(|holds| !holds);
-    holder::until(client, LAST_WRITES, has_released).await;
+    // A run that ends from now on sees that the job is gone, and writes nothing. But a run that has seen the job just before we deleted
+    // it writes the job again. So we wait until the run has released the lock, and delete what it has left.
+    let has_released = || holder::holds_lock(client, key, &unfinished).map_ok(|holds| !holds);
+    holder::poll_until(client, LAST_WRITES, has_released).await;
     let may_be_left_by_run = match State::read(client, key).await? {
+        // A state without that run is from a machine that has scheduled the job again, so it stays.
         Some(state) => state.run.is_some_and(|run| run.id() == unfinished.id()),
         // The run may have written only its history.
         None => true,
@@ -47,8 +50,8 @@ async fn unfinished_run(client: &Client, key: &Key) -> Option<Record> {
     if run.ended.is_none() {
         return Some(run);
     }
-    let holds_lock = holder::holds(client, key, &run).await.unwrap_or(false);
-    holds_lock.then_some(run)
+    let is_holder = holder::holds_lock(client, key, &run).await.unwrap_or(false);
+    is_holder.then_some(run)
 }
 
 async fn remove(client: &Client, key: &Key) -> Result<()> {

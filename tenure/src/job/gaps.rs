@@ -1,7 +1,10 @@
 //! The slots of a job that did not run, in bounded space.
 //!
-//! The job's state names the first slot that has not begun. Before a machine moves that mark past a slot without an attempt, it adds
-//! the slot to a [companion](super::companion). So a crash between the two writes loses no slot.
+//! A *slot* is a scheduled time, and a *gap* is slots in a row that did not run. A job's gaps are in one *note*, which is a small value
+//! in the store. A *cause* is a reason together with the time that it covers.
+//!
+//! The job's state names the first slot that has not begun. Before a machine lets the state pass over a slot without an attempt, it
+//! adds the slot to the gaps. So a crash between the two writes loses no slot.
 //!
 //! The latest slot of a gap may still run, as after a resume. Each reader and writer then takes that slot out of the gap.
 
@@ -169,21 +172,23 @@ impl Entry {
     }
 
     /// The same without a detail.
-    pub(super) fn plain_cause(time: Range<Micros>, reason: GapReason) -> Self {
+    pub(super) fn cause_without_detail(time: Range<Micros>, reason: GapReason) -> Self {
         Self::cause(time, reason, None)
     }
 
-    /// The gap that begins with the first slot of the range. It gets the first of the causes that covers that slot. It ends with
-    /// the range, with its cause, or before another cause begins.
+    /// The gap that begins with the first slot of the range. Its reason is that of the first cause that covers this slot, or else that
+    /// of `fallback`. It ends when the range ends, when its cause ends, or before another cause begins.
     fn first_gap(schedule: &Schedule, slots: Range<Micros>, causes: &[&Self], fallback: &Self) -> Result<Self> {
         let first = slots.start;
         let cause = causes.iter().copied().find(|cause| cause.covers(first)).unwrap_or(fallback);
-        let mut last_time = cause.last.min(slots.end - 1);
+        let last_time_of_range = slots.end - 1;
+        let mut last_time = cause.last.min(last_time_of_range);
         for other in causes {
             if other.first > first {
                 last_time = last_time.min(other.first - 1);
             }
         }
+        // We round down to a slot, but the gap always has its first slot.
         let last = schedule.slot_at(last_time)?.max(first);
         Ok(Self { first, last, slots: schedule.count(first, last), ..cause.clone() })
     }
@@ -235,7 +240,7 @@ pub(super) struct Gaps {
 }
 
 impl Gaps {
-    /// Takes out the slot of the latest attempt, if a gap ends with it.
+    /// Takes the slot of the latest attempt, `run`, out of a gap that ends with it. That slot has run after all.
     pub(super) fn remove_slot_of(&mut self, run: Option<&Record>) {
         let Some(run) = run else { return };
         let Some(index) = self.entries.iter().position(|entry| entry.last == run.slot()) else { return };
@@ -243,6 +248,7 @@ impl Gaps {
         if entry.first == entry.last {
             self.entries.remove(index);
         } else if self.before_last < entry.last {
+            // The gap now ends one slot earlier. We only know that slot for the newest gap: for an older one, `before_last` is too late.
             entry.last = self.before_last;
             entry.slots = entry.slots.map(|slots| slots.saturating_sub(1));
         }
@@ -253,8 +259,8 @@ impl Gaps {
         self.entries.retain(|entry| entry.last <= horizon);
     }
 
-    /// Adds the slots in a range that begins with a slot, unless they are there. Each gets the first of the causes that covers it.
-    /// `run` is the latest attempt.
+    /// Adds the slots of the range as gaps, except those that are not after the newest gap. The range must begin with a slot. Each slot
+    /// gets the first of the causes that covers it, or else the fallback. `run` is the latest attempt.
     pub(super) fn add(
         &mut self,
         schedule: &Schedule,
@@ -263,10 +269,11 @@ impl Gaps {
         causes: &[Entry],
         fallback: Fallback,
     ) -> Result<()> {
-        // The cause that a machine has stored counts after those of the caller.
-        let tried = self.tried.clone();
-        let causes: Vec<&Entry> = causes.iter().chain(&tried).collect();
+        // `tried` is the cause that a machine has stored when it could not start a slot. The caller's causes come before it.
+        let stored_cause = self.tried.clone();
+        let causes: Vec<&Entry> = causes.iter().chain(&stored_cause).collect();
         let fallback = Entry::cause(slots.clone(), fallback.reason, fallback.detail);
+        // Each round adds the slots in a row that have the same cause.
         loop {
             let unrecorded = self.first_unrecorded(schedule, slots.start, run)?;
             if unrecorded.slot >= slots.end {
@@ -282,7 +289,7 @@ impl Gaps {
                 Some(newest) if unrecorded.follows_newest_gap && newest.reason == gap.reason => newest.extend(&gap),
                 _ => self.entries.push(gap),
             }
-            self.shrink();
+            self.shrink_to_fit_note();
         }
     }
 
@@ -291,14 +298,18 @@ impl Gaps {
         let Some(newest) = self.entries.last() else {
             return Ok(Unrecorded { slot: start, follows_newest_gap: false });
         };
+        // These are slots of `schedule`. The first differs from `newest.last` if the gap was recorded under another schedule.
         let (last_of_gap, after_gap) = schedule.around(newest.last)?;
         let slot = start.max(after_gap);
 
         let is_adjacent = last_of_gap == newest.last && after_gap == slot;
-        // During a roll-out, the gap may end with a slot of another schedule. If that is not before `start`, nothing has run since.
+        // The gap may end with a slot of another schedule, while the machines change from one to the other. `start` has not run, so if
+        // the gap reaches `start`, no slot has run since the gap.
         let reaches_start = newest.last >= start;
-        // A retry or a triggered run uses up no slot. It still ends a gap, so that the next missed slot raises an alert.
-        let has_run_between = run.is_some_and(|run| run.retries > 0 && (newest.last..slot).contains(&run.started));
+        // An operator's retry or trigger, which `retries` counts, starts a run without using up a slot. Such a run still ends the gap,
+        // so that the next missed slot raises a new alert.
+        let extra_run = run.filter(|run| run.retries > 0);
+        let has_run_between = extra_run.is_some_and(|run| (newest.last..slot).contains(&run.started));
         Ok(Unrecorded { slot, follows_newest_gap: (is_adjacent || reaches_start) && !has_run_between })
     }
 
@@ -308,12 +319,12 @@ impl Gaps {
         let has_cause = self.tried.as_ref().is_some_and(|tried| tried.first == cause.first);
         if !has_cause {
             self.tried = Some(cause);
-            self.shrink();
+            self.shrink_to_fit_note();
         }
     }
 
     /// Makes the gaps fit into a note. It first drops the details of earlier gaps, and then joins the oldest gaps.
-    fn shrink(&mut self) {
+    fn shrink_to_fit_note(&mut self) {
         while !fits(self) {
             if let Some(entry) = self.next_to_lose_detail() {
                 entry.detail = None;
@@ -342,7 +353,7 @@ impl Gaps {
     }
 
     /// The gaps, the newest first. `run` is the latest attempt.
-    pub(super) fn shown(mut self, run: Option<&Record>) -> Vec<Gap> {
+    pub(super) fn into_list(mut self, run: Option<&Record>) -> Vec<Gap> {
         self.remove_slot_of(run);
         self.entries.into_iter().rev().map(Entry::into_gap).collect()
     }

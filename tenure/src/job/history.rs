@@ -1,14 +1,19 @@
 //! A job's latest attempts and its latest failure, in bounded space.
 //!
-//! The attempts are in up to six [companions](super::companion), the *pages*. When the newest page is full, the oldest one is used
-//! again, unless that would leave fewer than 20 attempts. An attempt is added at its end. The next attempt adds it if it is
-//! missing, as after a crash or a run of an older client.
+//! An *attempt* is one start of the job's work. The latest one is in the job's *state*, which is a small value in the store, a *note*.
+//! A job's further notes are its [companions](super::companion). One of them has the latest failure, and up to six others, the *pages*,
+//! have the attempts. When the newest page is full, the oldest one is used again, unless that would leave fewer than 20 attempts.
+//!
+//! An attempt is added to a page when it ends. If it is missing, as after a crash or a run of an older client, the next attempt adds it.
 
 use std::cmp::Reverse;
 
 use serde::{Deserialize, Serialize};
 
-use super::companion::{Companion, PAGES, Part, Purpose, fit, fit_with_spare, fits, fits_with_spare, write_history};
+use super::companion::{
+    Companion, PAGES, Part, Purpose, fits, fits_with_spare, shorten_to_fit, shorten_to_fit_with_spare,
+    try_write_history,
+};
 use super::gaps::{Gap, Gaps};
 use super::info::{Observed, RunInfo, observe};
 use super::state::{AttemptId, MAX_ROUNDS, MAX_TEXT, Record, contended, shorten};
@@ -45,17 +50,17 @@ impl History {
         Ok(Some(Self::of(observed, gaps, pages, failure)))
     }
 
-    /// Puts the history together from its notes. `failure` is from the note of the latest failure.
+    /// Puts the history together from its notes. `observed` has the job's state, and `failure` is from the note of the latest failure.
     pub(super) fn of(observed: Observed, gaps: Gaps, pages: Pages, failure: Option<RunInfo>) -> Self {
-        let gaps = gaps.shown(observed.state.run.as_ref());
+        let gaps = gaps.into_list(observed.state.run.as_ref());
         let mut runs = Vec::new();
         if let Some(latest) = observed.into_latest_run() {
             runs.push(latest);
         }
         runs.extend(pages.entries().map(|entry| RunInfo::of_past(entry.record())));
 
-        // An attempt may be in several notes. A copy that knows its end counts, and among these the one with the longest texts.
-        // So the copies are in this order: that of the failure's note, that of the state, and that of a page.
+        // An attempt may be in several notes, and we want the copy with the longest texts. The failure's note has the longest, then the
+        // state, and then a page. So the failure's copy goes to the front. A failure that is too old for the pages stays out of `runs`.
         let mut unlisted_failure = None;
         if let Some(failure) = failure {
             if runs.iter().any(|run| run.id() == failure.id()) {
@@ -64,6 +69,7 @@ impl History {
                 unlisted_failure = Some(failure);
             }
         }
+        // The sort is stable, and `dedup_by_key` keeps the first copy of each attempt. A copy that knows the end comes first.
         runs.sort_by_key(|run| {
             let newest_first = Reverse(run.id());
             let lacks_end = run.duration.is_none();
@@ -71,6 +77,7 @@ impl History {
         });
         runs.dedup_by_key(|run| run.id());
 
+        // Only an attempt that has failed or was interrupted has a cause.
         let listed_failures = runs.iter().filter(|run| run.cause().is_some());
         let last_failure = listed_failures.chain(&unlisted_failure).max_by_key(|run| run.id()).cloned();
         Self { runs, last_failure, gaps }
@@ -165,8 +172,8 @@ pub(super) struct Pages {
 }
 
 impl Pages {
-    /// Pages are created in order, so it stops at the first one that is missing. It reads one at a time, because each parallel
-    /// request would cost the process of a run another connection to Postgres.
+    /// Reads the pages up to the first one that is missing, because pages are created in order. It reads one at a time, because each
+    /// parallel request would cost the process of a run another connection to Postgres.
     pub(super) async fn read(client: &Client, key: &Key, purpose: Purpose) -> Result<Self> {
         let mut pages = Vec::new();
         for number in 0..PAGES {
@@ -192,7 +199,8 @@ impl Pages {
         self.entries().any(|entry| entry.covers(run))
     }
 
-    /// Adds the attempt before ours, because our attempt is about to replace it in the job's state. Returns the pages.
+    /// Adds the attempt before ours, because our attempt is about to replace it in the job's state. Returns the pages, or the default
+    /// if they could not be written. Only an outage of the whole store is an error.
     pub(super) async fn add_previous(client: &Client, key: &Key, previous: &Record) -> Result<Self> {
         let add = || async {
             let mut pages = Self::default();
@@ -200,25 +208,27 @@ impl Pages {
             pages.add(client, key, previous, output).await?;
             Ok(pages)
         };
-        let pages = write_history(client, key, add).await?;
+        let pages = try_write_history(client, key, add).await?;
         Ok(pages.unwrap_or_default())
     }
 
-    /// Adds an attempt that no longer runs, unless it is there. If it has failed, it also becomes the latest failure.
+    /// Writes an attempt that no longer runs into a page, unless it is there. If it has failed, it also becomes the latest failure.
     pub(super) async fn add(&mut self, client: &Client, key: &Key, run: &Record, output: Option<&str>) -> Result<()> {
+        // A read leaves at least one page, so no pages means that we have not read them yet.
         if self.pages.is_empty() {
             *self = Self::read(client, key, Purpose::Decide).await?;
         }
-        // A failure is stored before its page. So if a page has the attempt, only its output can be new.
+        // We write the failure's note before the page. So if a page has the attempt, that note has it too, and can only lack the output.
         let has_news = !self.has(run) || output.is_some();
         if !run.has_succeeded() && has_news {
-            keep_failure(client, key, run, output).await?;
+            store_failure(client, key, run, output).await?;
         }
+        // `replace` only writes if nobody has changed the page since we read it. After our write, the next round finds the attempt.
         for _ in 0..MAX_ROUNDS {
             if self.has(run) {
                 return Ok(());
             }
-            let (page, entries) = self.page_with(run);
+            let (page, entries) = self.choose_page_for(run);
             let is_written = self.pages[page].replace(client, &entries).await?;
             if !is_written {
                 *self = Self::read(client, key, Purpose::Decide).await?;
@@ -227,8 +237,9 @@ impl Pages {
         Err(contended(key))
     }
 
-    /// The number of the page for the attempt, and the new entries of that page.
-    fn page_with(&self, run: &Record) -> (usize, Vec<Entry>) {
+    /// The number of the page for the attempt, and the new entries of that page. It chooses the page that has an earlier copy of the
+    /// attempt, or else the newest page if that has room, or else a page that begins anew.
+    fn choose_page_for(&self, run: &Record) -> (usize, Vec<Entry>) {
         let used = self.used_oldest_first();
         let has_attempt = |page: usize| self.entries_of(page).iter().any(|entry| entry.id() == run.id());
         if let Some(page) = used.iter().copied().find(|&page| has_attempt(page)) {
@@ -249,7 +260,8 @@ impl Pages {
         used
     }
 
-    /// The page that follows a full one. That is the oldest page, unless the history would be too short without its entries.
+    /// The page that follows a full one. That is the oldest page, unless the history would be too short without its entries. `used`
+    /// has the numbers of the pages with entries, the oldest first.
     fn page_to_begin(&self, used: &[usize]) -> usize {
         let oldest = used.first().copied().unwrap_or(0);
         let on_other_pages = self.entries().count() - self.entries_of(oldest).len();
@@ -272,7 +284,7 @@ fn entries_with(entries: &[Entry], run: &Record) -> Vec<Entry> {
     let others = entries.iter().filter(|entry| entry.id() != run.id());
     let mut runs: Vec<Record> = others.map(Entry::record).collect();
     runs.push(run.clone());
-    fit(|max_chars| runs.iter().map(|run| Entry::of(run, max_chars)).collect())
+    shorten_to_fit(|max_chars| runs.iter().map(|run| Entry::of(run, max_chars)).collect())
 }
 
 /// The latest failure. It has a companion of its own.
@@ -298,9 +310,10 @@ impl From<Failure> for StoredFailure {
     }
 }
 
-/// Stores the attempt as the latest failure, with as much of the end of its output as fits.
-async fn keep_failure(client: &Client, key: &Key, run: &Record, output: Option<&str>) -> Result<()> {
-    let entry = fit_with_spare(|max_chars| Entry::of(run, max_chars), SPARE);
+/// Stores the attempt as the latest failure, with as much of the end of its output as fits. It leaves a later failure in place, and
+/// also a copy of this attempt to which we have nothing to add.
+async fn store_failure(client: &Client, key: &Key, run: &Record, output: Option<&str>) -> Result<()> {
+    let entry = shorten_to_fit_with_spare(|max_chars| Entry::of(run, max_chars), SPARE);
     let output = output.and_then(|output| end_that_fits(&entry, output));
     let has_output = output.is_some();
     let ours = Some(Failure { entry, output });
@@ -308,8 +321,8 @@ async fn keep_failure(client: &Client, key: &Key, run: &Record, output: Option<&
     let should_stay = |stored: &Option<Failure>| {
         let Some(stored) = stored else { return false };
         let is_later = stored.entry.id() > run.id();
-        let knows_as_much = stored.entry.covers(run) && !has_output;
-        is_later || knows_as_much
+        let is_same_and_complete = stored.entry.covers(run) && !has_output;
+        is_later || is_same_and_complete
     };
     let mut stored = Companion::<Option<Failure>>::read(client, key, Part::Failure, Purpose::Decide).await?;
     stored.write_unless(client, key, &ours, should_stay).await
@@ -319,6 +332,7 @@ async fn keep_failure(client: &Client, key: &Key, run: &Record, output: Option<&
 fn end_that_fits(entry: &Entry, output: &str) -> Option<String> {
     let starts: Vec<usize> = output.char_indices().map(|(start, _)| start).collect();
     let is_too_long = |&start: &usize| !fits(&(entry, &output[start..]));
+    // A later start gives a shorter end, so a binary search finds the first start that fits.
     let first_that_fits = starts.partition_point(is_too_long);
     let start = *starts.get(first_that_fits)?;
     Some(output[start..].to_owned())

@@ -27,14 +27,14 @@ pub(super) async fn lock_info(client: &Client, key: &Key) -> Result<LockInfo> {
 }
 
 /// Whether the attempt still holds the job's lock.
-pub(super) async fn holds(client: &Client, key: &Key, run: &Record) -> Result<bool> {
+pub(super) async fn holds_lock(client: &Client, key: &Key, run: &Record) -> Result<bool> {
     let holders = lock_info(client, key).await?.holders;
     Ok(holders.iter().any(|holder| Some(holder.id.without_attempt()) == run.holder()))
 }
 
 /// Waits until the lock is free, or its holder has recorded an attempt. Returns `false` if that took too long.
-pub(super) async fn until_recorded(client: &Client, key: &Key) -> bool {
-    until(client, WAIT_FOR_HOLDER, || is_free_or_recorded(client, key)).await
+pub(super) async fn until_free_or_recorded(client: &Client, key: &Key) -> bool {
+    poll_until(client, WAIT_FOR_HOLDER, || is_free_or_recorded(client, key)).await
 }
 
 async fn is_free_or_recorded(client: &Client, key: &Key) -> Result<bool> {
@@ -44,14 +44,15 @@ async fn is_free_or_recorded(client: &Client, key: &Key) -> Result<bool> {
     Ok(latest_run.is_some_and(|run| run.holder() == Some(holder.id.without_attempt())))
 }
 
-/// Asks until the answer is `true`. Returns `false` after the `limit`, and after an error that will not pass.
-pub(super) async fn until<F>(client: &Client, limit: Duration, ask: impl Fn() -> F) -> bool
+/// Calls `ask` with growing pauses until the answer is `true`. Returns `false` after the `limit`, and after an error that is not
+/// transient.
+pub(super) async fn poll_until<F>(client: &Client, limit: Duration, ask: impl Fn() -> F) -> bool
 where
     F: Future<Output = Result<bool>>,
 {
     let env = &client.client.store.env;
     let mut backoff = Backoff::default();
-    let asking = async {
+    let polling = async {
         loop {
             match ask().await {
                 Ok(true) => return true,
@@ -60,5 +61,5 @@ where
             }
         }
     };
-    env.timeout(limit, asking).await.unwrap_or(false)
+    env.timeout(limit, polling).await.unwrap_or(false)
 }

@@ -1,4 +1,7 @@
 //! Reads the state of jobs for display. That needs no schedule and no right to write.
+//!
+//! The store keeps a job in small values, its *notes*. One note is the job's *state*, with the schedule and the latest attempt. The
+//! others are its *companions*, such as its pause and its *source*, which is the line of the crontab that the job comes from.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,13 +27,13 @@ use crate::store::{Store, WallClock, ask};
 const PARALLEL_READS: usize = 64;
 
 /// What a reader knows about the companions that exist. It reads no companion that it knows to be missing.
-enum Companions {
+enum KnownCompanions {
     Unknown,
     /// The keys of all pauses and sources in the store.
     Listed(BTreeSet<Key>),
 }
 
-impl Companions {
+impl KnownCompanions {
     fn may_have(&self, job: &Key, part: Part) -> bool {
         match self {
             Self::Unknown => true,
@@ -140,19 +143,20 @@ impl JobInfo {
         let list = |store: Arc<dyn Store>| async move { notes_of(&*store)?.list().await };
         let keys = ask::list(&client.client.store, client.options.op_timeout, list).await?;
         let (companions, jobs): (Vec<Key>, Vec<Key>) = keys.into_iter().partition(is_companion);
-        let is_shown = |key: &Key| key.as_str().ends_with(":pause") || key.as_str().ends_with(":source");
-        let shown = companions.into_iter().filter(is_shown).collect();
-        Self::read_all(client, jobs, &Companions::Listed(shown)).await
+        // A `JobInfo` only needs these two companions. Knowing which of them exist saves up to two reads for each job.
+        let is_pause_or_source = |key: &Key| key.as_str().ends_with(":pause") || key.as_str().ends_with(":source");
+        let pauses_and_sources = companions.into_iter().filter(is_pause_or_source).collect();
+        Self::read_all(client, jobs, &KnownCompanions::Listed(pauses_and_sources)).await
     }
 
     /// `None` if the store does not know the job.
     pub(super) async fn read_one(client: &Client, key: Key) -> Result<Option<Self>> {
-        let mut infos = Self::read_all(client, vec![key], &Companions::Unknown).await?;
+        let mut infos = Self::read_all(client, vec![key], &KnownCompanions::Unknown).await?;
         Ok(infos.pop())
     }
 
-    /// Leaves out names that have no state.
-    async fn read_all(client: &Client, keys: Vec<Key>, companions: &Companions) -> Result<Vec<Self>> {
+    /// Reads the jobs with these names, in the same order. It leaves out names that have no state.
+    async fn read_all(client: &Client, keys: Vec<Key>, companions: &KnownCompanions) -> Result<Vec<Self>> {
         let Some(first) = keys.first() else { return Ok(Vec::new()) };
         // One reading of the clock serves all jobs, unless each job has the clock of its own node.
         let common_clock = match client.client.store.properties.wall_clock {
@@ -165,10 +169,11 @@ impl JobInfo {
         Ok(infos.into_iter().flatten().collect())
     }
 
+    /// Reads one job; `None` if the store does not know it. A damaged job is no error, but has the field `unreadable` set.
     async fn read(
         client: &Client,
         key: Key,
-        companions: &Companions,
+        companions: &KnownCompanions,
         common_clock: Option<&Clock>,
     ) -> Result<Option<Self>> {
         let now = match common_clock {
@@ -190,7 +195,7 @@ impl JobInfo {
     async fn read_without_source(
         client: &Client,
         key: &Key,
-        companions: &Companions,
+        companions: &KnownCompanions,
         now: Micros,
     ) -> Result<Option<Self>> {
         let Some(Observed { state, is_interrupted }) = observe(client, key).await? else { return Ok(None) };
@@ -199,8 +204,8 @@ impl JobInfo {
         } else {
             Pause::default()
         };
-        let blocked = state.is_blocked(now);
-        let overdue = pause.leaves_overdue(&state, now);
+        let blocked = state.has_future_run(now);
+        let overdue = pause.is_job_overdue(&state, now);
         // The failure before the latest attempt is only shown while that attempt runs.
         let previous_failure = if is_interrupted { None } else { state.previous_failure };
         Ok(Some(Self {
@@ -211,7 +216,7 @@ impl JobInfo {
             next_slot: Some(time(state.timetable.next)),
             overdue,
             blocked,
-            paused: pause.at(now),
+            paused: pause.active_at(now),
             retry_pending: state.retry,
             previous_failure,
             source: None,
@@ -241,7 +246,7 @@ impl JobInfo {
 
 /// The store's clock, or our own if the job's lock is unreadable.
 async fn clock_of(client: &Client, key: &Key) -> Result<Clock> {
-    match Clock::shared(client, key, Clock::own(client)).await {
+    match Clock::of_store(client, key, Clock::own(client)).await {
         Err(error) if is_unreadable(&error) => Ok(Clock::own(client)),
         clock => clock,
     }
@@ -267,10 +272,11 @@ pub(super) async fn observe(client: &Client, key: &Key) -> Result<Option<Observe
     observe_run(client, key, state).await
 }
 
-/// The same for a state that the caller has just read.
+/// Finds out whether the latest attempt in a state that the caller has just read was interrupted. That is so if the attempt has
+/// recorded no end, and no longer holds the lock. `None` if the job was deleted meanwhile.
 pub(super) async fn observe_run(client: &Client, key: &Key, state: State) -> Result<Option<Observed>> {
     let seems_interrupted = match &state.run {
-        Some(run) if run.ended.is_none() => !holder::holds(client, key, run).await?,
+        Some(run) if run.ended.is_none() => !holder::holds_lock(client, key, run).await?,
         _ => false,
     };
     if !seems_interrupted {
@@ -284,7 +290,7 @@ pub(super) async fn observe_run(client: &Client, key: &Key, state: State) -> Res
 
 /// Whether the attempt has no end, and holds the job's lock.
 pub(super) async fn is_running(client: &Client, key: &Key, run: &Record) -> Result<bool> {
-    Ok(run.ended.is_none() && holder::holds(client, key, run).await?)
+    Ok(run.ended.is_none() && holder::holds_lock(client, key, run).await?)
 }
 
 impl RunInfo {
@@ -310,7 +316,8 @@ impl RunInfo {
             Some(_) if run.has_succeeded() => RunResult::Succeeded,
             Some(_) => RunResult::Failed,
         };
-        let shown = run.shown();
+        // A triggered run is stored under the slot and the number of the attempt before it. Users see numbers of its own.
+        let shown = run.shown_numbers();
         Self {
             slot: time(shown.slot),
             triggered: run.is_triggered(),

@@ -1,4 +1,6 @@
 //! A [companion](super::companion) of which this machine keeps a copy, so that it can go on while the store refuses its writes.
+//!
+//! A *note* is a small value with a version in the store. A *companion* is one of a job's notes, and a `Part` says which one.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -49,6 +51,7 @@ impl<T: Clone + Default + PartialEq + Serialize + DeserializeOwned> Kept<T> {
         let mut stored = match Companion::<T>::read(client, job, part, Purpose::Decide).await {
             Ok(stored) => stored,
             Err(error) => {
+                // We cannot read the note, so we only change our copy. A later call writes it.
                 let mut local = self.local.lock();
                 change(&mut local.data);
                 local.is_unwritten = true;
@@ -56,13 +59,15 @@ impl<T: Clone + Default + PartialEq + Serialize + DeserializeOwned> Kept<T> {
             }
         };
         for _ in 0..MAX_ROUNDS {
-            let mut new = self.unwritten(stored.version()).unwrap_or_else(|| stored.data.clone());
+            // We build on our earlier changes if the store still lacks them, and nobody has written the note since.
+            let mut new = self.unwritten_changes_to(stored.version()).unwrap_or_else(|| stored.data.clone());
             change(&mut new);
             // We keep the change before the write, because the write may fail.
             *self.local.lock() = Local { version: stored.version(), data: new.clone(), is_unwritten: true };
             if new != stored.data {
                 let is_written = stored.replace(client, &new).await?;
                 if !is_written {
+                    // Another write came first, and `stored` has it now.
                     continue;
                 }
             }
@@ -73,7 +78,7 @@ impl<T: Clone + Default + PartialEq + Serialize + DeserializeOwned> Kept<T> {
     }
 
     /// Our data, if it has changes to that version which the store lacks.
-    fn unwritten(&self, version: u128) -> Option<T> {
+    fn unwritten_changes_to(&self, version: u128) -> Option<T> {
         let local = self.local.lock();
         if local.is_unwritten && local.version == version { Some(local.data.clone()) } else { None }
     }

@@ -1,6 +1,9 @@
 //! The note that says which [alerts](super::alert) have been reported, and when the others get their next try.
 //!
-//! A *try* is one call of a hook for one alert. Nothing here reads the store or a clock.
+//! An *alert* is about an entry of a job's history: a failed attempt, or a *gap* of scheduled times (*slots*) that did not run. The
+//! *marks* are a small value in the store, a *note*. They name the latest entry of each kind that some machine has *seen*, and list the
+//! alerts that are *open*, which means seen but not yet reported. A *hook* is the user's command that reports an alert, and a *try* is
+//! one call of a hook for one alert. Nothing here reads the store or a clock.
 
 #![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports some of this"))]
 
@@ -74,17 +77,18 @@ impl Marks {
     pub(super) fn open_new(&mut self, alerts: &[Alert]) {
         for alert in alerts {
             let Id { kind, position } = alert.id;
-            let seen = self.seen.of_kind(kind);
-            if position <= *seen {
+            let latest_seen = self.seen.of_kind(kind);
+            if position <= *latest_seen {
                 continue;
             }
             if self.open.len() >= MAX_OPEN {
-                // An alert that has had a try makes room. If there is none, the new alerts wait in the history.
+                // To make room, we give up an alert that has had a try. If there is none, the new alerts wait in the history.
                 let Some(tried) = self.open.iter().position(|open| open.tries_begun > 0) else { return };
                 self.open.remove(tried);
             }
-            *seen = position;
-            self.open.push(Open { kind: kind as usize, position, tries_begun: 0, next_try_at: 0 });
+            *latest_seen = position;
+            let at_once = 0;
+            self.open.push(Open { kind: kind as usize, position, tries_begun: 0, next_try_at: at_once });
         }
     }
 
@@ -106,6 +110,7 @@ impl Marks {
             && let Some(alert) = open.find_in(alerts)
         {
             open.tries_begun += 1;
+            // This keeps other machines off the alert while our try runs. `settle` sets the real time if the try fails.
             open.next_try_at = now + LONGEST_TRY + salt;
             return Claim::Due(Box::new(alert.clone()));
         }
@@ -116,6 +121,7 @@ impl Marks {
     pub(super) fn settle(&mut self, alert: &Alert, end: TryEnd) {
         let Some(index) = self.open.iter().position(|open| open.is_about(alert)) else { return };
         let open = &mut self.open[index];
+        // `RETRIES` has a pause for each try but the last, and the first try has the index 0.
         let earlier_tries = open.tries_begun.saturating_sub(1);
         if let TryEnd::FailedAt(failed_at) = end
             && let Some(pause) = RETRIES.get(earlier_tries)
@@ -207,12 +213,15 @@ pub(super) struct Reporter {
 }
 
 impl Reporter {
-    /// The time from which it may begin the next try.
+    /// The time from which this machine may begin the next try. That is later than the stored time if other machines go first.
     fn may_try_at(&self, open: &Open, alert: &Alert) -> Micros {
         let mut time = open.next_try_at;
+        // Our hook has failed last time, so we leave a repeated try to the other machines at first.
         if self.has_failed && open.tries_begun > 0 {
             time = time.saturating_add(OTHERS_FIRST);
         }
+        // If the attempt has failed on another machine, that machine goes first. An interrupted attempt has no duration, and its machine
+        // may be dead.
         if let Some(run) = &alert.run
             && run.host != self.host
             && let Some(duration) = run.duration

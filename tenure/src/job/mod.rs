@@ -3,6 +3,9 @@
 //! Begin at [`Client::job`] and [`Client::jobs`]. The lock of the job's name keeps runs from overlapping, and a
 //! [note](crate::store::Note) beside it says which slot has begun. Further notes hold its history and its pause. It is a layer
 //! above the client.
+//!
+//! An *attempt* is one start of the work for a slot. Slots that did not run are recorded as *gaps*. An *alert* reports a failed
+//! attempt or missed slots. A *lasting error* is one that waiting cannot help with, so it ends the schedule.
 
 mod account;
 mod alert;
@@ -68,7 +71,7 @@ use crate::client::lock::Lock;
 use crate::leader::panics::{BoxedWork, catch_panics};
 pub use crate::leader::started::Started;
 pub use crate::leader::work::{IntoWorkError, WorkError};
-use crate::leader::work::{exclusive, log_end};
+use crate::leader::work::{exclusive_lock, log_end};
 
 /// For the command, which holds the lock and runs the work itself. Any version may change it.
 #[cfg(feature = "internals")]
@@ -209,14 +212,19 @@ impl Job {
         self
     }
 
-    /// Keeps the schedule in the background, also through outages, and runs `work` for each slot that this machine gets. The work is
-    /// dropped if the lock is lost. An error or a panic of the work is a failed attempt, which is recorded, and logged by `tracing`.
+    /// Keeps the schedule in the background, also through outages, and runs `work` for each slot that this machine gets.
+    ///
+    /// **Each run gets a fresh clone of the closure**, so `cursor += 1` compiles, but starts from zero in each run. State of this
+    /// process belongs in an `Arc`. State that the next run needs belongs in a database, because that run may be on another machine.
+    /// A value without `Clone`, such as the receiver of a channel, needs an `Arc<tokio::sync::Mutex<_>>`.
+    ///
+    /// The work is dropped if the lock is lost. An error or a panic of the work is a failed attempt, which is recorded, and logged by
+    /// `tracing`.
     ///
     /// A new job, or one whose schedule has changed, begins with the next slot. Otherwise the latest slot is caught up if it was
     /// missed.
     ///
-    /// **Each run calls a clone of `work`**, so keep state that changes in an `Arc`. A value without `Clone`, such as the receiver
-    /// of a channel, needs an `Arc<tokio::sync::Mutex<_>>`. If the closure ends in `Ok(())`, name its error type there.
+    /// If the closure ends in `Ok(())`, name its error type there.
     ///
     /// ```no_run
     /// use std::sync::Arc;
@@ -320,11 +328,13 @@ impl Job {
     where
         F: Future<Output = Result<(), WorkError>>,
     {
+        // The future is fused, so that the loop can ask whether it has completed during a run.
         let mut shutdown = pin!(shutdown.map(drop).fuse());
         let mut scheduler = Scheduler::new(&plan);
-        // `Client::close` waits until such a value is dropped, but for no longer than the given time.
         let closing = &self.client.client.closing;
+        // `wait_for` returns a guard. `Client::close` waits until that guard is dropped, but for no longer than the given time.
         let _delays_close = closing.wait_for(self.client.options.op_timeout);
+        // This future never ends. Both `select!`s below poll it, so alerts are logged between runs and during them.
         let mut log_alerts: BoxFuture<'_, Infallible> = Box::pin(async {
             loop {
                 plan.alerts.until_due().await;
@@ -340,25 +350,27 @@ impl Job {
             };
             let _run_delays_close = closing.wait_for(self.ttl);
 
-            // A shutdown lets the run finish, but limits the time for recording its end.
-            let shut_down = Notify::new();
-            let give_up = shut_down.notified().then(|()| plan.env().sleep(LAST_RECORD));
-            // During the run, we account for the slots that it blocks, and log alerts. That stops at the shutdown, because the job
-            // may be forgotten or get another schedule afterwards.
+            // A shutdown lets the run finish. But `record_timeout` completes some time after the shutdown, and the attempt then no
+            // longer waits for the store to record its end.
+            let shutdown_seen = Notify::new();
+            let record_timeout = shutdown_seen.notified().then(|()| plan.env().sleep(RECORD_AFTER_SHUTDOWN));
             let log = |notice| log_notice(&lock, notice);
-            let meanwhile = async {
+            // This future runs beside the attempt. It records the slots that the run blocks as gaps, and logs alerts. It stops both at
+            // the shutdown, because an operator may delete the job or change its schedule afterwards.
+            let beside_attempt = async {
                 tokio::select! {
                     biased;
-                    () = &mut shutdown => shut_down.notify_one(),
+                    () = &mut shutdown => shutdown_seen.notify_one(),
                     never = scheduler.watch(slot.until_next(), GapReason::Busy, log) => match never {},
                     never = &mut log_alerts => match never {},
                 }
+                // Only the attempt may end the `select!` below.
                 pending().await
             };
             let outcome = tokio::select! {
                 biased;
-                outcome = make_attempt(&slot, guard, self.max_hold, &mut work, give_up) => outcome,
-                never = meanwhile => never,
+                outcome = make_attempt(&slot, guard, self.max_hold, &mut work, record_timeout) => outcome,
+                never = beside_attempt => never,
             };
             report_outcome(&mut scheduler, &slot, outcome, log)?;
         }
@@ -386,12 +398,14 @@ impl Job {
         let now = time(env.wall());
         let period = plan.schedule.period_at(now)?;
         let longest_wait = self.timeout.unwrap_or(period);
+        // The time at which the caller was started chooses the slot. For us, that is the time of this call.
         let started = now;
         let mut slot = Slot::of_caller(&plan, started, now, longest_wait).await?;
         let give_up_at = env.now() + longest_wait;
 
+        // The check stores our schedule, and returns a reason if the slot is not to be run.
         let skipped = slot.check(longest_wait, |message| tracing::warn!("{message}")).await?;
-        // The check may have recorded missed slots.
+        // The check may have recorded missed slots. If that has made an alert due, we log it now, but we do not wait for one.
         let may_have_alerts = plan.alerts.until_due().now_or_never().is_some();
         if may_have_alerts {
             plan.alerts.log().await;
@@ -400,17 +414,19 @@ impl Job {
             return Ok(Outcome::Skipped(skipped.skip));
         }
 
-        // We try first, so that a free lock is taken even if no time is left.
+        // We try without waiting first, so that a free lock is taken even if no time is left.
         let guard = match lock.try_lock().await {
             Ok(Some(guard)) => guard,
+            // The lock is busy, or the store has failed. In both cases we keep asking until the time is up.
             Ok(None) | Err(_) => tokio::select! {
                 biased;
                 guard = lock.lock().timeout(give_up_at - env.now()) => guard?,
-                // This never ends. It records who keeps us waiting.
+                // `wait_for_lock` takes no lock, and never ends. It records who keeps us waiting.
                 never = slot.wait_for_lock() => match never {},
             },
         };
         let _run_delays_close = self.client.client.closing.wait_for(self.ttl);
+        // If a later slot has become due while we waited, we run that slot instead.
         slot.catch_up(time(env.wall()))?;
         let never_give_up = pending();
         make_attempt(&slot, guard, self.max_hold, work, never_give_up).await
@@ -539,7 +555,7 @@ impl Job {
     /// Checks the options, and logs the warnings about the schedule.
     fn build(&self) -> Result<(Plan, Lock)> {
         let Self { client, name, zone, .. } = self;
-        let lock = exclusive(client, name, self.ttl, self.max_hold).build()?;
+        let lock = exclusive_lock(client, name, self.ttl, self.max_hold).build()?;
         let schedule = match &self.when {
             Some(When::Every(period)) => Schedule::every(*period, zone.as_deref())?,
             #[cfg(feature = "calendar")]
@@ -555,19 +571,21 @@ impl Job {
 }
 
 /// How long a shutdown waits for the store to take the result of the last run.
-const LAST_RECORD: Duration = Duration::from_secs(5);
+const RECORD_AFTER_SHUTDOWN: Duration = Duration::from_secs(5);
 
-/// Waits, also through outages, until a slot is to be run and the lock is held.
+/// Waits, also through outages, until a slot is to be run and the lock is held. It only returns lasting errors.
 async fn next_run<'a>(scheduler: &mut Scheduler<'a>, lock: &Lock) -> Result<(Slot<'a>, Guard)> {
     let log = |notice| log_notice(lock, notice);
     loop {
         let slot = scheduler.due(log).await?;
         let env = slot.plan.env();
         let asked_at = env.now();
+        // The wait is limited, so that the scheduler reads the job again when the slot is over, and at least once a minute.
         let locked = lock.lock().timeout(slot.time_left().min(LONGEST_SLEEP)).await;
-        // A denial comes within one operation. If we have waited for longer, the store has served us in between.
+        // The scheduler gives up if the store keeps denying us access. The store denies a request within `op_timeout`, so a longer
+        // wait shows that it has accepted us in between.
         if env.now() - asked_at > slot.plan.client.options.op_timeout {
-            scheduler.denials.end();
+            scheduler.denials.end_series();
         }
         match locked {
             Ok(guard) => return Ok((slot, guard)),
@@ -575,12 +593,12 @@ async fn next_run<'a>(scheduler: &mut Scheduler<'a>, lock: &Lock) -> Result<(Slo
                 // The scheduler notes who holds the lock, in case the slot is missed.
                 scheduler.check_lock(&slot, asked_at, log).await?;
             }
-            Err(error) => scheduler.wait_out(error, asked_at, log)?,
+            Err(error) => scheduler.back_off(error, asked_at, log)?,
         }
     }
 }
 
-/// Tells the scheduler how an attempt has ended. It returns an error that ends the schedule.
+/// Tells the scheduler how an attempt has ended, so that it can choose when to read the job again. It only returns lasting errors.
 fn report_outcome(
     scheduler: &mut Scheduler<'_>,
     slot: &Slot<'_>,
@@ -588,17 +606,19 @@ fn report_outcome(
     log: impl FnMut(Notice),
 ) -> Result<()> {
     if outcome.is_ok() {
-        scheduler.was_served();
+        scheduler.end_error_series();
     }
     match outcome {
-        Ok(Outcome::Succeeded) => scheduler.skipped(slot, Skip::Done),
-        Ok(Outcome::Skipped(skip)) => scheduler.skipped(slot, skip),
+        Ok(Outcome::Succeeded) => scheduler.finish_slot(slot, Skip::Done),
+        Ok(Outcome::Skipped(skip)) => scheduler.finish_slot(slot, skip),
+        // The slot may get a further attempt after a pause.
         Ok(Outcome::Failed(_)) => scheduler.ended(slot),
         Err(error) => {
-            let may_pass = scheduler.tolerate(&error);
-            if !may_pass {
+            let is_temporary = scheduler.count_and_tolerate(&error);
+            if !is_temporary {
                 return Err(error);
             }
+            // A lost lock counts like a failed attempt. With any other error, the attempt could not begin.
             if error.is_lost() {
                 scheduler.ended(slot);
             } else {

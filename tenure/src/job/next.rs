@@ -1,11 +1,14 @@
 //! The rule that says which attempt may begin, as a function of the job's state.
+//!
+//! A *slot* is a scheduled time, and an *attempt* is one start of the job's work for a slot. The job's *state* in the store has the
+//! latest attempt. An operator can allow one more attempt by a *retry*, or ask for a run outside the schedule by a *trigger*.
 
 use std::fmt;
 use std::ops::Range;
 
 use super::clock::Clock;
 use super::plan::Plan;
-use super::state::{MAX_RETRIES, Record, State};
+use super::state::{MAX_RETRIES, Record, State, TRIGGERED};
 use super::zone_data;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::record::Micros;
@@ -44,7 +47,7 @@ pub(super) struct NextAttempt {
     /// How many retries and triggers an operator has added to the slot, with this one.
     pub(super) retries: Micros,
     pub(super) attempt: u32,
-    /// 0 marks a triggered run.
+    /// How many attempts the slot may get, or [`TRIGGERED`] for a triggered run.
     pub(super) attempts: u32,
 }
 
@@ -58,11 +61,12 @@ impl NextAttempt {
     /// A triggered run. It is stored like a retry of the latest attempt.
     fn triggered(latest: Option<&Record>, present_slot: Micros) -> Self {
         match latest {
-            Some(run) => Self { slot: run.slot(), retries: run.retries + 1, attempt: run.attempt, attempts: 0 },
+            Some(run) => Self { slot: run.slot(), retries: run.retries + 1, attempt: run.attempt, attempts: TRIGGERED },
             None => {
-                // Even with all retries, the run is stored below the present slot, so that this slot can still begin.
+                // The job has never run, so we make up an earlier slot. Each retry or trigger adds a microsecond to the stored slot. We
+                // go back far enough that the sum stays before the present slot, so that the present slot can still begin.
                 let slot = present_slot.saturating_sub(MAX_RETRIES + 1);
-                Self { slot, retries: 1, attempt: 0, attempts: 0 }
+                Self { slot, retries: 1, attempt: 0, attempts: TRIGGERED }
             }
         }
     }
@@ -75,36 +79,46 @@ pub(super) enum Next {
 }
 
 impl Next {
-    /// The next attempt at the slot with which `period` begins.
+    /// The next attempt at a slot. `period` is the time from that slot to the next one.
     pub(super) fn for_slot(plan: &Plan, state: &State, period: Range<Micros>, clock: &Clock) -> Result<Self> {
         let slot = period.start;
         // An operator's retry may begin at any time.
         let is_late = !state.retry && plan.late.is_some_and(|late| clock.since(slot) > late);
-        let unless_late = |next: NextAttempt| if is_late { Self::Skip(Skip::TooLate) } else { Self::Begin(next) };
+        let begin_unless_late = |next: NextAttempt| if is_late { Self::Skip(Skip::TooLate) } else { Self::Begin(next) };
 
         let run = match &state.run {
+            // This slot or a later one has had an attempt. A machine with other data of the time zone may have stored an earlier time.
             Some(run) if run.slot() >= slot || zone_data::has_begun(plan, state, slot) => run,
-            _ => return Ok(unless_late(NextAttempt { slot, retries: 0, attempt: 1, attempts: plan.attempts })),
+            // The slot gets its first attempt.
+            _ => return Ok(begin_unless_late(NextAttempt { slot, retries: 0, attempt: 1, attempts: plan.attempts })),
         };
-        // Without this error, the job would be skipped silently until the slot of that run.
-        if state.is_blocked(clock.now()) {
+        // A machine with a wrong clock has run a slot in the future. Without an error, the job would be skipped silently until then.
+        if state.has_future_run(clock.now()) {
             return Err(blocked_by(plan, run, clock));
         }
         let Some(skip) = why_finished(plan, run, slot) else {
+            // The slot has not succeeded, and has attempts left.
             let attempt = run.attempt.saturating_add(1);
-            return Ok(unless_late(NextAttempt { slot: run.slot(), retries: 0, attempt, attempts: plan.attempts }));
+            return Ok(begin_unless_late(NextAttempt {
+                slot: run.slot(),
+                retries: 0,
+                attempt,
+                attempts: plan.attempts,
+            }));
         };
-        // After a change of the schedule, the latest slot that has run may lie between two of ours. A retry repeats that slot too.
+        // Only a retry can start the job now. It repeats the slot of the latest run, unless that is our next slot or a later one. After
+        // a change of the schedule, the slot of that run may lie between two of ours.
         if state.retry && run.slot() < period.end {
             return Ok(Self::Begin(NextAttempt::retry_of(run)));
         }
         Ok(Self::Skip(skip))
     }
 
-    /// The run that a trigger asks for.
+    /// The run that a trigger asks for. `period` is the time from the present slot to the next one.
     pub(super) fn for_trigger(plan: &Plan, state: &State, period: Range<Micros>, clock: &Clock) -> Result<Self> {
         let slot = period.start;
-        // A further attempt and a retry come first, because a slot gets no further attempt after a triggered run.
+        // If the slot is waiting for a second or later attempt, or for a retry, that attempt begins instead. A slot gets no further
+        // attempt after a triggered run, so the attempt would be lost otherwise.
         if let Self::Begin(next) = Self::for_slot(plan, state, period, clock)?
             && (next.attempt > 1 || state.retry)
         {
@@ -113,6 +127,7 @@ impl Next {
         if state.has_trigger_at(clock.now()) {
             return Ok(Self::Begin(NextAttempt::triggered(state.run.as_ref(), slot)));
         }
+        // The trigger has expired, or another machine has taken it.
         Ok(Self::Skip(Skip::Done))
     }
 }
@@ -124,6 +139,7 @@ fn why_finished(plan: &Plan, run: &Record, slot: Micros) -> Option<Skip> {
     } else if run.has_succeeded() {
         Some(Skip::Done)
     } else if run.attempt >= plan.attempts || run.retries > 0 {
+        // The slot has used all of its attempts, or it has had a retry or a trigger, which `retries` counts.
         Some(Skip::NoAttemptsLeft)
     } else {
         None

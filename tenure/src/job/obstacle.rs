@@ -46,7 +46,9 @@ impl Obstacle {
     pub(super) async fn read_holder(plan: &Plan, since: Moment) -> Result<Option<Self>> {
         let asked_at = plan.env().now();
         let mut holders = lock_info(&plan.client, &plan.key).await?.holders;
+        // A job takes its lock alone, so there is normally at most one holder.
         let Some(holder) = holders.pop() else { return Ok(None) };
+        // A request that was sent several times has an id for each time. `without_attempt` gives the id that they share.
         let seen = SeenHolder { request: holder.id.without_attempt(), seen_at: asked_at };
         let detail = match (holder.pid, holder.host) {
             (Some(pid), Some(host)) => Some(format!("the process {pid} on {host:?}")),
@@ -60,7 +62,8 @@ impl Obstacle {
         self.reason == earlier.reason && self.time.start <= earlier.time.end
     }
 
-    /// Its cause for the slots of that time. `run` is the latest attempt.
+    /// This obstacle as the cause for the slots of that time. `run` is the latest attempt. If the obstacle is a lock which that attempt
+    /// could not release, the cause blames the store.
     pub(super) fn cause(&self, time: Range<Micros>, run: Option<&Record>, clock: &Clock) -> Entry {
         if let Some(run) = run
             && self.is_unreleased_lock_of(run, clock)

@@ -1,4 +1,8 @@
 //! An operator's pause: while it lasts, no attempt begins.
+//!
+//! A *slot* is a scheduled time. The job's *state* in the store has a *timetable*: `next` is the slot that is expected to run, and
+//! `overdue` is the time from which the job is overdue without that slot. The pause is a stored value of its own, a *companion* of the
+//! state, and may be on another server. Another companion has the *gaps*, which are the slots that did not run.
 
 use std::ops::Range;
 use std::time::{Duration, SystemTime};
@@ -20,7 +24,7 @@ use crate::client::info::time;
 use crate::record::Micros;
 
 /// The longest pause with an end.
-const LONGEST: Duration = Duration::from_secs(36_500 * 86_400);
+const LONGEST_TIMED_PAUSE: Duration = Duration::from_secs(36_500 * 86_400);
 /// Stands for the end of a pause that lasts until the job is resumed.
 pub(super) const UNTIL_RESUMED: Micros = Micros::MAX;
 
@@ -80,11 +84,12 @@ impl Pause {
     }
 
     /// Whether the job is overdue in spite of this pause.
-    pub(super) fn leaves_overdue(&self, state: &State, now: Micros) -> bool {
+    pub(super) fn is_job_overdue(&self, state: &State, now: Micros) -> bool {
         if self.lasts_at(now) {
             return false;
         }
-        if state.is_blocked(now) {
+        // A run with a wrong clock has taken a slot in the future, so nothing starts until then.
+        if state.has_future_run(now) {
             return true;
         }
         let is_overdue_without_pause = now > state.timetable.overdue;
@@ -96,10 +101,11 @@ impl Pause {
         let mut overdue = timetable.overdue;
         let end = match self.until {
             Some(end) if end >= timetable.next => end,
-            // A pause that ended before the expected slot excuses nothing.
+            // There was no pause, or it ended before the expected slot. That excuses nothing.
             _ => return overdue,
         };
-        // If the pause covers the expected slot, the first slot after the pause counts instead.
+        // If the pause covers the expected slot, the first slot after the pause counts instead. `around` returns the slots on both sides
+        // of a time, and we give it the last microsecond of the pause.
         if self.span().contains(&timetable.next)
             && let Some(schedule) = Schedule::of_text(&timetable.schedule)
             && let Ok((_, first_after_pause)) = schedule.around(end - 1)
@@ -117,7 +123,7 @@ impl Pause {
     }
 
     /// `None` if the job is not paused at that time.
-    pub(super) fn at(&self, now: Micros) -> Option<PauseInfo> {
+    pub(super) fn active_at(&self, now: Micros) -> Option<PauseInfo> {
         if !self.lasts_at(now) {
             return None;
         }
@@ -130,87 +136,93 @@ impl Pause {
     }
 }
 
+/// Stores a pause that begins now, in place of an earlier one. Without a `duration`, it lasts until the job is resumed.
 pub(super) async fn pause(client: &Client, key: &Key, reason: &str, duration: Option<Duration>) -> Result<()> {
-    if duration.is_some_and(|duration| duration.is_zero() || duration > LONGEST) {
+    if duration.is_some_and(|duration| duration.is_zero() || duration > LONGEST_TIMED_PAUSE) {
         return Err(invalid(
             "the pause is too short or too long: give more than 0s and at most 36500d, or no duration",
         ));
     }
-    let since = Clock::shared(client, key, Clock::own(client)).await?.now();
+    let since = Clock::of_store(client, key, Clock::own(client)).await?.now();
     let until = duration.map(|duration| since + duration.as_micros() as Micros);
     let pause = Pause { reason: reason.to_owned(), host: host_name(), since, until, is_active: true };
+    // The stored value is also limited in bytes, and a character may need several of them.
     if reason.chars().count() > MAX_TEXT || !fits(&pause) {
         return Err(invalid(format!("the reason for the pause is too long: give at most {MAX_TEXT} plain characters")));
     }
-    record_last_pause(client, key, since).await?;
+    record_gaps_of_last_pause(client, key, since).await?;
     let paused_until = Some(until.unwrap_or(UNTIL_RESUMED));
-    change(client, key, paused_until, |_stored| Some(pause.clone())).await?;
+    replace_pause(client, key, paused_until, |_stored| Some(pause.clone())).await?;
     if until.is_some() {
-        // This pause may replace a longer one, whose end the schedulers wait for.
+        // We wake the job's schedulers, because they may be sleeping until the end of a longer pause that this one replaces.
         wake::announce(client, key).await;
     }
     // A machine may have decided on an attempt before the pause. We wait until the caller can see that attempt.
-    holder::until_recorded(client, key).await;
+    holder::until_free_or_recorded(client, key).await;
     Ok(())
 }
 
 /// Records the slots of the last pause as gaps, because a new pause is about to replace it. If no machine has come since the last
 /// pause began, nothing else would say why its slots did not run.
-async fn record_last_pause(client: &Client, key: &Key, now: Micros) -> Result<()> {
-    let state = State::existing(client, key).await?;
-    let paused = Companion::<Pause>::read(client, key, Part::Pause, Purpose::Decide).await?.data.span();
+async fn record_gaps_of_last_pause(client: &Client, key: &Key, now: Micros) -> Result<()> {
+    let state = State::read_existing(client, key).await?;
+    let pause_span = Companion::<Pause>::read(client, key, Part::Pause, Purpose::Decide).await?.data.span();
     let Some(schedule) = Schedule::of_text(&state.timetable.schedule) else { return Ok(()) };
 
     // These slots were due before the pause ended, and have not begun.
-    let slots = state.timetable.next..paused.end.min(now);
+    let slots = state.timetable.next..pause_span.end.min(now);
     if slots.is_empty() {
         return Ok(());
     }
-    let Ok((last, next)) = schedule.around(slots.end - 1) else { return Ok(()) };
-    let are_all_before_pause = last < paused.start;
+    // The range does not include its end, so these are the last slot in it and the slot after that.
+    let Ok((last_slot, next)) = schedule.around(slots.end - 1) else { return Ok(()) };
+    let are_all_before_pause = last_slot < pause_span.start;
     if are_all_before_pause {
         return Ok(());
     }
 
-    let causes = [Entry::plain_cause(paused, GapReason::Paused)];
+    let causes = [Entry::cause_without_detail(pause_span, GapReason::Paused)];
     let add = |gaps: &mut Gaps| {
+        // The slot of the latest run may have been recorded in a gap before it ran.
         gaps.remove_slot_of(state.run.as_ref());
         let _ = gaps.add(&schedule, slots.clone(), state.run.as_ref(), &causes, Fallback::UNKNOWN);
     };
-    // We go on after errors, because the new pause matters more than the history.
+    // `Kept::change` reads the stored gaps, applies `add`, and writes them. We go on after errors, because the new pause matters more
+    // than the history.
     let _ = Kept::default().change(client, key, Part::Gaps, add).await;
 
     // The state then expects the slot after these, and becomes overdue that much later.
     let overdue = state.timetable.overdue.saturating_add(next - slots.start);
     let timetable = Timetable { next, overdue, ..state.timetable };
-    let _ = State { timetable, ..state }.revise(client, key).await;
+    let _ = State { timetable, ..state }.write_revision(client, key).await;
     Ok(())
 }
 
-/// Returns whether the job was paused.
+/// Ends the pause now, and wakes the job's schedulers. Returns whether the job was paused.
 pub(super) async fn resume(client: &Client, key: &Key) -> Result<bool> {
-    let now = Clock::shared(client, key, Clock::own(client)).await?.now();
+    let now = Clock::of_store(client, key, Clock::own(client)).await?.now();
     let end_pause = |stored: &Companion<Pause>| {
-        // A damaged pause stops the job too.
+        // A stored pause that cannot be parsed stops the job too, so we replace it.
         let is_paused = stored.is_damaged || stored.data.lasts_at(now);
+        // We keep the times of the pause, because they explain the slots that it has covered.
         let ended = Pause { since: stored.data.since, until: Some(now), is_active: false, ..Pause::default() };
         is_paused.then_some(ended)
     };
     let paused_until = None;
-    let was_paused = change(client, key, paused_until, end_pause).await?;
+    let was_paused = replace_pause(client, key, paused_until, end_pause).await?;
     wake::announce(client, key).await;
     Ok(was_paused)
 }
 
 /// Replaces the stored pause with the one that `replacement` makes of it, and copies `paused_until` to the job's state.
 /// Returns `false` if `replacement` made none.
-async fn change(
+async fn replace_pause(
     client: &Client,
     key: &Key,
     paused_until: Option<Micros>,
     replacement: impl Fn(&Companion<Pause>) -> Option<Pause>,
 ) -> Result<bool> {
-    let state = State::existing(client, key).await?;
+    let state = State::read_existing(client, key).await?;
     let mut stored = Companion::read(client, key, Part::Pause, Purpose::Decide).await?;
     for _ in 0..MAX_ROUNDS {
         let new_pause = replacement(&stored);
@@ -223,7 +235,7 @@ async fn change(
         }
         if state.paused_until != paused_until {
             // An error does not matter: the pause itself is stored, and does not depend on this copy.
-            let _ = State { paused_until, ..state }.revise(client, key).await;
+            let _ = State { paused_until, ..state }.write_revision(client, key).await;
         }
         return Ok(new_pause.is_some());
     }

@@ -26,7 +26,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Checks the options.
+    /// Checks the options. `attempts` is how often a scheduled time may be started, and `late` is how long after that time at most.
     ///
     /// # Errors
     ///
@@ -39,10 +39,11 @@ impl Plan {
             return Err(invalid("with `late` of 0s, every run would be too late: give more than the clocks differ"));
         }
         let key = Key::new(name)?;
+        // A job's history and pause are stored under names of a special form, which a job itself must not have.
         if is_companion(&key) {
             return Err(invalid(format!("the name {key:?} is reserved for the data of another job: use another name")));
         }
-        // This fails if the store has no notes.
+        // A job needs notes, which are small values that outlast its lock. This call fails if the store cannot keep them.
         notes(client)?;
         let alerts = Alerts::new(client.clone(), key.clone(), attempts);
         Ok(Self { client: client.clone(), key, schedule, attempts, late, alerts })
@@ -51,7 +52,7 @@ impl Plan {
     /// Says whether the caller gives the alerts to a hook, and not only to its log.
     #[cfg(feature = "internals")]
     pub fn with_hook(mut self, has_hook: bool) -> Self {
-        self.alerts.by_hook = has_hook;
+        self.alerts.has_hook = has_hook;
         self
     }
 
@@ -66,13 +67,13 @@ impl Plan {
     }
 
     /// Whether the state has our schedule.
-    pub(super) fn agrees_with(&self, state: &State) -> bool {
+    pub(super) fn has_same_schedule(&self, state: &State) -> bool {
         self.schedule.as_str() == state.timetable.schedule
     }
 
     /// A warning, if the job was last run or scheduled with another schedule.
-    pub(super) fn disagreement(&self, state: &State) -> Option<String> {
-        if self.agrees_with(state) {
+    pub(super) fn other_schedule_warning(&self, state: &State) -> Option<String> {
+        if self.has_same_schedule(state) {
             return None;
         }
         let key = &self.key;
@@ -89,8 +90,8 @@ impl Plan {
     }
 }
 
-/// Repeats a request while the store fails, for that long at most.
-pub(super) async fn repeat<T, F>(client: &Client, retry_for: Duration, ask: impl Fn() -> F) -> Result<T>
+/// Calls `ask` again after each transient error, with growing pauses. After `retry_for`, it returns the error.
+pub(super) async fn repeat_in_outage<T, F>(client: &Client, retry_for: Duration, ask: impl Fn() -> F) -> Result<T>
 where
     F: Future<Output = Result<T>>,
 {

@@ -1,4 +1,4 @@
-//! Runs the work of a program as one attempt.
+//! Runs the work of a program as one attempt at a *slot*, which is a scheduled time of a job.
 
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, resume_unwind};
@@ -28,6 +28,7 @@ pub(super) async fn make_attempt<F>(
 where
     F: Future<Output = Result<(), WorkError>>,
 {
+    // `begin` records the attempt in the store. It returns the inner `Err` if the slot is no longer to be run.
     let attempt = match slot.begin(&guard).await? {
         Ok(attempt) => attempt,
         Err(skipped) => {
@@ -35,6 +36,7 @@ where
             return Ok(Outcome::Skipped(skipped.skip));
         }
     };
+    // We report the attempt before ours if it has recorded no end.
     if let Some(earlier) = attempt.interrupted() {
         tracing::warn!(lock = guard.name(), attempt = earlier.attempt, host = earlier.host, "the job was interrupted");
     }
@@ -43,6 +45,8 @@ where
     let guard = Arc::new(guard);
     let run =
         Run { slot: attempt.slot(), attempt: attempt.number(), fence: guard.fence(), guard: Arc::downgrade(&guard) };
+    // `protect` drops the work if the lock is lost. From the outside in, the three results are those of `catch_unwind`, of `protect`,
+    // and of the work.
     let end = match AssertUnwindSafe(guard.protect(async { work(run).await })).catch_unwind().await {
         Ok(Ok(Ok(()))) => WorkEnd::Succeeded,
         Ok(Ok(Err(error))) => WorkEnd::Failed(error),
@@ -63,7 +67,8 @@ where
         tracing::warn!(lock = guard.name(), %error, "the job's result was not recorded, so it counts as interrupted");
     }
 
-    // If another thread is just using the guard, or the store fails, the release goes on in the background.
+    // `into_inner` fails if another thread is using the guard in `Run::is_held` at this moment. The lock is then released in the
+    // background when the guard is dropped. The release also goes on in the background if the store fails.
     if let Some(guard) = Arc::into_inner(guard) {
         let _ = guard.release().await;
     }
@@ -96,8 +101,10 @@ impl WorkEnd {
     }
 }
 
+/// Why the lock was lost, in words: somebody broke it, the run took longer than `max_hold`, or else what the error says.
 fn cause_of_loss(error: &Error, guard: &Guard, max_hold: Option<Duration>) -> String {
     let broken_by = guard.broken_by();
+    // The lock is lost already, so this future has the reason at once.
     let loss = guard.lost().now_or_never();
     if let Some(by) = broken_by {
         return format!("lock broken by {by}");

@@ -1,4 +1,4 @@
-//! A job's schedule: which times are its slots.
+//! A job's schedule: which times are its *slots*, the times at which the job is due.
 
 #![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports some of this"))]
 
@@ -45,21 +45,21 @@ impl Schedule {
     /// If the period is out of range, or does not fit the zone.
     pub fn every(period: Duration, zone: Option<&str>) -> Result<Self> {
         within("the period", period, PERIOD_LIMITS)?;
-        let every = format!("every {}", text(period));
-        if !is_days(period) {
-            if zone.is_some_and(|zone| real_name(zone) != "UTC") {
+        let every_text = format!("every {}", text(period));
+        if !is_whole_days(period) {
+            if zone.is_some_and(|zone| canonical_zone_name(zone) != "UTC") {
                 let why = "is no whole number of days, so it counts in UTC: leave out the time zone, or use a cron expression";
-                return Err(invalid(format!("\"{every}\" {why}")));
+                return Err(invalid(format!("\"{every_text}\" {why}")));
             }
-            return Ok(Self::in_utc(period, every));
+            return Ok(Self::in_utc(period, every_text));
         }
-        match required(zone)?.as_str() {
-            "UTC" => Ok(Self::in_utc(period, format!("{every} in UTC"))),
+        match required_zone(zone)?.as_str() {
+            "UTC" => Ok(Self::in_utc(period, format!("{every_text} in UTC"))),
             #[cfg(feature = "calendar")]
             zone => {
                 let days = period.as_secs() / DAY.as_secs();
                 let warnings = Vec::new();
-                Ok(Self::on_calendar(Calendar::days(days, zone)?, &every, warnings))
+                Ok(Self::on_calendar(Calendar::days(days, zone)?, &every_text, warnings))
             }
             #[cfg(not(feature = "calendar"))]
             _ => {
@@ -75,20 +75,21 @@ impl Schedule {
     /// If the expression or the zone is invalid.
     #[cfg(feature = "calendar")]
     pub fn cron(expression: &str, zone: Option<&str>) -> Result<Self> {
-        let dialect::Expression { zone: own_zone, when } = dialect::read(expression)?;
-        if let Some(own) = own_zone
+        let dialect::Expression { zone: zone_in_expression, when } = dialect::read(expression)?;
+        if let Some(inner) = zone_in_expression
             && let Some(given) = zone
-            && !real_name(own).eq_ignore_ascii_case(&real_name(given))
+            && !canonical_zone_name(inner).eq_ignore_ascii_case(&canonical_zone_name(given))
         {
-            return Err(invalid(format!("the schedule has two time zones, {own:?} and {given:?}: leave one out")));
+            return Err(invalid(format!("the schedule has two time zones, {inner:?} and {given:?}: leave one out")));
         }
-        let zone = own_zone.or(zone);
+        let zone = zone_in_expression.or(zone);
         match when {
-            When::Period(period) if is_days(period) => Self::every(period, zone),
+            When::Period(period) if is_whole_days(period) => Self::every(period, zone),
             When::Period(period) => {
-                // Such a period needs no zone, but all lines of a crontab have one. We only check that the zone exists.
+                // A period that is no whole number of days counts in UTC, and `every` refuses another zone for it. But a crontab gives
+                // its zone to all of its lines. So we only check that the zone exists, and leave it out.
                 if let Some(name) = zone {
-                    zone::find(&real_name(name))?;
+                    zone::find(&canonical_zone_name(name))?;
                 }
                 let no_zone = None;
                 Self::every(period, no_zone)
@@ -99,13 +100,14 @@ impl Schedule {
                     let why = format!("the cron expression {expression:?} never matches: give a day that exists");
                     return Err(invalid(why));
                 }
-                let calendar = Calendar::cron(parsed.cron, &required(zone)?)?;
+                let calendar = Calendar::cron(parsed.cron, &required_zone(zone)?)?;
                 Ok(Self::on_calendar(calendar, &parsed.text, fields::warnings(&parsed.text)))
             }
         }
     }
 
-    /// The schedule that has this text in the store, if this program can read it.
+    /// Parses the text of a schedule as it is stored, such as `every 15m` or `30 1 * * * in Europe/Berlin`. `None` if this program cannot
+    /// read it.
     pub(super) fn of_text(text: &str) -> Option<Self> {
         let (when, zone) = match text.rsplit_once(" in ") {
             Some((when, zone)) => (when, Some(zone)),
@@ -154,7 +156,7 @@ impl Schedule {
     /// If the zone has no name.
     #[cfg(all(feature = "calendar", feature = "internals"))]
     pub fn machine_zone() -> Result<String> {
-        Ok(real_name(&zone::of_machine()?))
+        Ok(canonical_zone_name(&zone::of_machine()?))
     }
 
     /// The reasons why the schedule may not mean what its author thinks.
@@ -197,7 +199,7 @@ impl Schedule {
         Ok(if time.abs_diff(slot) < time.abs_diff(next) { slot } else { next })
     }
 
-    /// The number of slots from `first` to `last`; `None` if they are too many to count.
+    /// The number of slots from `first` to `last`, both included; `None` if they are too many to count.
     pub(super) fn count(&self, first: Micros, last: Micros) -> Option<u64> {
         match &self.slots {
             Slots::Every(period) => Some(last.checked_sub(first)? / period + 1),
@@ -236,21 +238,21 @@ impl Schedule {
     }
 }
 
-fn is_days(period: Duration) -> bool {
+fn is_whole_days(period: Duration) -> bool {
     period.as_nanos().is_multiple_of(DAY.as_nanos())
 }
 
-/// The real name of a zone that must be given. There is no default: with days of UTC, a job that cron starts at 01:30 in Berlin would
+/// The canonical name of a zone that must be given. There is no default: with days of UTC, a job that cron starts at 01:30 in Berlin would
 /// miss a day each year.
-fn required(zone: Option<&str>) -> Result<String> {
+fn required_zone(zone: Option<&str>) -> Result<String> {
     let zone = zone.ok_or_else(|| {
         invalid("days and cron expressions need a time zone: give one, such as Europe/Berlin or UTC, by --tz or `time_zone`")
     })?;
-    Ok(real_name(zone))
+    Ok(canonical_zone_name(zone))
 }
 
 /// The name under which a zone is stored.
-fn real_name(zone: &str) -> String {
+fn canonical_zone_name(zone: &str) -> String {
     // Under the name `localtime`, machines in two zones seem to agree. So that name only stays if we find no other one.
     #[cfg(feature = "calendar")]
     let local = if zone.eq_ignore_ascii_case("localtime") { zone::of_localtime().ok() } else { None };

@@ -1,4 +1,9 @@
 //! Keeps a job's schedule in a program: waits, by the store's clock, until a slot is to be run.
+//!
+//! A *slot* is a scheduled time, and an *attempt* is one start of the job's work. The job's *state* is a value in the store, with the
+//! schedule and the latest attempt. Slots that did not run are recorded as *gaps*. An *obstacle* is what keeps this machine from
+//! starting the job, such as a busy lock or a failing store, and it becomes the cause of such a gap. An operator can allow one more
+//! attempt by a *retry*, or ask for a run outside the schedule by a *trigger*. A *denial* is the store's refusal of our access.
 
 #![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports some of this"))]
 
@@ -26,7 +31,8 @@ use crate::record::Micros;
 
 /// How often the store is read between two slots. Its clock may be set, a run may be interrupted, and we may miss an operator's change.
 pub(super) const LONGEST_SLEEP: Duration = Duration::from_secs(60);
-/// The longest pause between two reads of [`Scheduler::watch`].
+/// The shortest and the longest pause between two reads of [`Scheduler::watch`].
+const SHORTEST_WATCH_PAUSE: Duration = Duration::from_secs(1);
 const LONGEST_WATCH_PAUSE: Duration = Duration::from_secs(10);
 /// The shortest time between two requests to look for alerts. A job with a short period changes all the time.
 const SHORTEST_ALERT_PAUSE: Duration = Duration::from_secs(30);
@@ -62,10 +68,10 @@ pub struct Scheduler<'a> {
     /// When we last began to read the store.
     asked_at: Moment,
     source: Option<OwnSource>,
-    last_look: Option<Look>,
+    last_alert_check: Option<AlertCheck>,
     sleeper: Sleeper,
     /// How long [`due`](Self::due) sleeps before its next read of the store.
-    pause: Duration,
+    next_sleep: Duration,
     backoff: Backoff,
     pub(super) denials: Denials,
 }
@@ -77,7 +83,7 @@ struct Failures {
     count: u32,
 }
 
-/// The job's source on this machine.
+/// The job's source on this machine, which is the line of the crontab that the job comes from.
 #[derive(Debug)]
 struct OwnSource {
     source: Source,
@@ -86,7 +92,7 @@ struct OwnSource {
 
 /// A request to look for alerts in the history.
 #[derive(Debug)]
-struct Look {
+struct AlertCheck {
     /// The version of the job's state at that moment.
     version: u128,
     at: Moment,
@@ -104,9 +110,9 @@ impl<'a> Scheduler<'a> {
             is_in_outage: false,
             asked_at: Moment::default(),
             source: None,
-            last_look: None,
+            last_alert_check: None,
             sleeper: Sleeper::default(),
-            pause: Duration::ZERO,
+            next_sleep: Duration::ZERO,
             backoff: Backoff::default(),
             denials: Denials::default(),
         }
@@ -134,23 +140,25 @@ impl<'a> Scheduler<'a> {
     pub async fn due(&mut self, mut notify: impl FnMut(Notice)) -> Result<Slot<'a>> {
         let mut on_failure = OnFailure::Sleep;
         loop {
-            let pause = std::mem::take(&mut self.pause);
-            self.sleeper.sleep(&self.plan.client, &self.plan.key, pause, on_failure).await;
+            let sleep_for = std::mem::take(&mut self.next_sleep);
+            // The sleep ends early if an operator changes the job. With `OnFailure::Wake`, it also ends when the store fails.
+            self.sleeper.sleep(&self.plan.client, &self.plan.key, sleep_for, on_failure).await;
             self.asked_at = self.plan.env().now();
             let found = Box::pin(self.find_due_slot(&mut notify)).await;
-            // An outage leaves an obstacle, which stays until the job is idle or a run has begun.
+            // During an outage we have an obstacle, which `find_due_slot` clears once the job is idle or a run has begun. So if we
+            // have none, any outage is over.
             if self.obstacle.is_none() {
                 self.end_outage(&mut notify);
             }
             match found {
                 Ok(Some(slot)) => return Ok(slot),
                 Ok(None) => {
-                    self.was_served();
+                    self.end_error_series();
                     // An idle job would otherwise notice an outage only at its next read, which may be a minute away.
                     on_failure = OnFailure::Wake;
                 }
                 Err(error) => {
-                    self.wait_out(error, self.asked_at, &mut notify)?;
+                    self.back_off(error, self.asked_at, &mut notify)?;
                     on_failure = OnFailure::Sleep;
                 }
             }
@@ -177,8 +185,8 @@ impl<'a> Scheduler<'a> {
         }
     }
 
-    /// Reads the job's lock, and returns whether it is free. Otherwise it sets the next pause, and notes the holder or the store's
-    /// error as an obstacle that began at `since`.
+    /// Reads the job's lock, and returns whether it is free. If the lock is held or the store fails, this sets the next sleep, and
+    /// notes the holder or the store's error as an obstacle that began at `since`.
     pub(super) async fn check_lock(
         &mut self,
         slot: &Slot<'_>,
@@ -188,18 +196,19 @@ impl<'a> Scheduler<'a> {
         let holder = match Obstacle::read_holder(self.plan, since).await {
             Ok(holder) => holder,
             Err(error) => {
-                self.wait_out(error, since, notify)?;
+                self.back_off(error, since, notify)?;
                 return Ok(false);
             }
         };
-        self.was_served();
+        self.end_error_series();
         let Some(holder) = holder else { return Ok(true) };
         self.note_obstacle(holder, notify);
         self.busy(slot);
         Ok(false)
     }
 
-    /// Goes on accounting for the slots while the caller can start none for that reason. It begins `after` that time.
+    /// Keeps recording the slots as gaps while the caller can start none of them for that `reason`. It first sleeps for `after`, and
+    /// never returns.
     ///
     /// # Cancel safety
     ///
@@ -207,61 +216,65 @@ impl<'a> Scheduler<'a> {
     pub async fn watch(&mut self, after: Duration, reason: GapReason, mut notify: impl FnMut(Notice)) -> Infallible {
         let plan = self.plan;
         let since = plan.env().now();
-        // A busy lock has its holder as the obstacle. For any other reason, we only have the caller's word.
+        // If the lock is busy, we read its holder from the store as the obstacle. Any other reason is itself the obstacle.
         let is_lock_busy = reason == GapReason::Busy;
-        // During an outage we begin at once. We have to see its end, or we would take the next outage for a part of it.
+        // During an outage we do not wait for `after`. We have to see the outage end, or we would take the next one for a part of it.
         let mut pause = if self.is_in_outage { Duration::ZERO } else { after };
         loop {
-            plan.env().sleep(pause.max(Duration::from_secs(1))).await;
+            plan.env().sleep(pause.max(SHORTEST_WATCH_PAUSE)).await;
             if !is_lock_busy {
                 let detail = None;
                 self.note_obstacle(Obstacle::new(plan, since, reason, detail), &mut notify);
             }
             // `due` records the gaps. We have just slept, so it is to read the store at once.
-            self.pause = Duration::ZERO;
+            self.next_sleep = Duration::ZERO;
             let Ok(slot) = self.due(&mut notify).await else {
+                // We cannot return the error, so we only try again later.
                 pause = LONGEST_WATCH_PAUSE;
                 continue;
             };
             if is_lock_busy {
+                // We only need the holder that this notes as the obstacle.
                 let _ = self.check_lock(&slot, plan.env().now(), &mut notify).await;
             }
             pause = slot.time_left().min(LONGEST_WATCH_PAUSE);
         }
     }
 
-    /// Reads the job once, and returns the present slot if it or a trigger is to be run. Otherwise it sets the next pause.
+    /// Reads the job once, and returns the present slot if it or a trigger is to be run. Otherwise it sets the next sleep.
     async fn find_due_slot(&mut self, notify: &mut impl FnMut(Notice)) -> Result<Option<Slot<'a>>> {
         let (mut slot, state) = self.read_job(notify).await?;
-        let mut pause = slot.until_next().min(until_next_read(&slot));
+        let mut sleep_for = slot.until_next().min(until_next_read(&slot));
 
         let is_done = self.done_up_to.is_some_and(|done| slot.at <= done);
+        // An operator's retry allows an attempt even at a slot that is done.
         if !is_done || state.retry {
-            let skipped = match slot.decide(&state).await? {
+            let skipped = match slot.decide_and_record_gaps(&state).await? {
                 Decision::Run(_) => return Ok(Some(slot)),
                 Decision::Skip(skipped) => skipped,
             };
-            self.skipped(&slot, skipped.skip);
+            self.finish_slot(&slot, skipped.skip);
             // If an operator has paused the job for some time, we wake up at the end of that time.
             if let Some(paused_until) = skipped.pause.and_then(|paused| paused.until) {
-                pause = pause.min(slot.clock.until(micros(paused_until)));
+                sleep_for = sleep_for.min(slot.clock.until(micros(paused_until)));
             }
         }
 
         if state.has_trigger_at(slot.clock.now()) {
             slot.is_triggered = true;
-            if let Decision::Run(_) = slot.decide(&state).await? {
+            if let Decision::Run(_) = slot.decide_and_record_gaps(&state).await? {
                 return Ok(Some(slot));
             }
         }
 
-        // The job is idle, so nothing is in our way.
-        self.pause = pause.min(slot.until_next());
+        // The job is idle, so nothing is in our way. The next slot has come closer during our requests, so we limit the sleep again.
+        self.next_sleep = sleep_for.min(slot.until_next());
         self.obstacle = None;
         Ok(None)
     }
 
-    /// Returns the present slot and the job's state. It stores the job if the store lacks it, and has its alerts looked for.
+    /// Returns the present slot and the job's state. It also stores our schedule if the store lacks it, drops an obstacle that is out
+    /// of date, and asks for a check for new alerts.
     async fn read_job(&mut self, notify: &mut impl FnMut(Notice)) -> Result<(Slot<'a>, State)> {
         let Plan { client, key, alerts, .. } = self.plan;
         client.client.check_open()?;
@@ -278,13 +291,15 @@ impl<'a> Scheduler<'a> {
         }
 
         let is_new_job = stored.is_none();
-        let is_first_read = self.last_look.is_none();
+        // The first read always requests a check for alerts, at the end of this function.
+        let is_first_read = self.last_alert_check.is_none();
         let state = self.store_job(&slot, stored).await?;
         if is_new_job || is_first_read {
-            // The marks must exist before the next attempt, because new marks count everything that has ended as reported.
+            // The marks are the stored record of which alerts have been reported. New marks count everything that has ended as reported,
+            // so we create them before the next attempt can fail.
             alerts.ensure_marks(&state).await;
         }
-        self.look_for_alerts(&state);
+        self.request_alert_check(&state);
         Ok((slot, state))
     }
 
@@ -296,9 +311,11 @@ impl<'a> Scheduler<'a> {
         latest_run.is_some_and(|run| run.started > obstacle_began)
     }
 
+    /// The latest slot that is due by the store's clock.
     async fn present_slot(&self) -> Result<Slot<'a>> {
         let Plan { client, key, .. } = self.plan;
-        // Far from their slots, the jobs of a client share a reading of the store's clock.
+        // We save a request by using a reading of the store's clock that any job of this client has made recently. We only do so if
+        // the exact time does not matter: the present slot is done, and we will read the job again well before the next slot.
         if let Some(clock) = Clock::recent(client)
             && let Ok(slot) = Slot::containing(self.plan, clock.now(), clock)
             && self.done_up_to == Some(slot.at)
@@ -306,14 +323,15 @@ impl<'a> Scheduler<'a> {
         {
             return Ok(slot);
         }
-        let clock = Clock::shared(client, key, Clock::own(client)).await?;
+        let clock = Clock::of_store(client, key, Clock::own(client)).await?;
         Slot::containing(self.plan, clock.now(), clock)
     }
 
-    /// Asks for a look for alerts in the history if the job has changed, or if its run may have died.
-    fn look_for_alerts(&mut self, state: &State) {
+    /// Asks for a search of the job's history for new alerts, which happens elsewhere. After the first time, it only asks if the job has
+    /// changed or its run may have died, and not too often.
+    fn request_alert_check(&mut self, state: &State) {
         let now = self.plan.env().now();
-        if let Some(last) = &self.last_look {
+        if let Some(last) = &self.last_alert_check {
             let has_changed = state.version() != last.version;
             let may_have_died = state.run.as_ref().is_some_and(|run| run.ended.is_none());
             let may_have_news = has_changed || may_have_died;
@@ -322,12 +340,12 @@ impl<'a> Scheduler<'a> {
                 return;
             }
         }
-        self.last_look = Some(Look { version: state.version(), at: now });
+        self.last_alert_check = Some(AlertCheck { version: state.version(), at: now });
         self.plan.alerts.look_again();
     }
 
     fn report_other_schedule(&mut self, slot: &Slot<'_>, stored: &State, notify: &mut impl FnMut(Notice)) {
-        let warning = self.plan.disagreement(stored).or_else(|| zone_data::warning(self.plan, stored));
+        let warning = self.plan.other_schedule_warning(stored).or_else(|| zone_data::warning(self.plan, stored));
         if let Some(message) = warning
             && self.warned_in != Some(slot.at)
         {
@@ -340,39 +358,43 @@ impl<'a> Scheduler<'a> {
     async fn store_job(&mut self, slot: &Slot<'a>, stored: Option<State>) -> Result<State> {
         let Plan { client, key, .. } = self.plan;
         let is_new_job = stored.is_none();
-        let done_up_to = self.last_done(slot, stored.as_ref());
-        // If the job was forgotten, an old `done_up_to` would make it overdue at once. So it expects no slot before the present one.
+        let done_up_to = self.new_done_up_to(slot, stored.as_ref());
+        // The stored schedule begins with the first slot after `since`. If an operator has deleted the job, an old `done_up_to` would
+        // make the job overdue at once. So a new job expects no slot before the present one.
         let just_before_slot = slot.at.saturating_sub(1);
         let since = if is_new_job { done_up_to.max(just_before_slot) } else { done_up_to };
-        // We do this at each read, because a machine with another schedule may have overwritten ours, and may be gone by now.
+        // A scheduler starts each slot on time.
         let lag = Duration::ZERO;
+        // We check the schedule at each read, because a machine with another schedule may have overwritten ours, and be gone by now.
         let state = slot.store_schedule(stored, since, lag).await?;
         self.done_up_to = Some(done_up_to);
 
         if let Some(own) = &mut self.source
             && (is_new_job || !own.is_stored)
         {
+            // The source is only shown to operators. If the write fails, we try again at the next read.
             let written = own.source.store(client, key).await;
             own.is_stored = written.is_ok();
         }
         Ok(state)
     }
 
-    /// The time up to which we leave the slots alone. `slot` is the present one.
-    fn last_done(&self, slot: &Slot<'_>, stored: Option<&State>) -> Micros {
-        // A time in the future does not count: we got it from a clock that was wrong.
+    /// The new value of `done_up_to`: we start no slot up to that time. `slot` is the present slot, so a result of `slot.at` means
+    /// that we wait for the next one.
+    fn new_done_up_to(&self, slot: &Slot<'_>, stored: Option<&State>) -> Micros {
+        // We keep our earlier value, unless it is far in the future. We got such a value from a clock that was wrong.
         let remembered = self.done_up_to.filter(|done| slot.clock.until(*done) <= MAX_SKEW);
         match stored {
-            // The store knows our schedule, so the present slot is caught up, unless the schedule only begins after it.
-            Some(state) if self.plan.agrees_with(state) => {
+            // The store has our schedule, which begins with the first slot after `since`. So we run the present slot if it is after that.
+            Some(state) if self.plan.has_same_schedule(state) => {
                 let done = remembered.unwrap_or(state.timetable.since.min(slot.at));
-                // With our data of the time zone, the schedule may begin later than the store says.
+                // If our data of the time zone differs from that of the machine which has stored `since`, the schedule may begin later here.
                 match zone_data::since(self.plan, state) {
                     Some(since) => done.max(since.min(slot.at)),
                     None => done,
                 }
             }
-            // The store has lost or forgotten the attempt that we have made at this slot.
+            // We have made an attempt at this slot, but the job has vanished from the store since. We do not run the slot again.
             None if self.failures.slot == slot.at => slot.at,
             // A new or changed schedule begins with the next slot, so that a deployment starts no job by surprise.
             _ => remembered.unwrap_or(slot.at),
@@ -385,7 +407,7 @@ impl<'a> Scheduler<'a> {
         let earlier = if self.failures.slot == slot.at { self.failures.count } else { 0 };
         self.failures = Failures { slot: slot.at, count: earlier.saturating_add(1) };
         self.backoff = Backoff::default();
-        self.pause = slot.until_next().min(pause_after(self.failures.count));
+        self.next_sleep = slot.until_next().min(pause_after(self.failures.count));
     }
 
     /// The same for a caller of [`due_and_free`](Self::due_and_free) whose attempt has failed. This machine may be broken, so it
@@ -394,8 +416,8 @@ impl<'a> Scheduler<'a> {
     pub fn failed(&mut self, slot: &Slot<'_>) {
         self.ended(slot);
         // The others get two reads of the lock, but at most half of the time that the slot has left.
-        let head_start = (2 * lock_poll(slot)).min(slot.time_left() / 2);
-        self.pause = self.pause.max(head_start);
+        let head_start = (2 * lock_poll_interval(slot)).min(slot.time_left() / 2);
+        self.next_sleep = self.next_sleep.max(head_start);
         self.plan.alerts.look_again();
     }
 
@@ -405,7 +427,8 @@ impl<'a> Scheduler<'a> {
         self.note_obstacle(Obstacle::new(self.plan, self.asked_at, reason, Some(detail.to_owned())), notify);
     }
 
-    /// Notes an obstacle, which may continue the last one. It also reports that an outage has begun or ended.
+    /// Replaces our obstacle with a new one. If the new one continues the earlier one, it keeps the earlier start. This also reports
+    /// an outage once the store has failed for long enough, and the end of that outage.
     fn note_obstacle(&mut self, mut new: Obstacle, mut notify: impl FnMut(Notice)) {
         let earlier = self.obstacle.take();
         if let Some(earlier) = earlier
@@ -422,8 +445,9 @@ impl<'a> Scheduler<'a> {
                     notify(Notice::Outage(new.detail.clone().unwrap_or_default()));
                 }
             }
-            // A machine finds that it has no room without an answer from the store, so the outage may still go on.
+            // This machine runs too many other jobs. It knows that without an answer from the store, so the outage may still go on.
             GapReason::NoRoom => {}
+            // Any other obstacle shows that the store has answered.
             _ => self.end_outage(notify),
         }
         self.obstacle = Some(new);
@@ -438,35 +462,36 @@ impl<'a> Scheduler<'a> {
 
     /// Reports that another machine has the job's lock, or has taken the attempt.
     pub fn busy(&mut self, slot: &Slot<'_>) {
-        self.pause = slot.until_next().min(lock_poll(slot));
-        self.was_served();
+        self.next_sleep = slot.until_next().min(lock_poll_interval(slot));
+        self.end_error_series();
     }
 
     /// Leaves the slot alone from now on, even if the store forgets it. The slot of a paused job is caught up after the pause.
-    pub(super) fn skipped(&mut self, slot: &Slot<'_>, skip: Skip) {
+    pub(super) fn finish_slot(&mut self, slot: &Slot<'_>, skip: Skip) {
         if skip != Skip::Paused && !slot.is_triggered {
             let done_before = self.done_up_to.unwrap_or(0);
             self.done_up_to = Some(done_before.max(slot.at));
         }
         // We read again soon, to find a trigger that has come together with the slot.
-        self.pause = slot.until_next().min(Duration::from_secs(1));
+        self.next_sleep = slot.until_next().min(Duration::from_secs(1));
         self.backoff = Backoff::default();
     }
 
     /// Ends a series of errors. A read alone does not show that, because the store may only refuse the writes of a due slot.
-    pub(super) fn was_served(&mut self) {
+    pub(super) fn end_error_series(&mut self) {
         self.backoff = Backoff::default();
-        self.denials.end();
+        self.denials.end_series();
     }
 
-    /// Sets the pause before the next request, or returns the error if it ends the schedule. The request began at `since`.
-    pub(super) fn wait_out(&mut self, error: Error, since: Moment, mut notify: impl FnMut(Notice)) -> Result<()> {
-        let may_pass = self.tolerate(&error);
-        if !may_pass {
+    /// Handles the error of a request that began at `since`. It returns the error if waiting cannot help. Otherwise it notes the error
+    /// as an obstacle, and sets the next sleep. It does not sleep itself.
+    pub(super) fn back_off(&mut self, error: Error, since: Moment, mut notify: impl FnMut(Notice)) -> Result<()> {
+        let is_temporary = self.count_and_tolerate(&error);
+        if !is_temporary {
             return Err(error);
         }
         if error.kind() == ErrorKind::Mismatch {
-            // This error comes from an answer of the store, so the store works again.
+            // A mismatch, such as a run in the future, is found in an answer of the store. So the store works again.
             if self.obstacle.as_ref().is_some_and(|obstacle| obstacle.reason == GapReason::StoreFailed) {
                 self.obstacle = None;
             }
@@ -479,17 +504,17 @@ impl<'a> Scheduler<'a> {
         if is_first_of_series {
             notify(Notice::Waits(error));
         }
-        self.pause = self.backoff.failed(self.plan.env());
+        self.next_sleep = self.backoff.failed(self.plan.env());
         Ok(())
     }
 
     /// Returns whether the schedule goes on after this error. A denial is counted, because only a short series of them may pass.
-    pub(super) fn tolerate(&mut self, error: &Error) -> bool {
+    pub(super) fn count_and_tolerate(&mut self, error: &Error) -> bool {
         if error.is_transient() || matches!(error.kind(), ErrorKind::Lost | ErrorKind::Overloaded | ErrorKind::Mismatch)
         {
             return true;
         }
-        self.denials.tolerate(&self.plan.client, error)
+        self.denials.count_and_tolerate(&self.plan.client, error)
     }
 }
 
@@ -499,7 +524,7 @@ pub fn longest_outage(schedule: &Schedule, now: SystemTime) -> Duration {
 }
 
 /// The pause between two reads of a busy lock. The longer a run takes, the less often we ask whether it has ended.
-fn lock_poll(slot: &Slot<'_>) -> Duration {
+fn lock_poll_interval(slot: &Slot<'_>) -> Duration {
     let busy_for = if slot.is_triggered { Duration::ZERO } else { slot.clock.since(slot.at) };
     (busy_for / 10).clamp(Duration::from_millis(500), Duration::from_secs(4))
 }

@@ -1,6 +1,12 @@
 //! The steps of one slot: choose it, check whether it is still to do, and record that an attempt began.
 //!
-//! The caller takes the job's lock after the check, and holds it until the [attempt](super::attempt) has recorded its end.
+//! A *slot* is a scheduled time of a job, and an *attempt* is one start of the job's work. The caller takes the job's lock after the
+//! check, and holds it until the [attempt](super::attempt) has recorded its end.
+//!
+//! The job's *state* is a value in the store. It has the latest attempt and the *timetable*, which names the schedule, the slot that
+//! is *expected* to run next, and the time from which the job is *overdue* without that slot. Slots that did not run are recorded as
+//! *gaps*, and an *obstacle* is what has kept a machine from starting them. An operator can *pause* the job, allow one more attempt
+//! by a *retry*, or ask for a run outside the schedule by a *trigger*.
 
 #![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports some of this"))]
 
@@ -17,7 +23,7 @@ use super::holder::SLOW_START;
 use super::next::{Next, NextAttempt, Skip};
 use super::obstacle::Obstacle;
 use super::pause::{Pause, PauseInfo, UNTIL_RESUMED};
-use super::plan::{Plan, repeat};
+use super::plan::{Plan, repeat_in_outage};
 use super::state::{Record, State, Timetable};
 use super::{retry, zone_data};
 use crate::base::error::{Error, ErrorKind, Result};
@@ -26,10 +32,12 @@ use crate::client::guard::Guard;
 use crate::record::Micros;
 
 /// A caller that starts at most this long before a slot, and at most a tenth of the period, gets that slot.
-const EARLY: Duration = Duration::from_secs(5);
-/// The shortest and the longest pause between two records of who keeps a caller waiting for the lock.
-const SHORTEST_PAUSE: Duration = Duration::from_secs(1);
-const LONGEST_PAUSE: Duration = Duration::from_secs(60);
+const MAX_EARLY_START: Duration = Duration::from_secs(5);
+/// The shortest and the longest time between two records of who keeps a caller waiting for the lock.
+const SHORTEST_RECORD_INTERVAL: Duration = Duration::from_secs(1);
+const LONGEST_RECORD_INTERVAL: Duration = Duration::from_secs(60);
+/// The expected slot in the state of a new job.
+const NO_SLOT: Micros = 0;
 
 /// A [`Skip`], with what the store said about it.
 #[derive(Debug)]
@@ -66,9 +74,10 @@ pub struct Slot<'a> {
     pub(super) at: Micros,
     /// The time of the slot after this one.
     pub(super) next: Micros,
+    /// The store's clock, or this machine's if the store has none.
     pub(super) clock: Clock,
     /// How far the caller's clock is behind the store's. The caller is expected to start the next slot that much later.
-    pub(super) behind: Duration,
+    pub(super) clock_behind: Duration,
     /// Why the caller could not run the slots before this one.
     pub(super) obstacle: Option<Obstacle>,
     /// Whether the caller has come for a trigger, and not for this slot.
@@ -90,18 +99,20 @@ impl<'a> Slot<'a> {
     ///
     /// It only reads.
     pub async fn of_caller(plan: &'a Plan, started: SystemTime, now: SystemTime, retry_for: Duration) -> Result<Self> {
-        let own = Clock::at(plan.env(), micros(now));
-        let clock = repeat(&plan.client, retry_for, || Clock::shared(&plan.client, &plan.key, own.clone())).await?;
-        check_skew(plan, &own, &clock)?;
-        let early = EARLY.min(plan.schedule.period_at(started)? / 10);
-        let behind = clock.since(own.now());
-        let mut slot = Self::containing(plan, micros(started + early), clock)?;
-        slot.behind = behind;
+        let callers_clock = Clock::at(plan.env(), micros(now));
+        let read_clock = || Clock::of_store(&plan.client, &plan.key, callers_clock.clone());
+        let store_clock = repeat_in_outage(&plan.client, retry_for, read_clock).await?;
+        check_skew(plan, &callers_clock, &store_clock)?;
+        let allowed_early = MAX_EARLY_START.min(plan.schedule.period_at(started)? / 10);
+        let caller_behind = store_clock.since(callers_clock.now());
+        let mut slot = Self::containing(plan, micros(started + allowed_early), store_clock)?;
+        slot.clock_behind = caller_behind;
         plan.env().sleep(slot.clock.until(slot.at)).await;
         Ok(slot)
     }
 
-    /// The slot that a [`Scheduler`](super::scheduler::Scheduler) in another process has found due.
+    /// The slot that a [`Scheduler`](super::scheduler::Scheduler) in another process has found due at that `time`. It waits until the
+    /// store's clock has reached the slot.
     ///
     /// # Errors
     ///
@@ -114,9 +125,10 @@ impl<'a> Slot<'a> {
     #[cfg(feature = "internals")]
     pub async fn exact(plan: &'a Plan, time: SystemTime, retry_for: Duration) -> Result<Self> {
         let Plan { client, key, schedule, .. } = plan;
-        let clock = repeat(client, retry_for, || Clock::shared(client, key, Clock::own(client))).await?;
+        let clock = repeat_in_outage(client, retry_for, || Clock::of_store(client, key, Clock::own(client))).await?;
         let slot = Self::containing(plan, micros(time), clock)?;
-        if slot.at != micros(time) || slot.clock.until(slot.at) > MAX_SKEW {
+        let is_slot = slot.at == micros(time);
+        if !is_slot || slot.clock.until(slot.at) > MAX_SKEW {
             return Err(crate::base::error::invalid(format!(
                 "the given time is no past slot of \"{schedule}\". If the time zone data was just updated, `tenure cron` reads it again now"
             )));
@@ -128,12 +140,12 @@ impl<'a> Slot<'a> {
     /// The latest slot that is not after that time.
     pub(super) fn containing(plan: &'a Plan, time: Micros, clock: Clock) -> Result<Self> {
         let (at, next) = plan.schedule.around(time)?;
-        Ok(Self { plan, at, next, clock, behind: Duration::ZERO, obstacle: None, is_triggered: false })
+        Ok(Self { plan, at, next, clock, clock_behind: Duration::ZERO, obstacle: None, is_triggered: false })
     }
 
     /// The slot of the same caller that contains another time.
     fn moved_to(&self, time: Micros) -> Result<Self> {
-        Ok(Self { behind: self.behind, ..Self::containing(self.plan, time, self.clock.clone())? })
+        Ok(Self { clock_behind: self.clock_behind, ..Self::containing(self.plan, time, self.clock.clone())? })
     }
 
     /// The scheduled time.
@@ -185,7 +197,8 @@ impl<'a> Slot<'a> {
         Ok(())
     }
 
-    /// Why the slot is not to be run, if so. If the store has another schedule, ours replaces it, and `warn` gets a message.
+    /// Returns `None` if the slot is to be run, and otherwise the reason why not. It also stores our schedule, and records earlier
+    /// slots that did not run. If the store had another schedule, `warn` gets a message.
     ///
     /// # Errors
     ///
@@ -197,18 +210,20 @@ impl<'a> Slot<'a> {
     pub async fn check(&self, retry_for: Duration, warn: impl FnOnce(String)) -> Result<Option<Skipped>> {
         let plan = self.plan;
         let Plan { client, key, .. } = plan;
-        let stored = repeat(client, retry_for, || State::read(client, key)).await?;
+        let stored = repeat_in_outage(client, retry_for, || State::read(client, key)).await?;
         if let Some(stored) = &stored
-            && let Some(message) = plan.disagreement(stored).or_else(|| zone_data::warning(plan, stored))
+            && let Some(message) = plan.other_schedule_warning(stored).or_else(|| zone_data::warning(plan, stored))
         {
             warn(message);
         }
-        let state = repeat(client, retry_for, || self.store_schedule(stored.clone(), self.at, self.lag())).await?;
-        if plan.alerts.by_hook {
-            // The marks must exist before our attempt, because new marks count everything that has ended as reported.
+        let state =
+            repeat_in_outage(client, retry_for, || self.store_schedule(stored.clone(), self.at, self.lag())).await?;
+        if plan.alerts.has_hook {
+            // The marks are the stored record of which alerts have been reported. New marks count everything that has ended as reported,
+            // so we create them before our attempt can fail.
             plan.alerts.ensure_marks(&state).await;
         }
-        match repeat(client, retry_for, || self.decide(&state)).await? {
+        match repeat_in_outage(client, retry_for, || self.decide_and_record_gaps(&state)).await? {
             Decision::Run(_) => Ok(None),
             Decision::Skip(skipped) => Ok(Some(skipped)),
         }
@@ -222,14 +237,15 @@ impl<'a> Slot<'a> {
     pub async fn wait_for_lock(&self) -> Infallible {
         let env = self.plan.env();
         let since = env.now();
-        let mut pause = SHORTEST_PAUSE;
+        let mut interval = SHORTEST_RECORD_INTERVAL;
         loop {
-            env.sleep(pause).await;
-            // If the store fails, we try again after the next pause.
+            env.sleep(interval).await;
+            // If the store fails, we try again after the next interval.
             if let Ok(holder) = Obstacle::read_holder(self.plan, since).await {
                 let _ = self.record_obstacle(holder).await;
             }
-            pause = self.period().clamp(SHORTEST_PAUSE, LONGEST_PAUSE);
+            // After the first record, one for each slot is enough.
+            interval = self.period().clamp(SHORTEST_RECORD_INTERVAL, LONGEST_RECORD_INTERVAL);
         }
     }
 
@@ -250,26 +266,27 @@ impl<'a> Slot<'a> {
 
     /// Records the slots that the caller has missed up to now, with that obstacle as their cause.
     async fn record_obstacle(&self, obstacle: Option<Obstacle>) -> Result<()> {
-        let callers_now = self.clock.now() - self.behind.as_micros() as Micros;
+        let callers_now = self.clock.now() - self.clock_behind.as_micros() as Micros;
+        // The caller's clock may not have reached this slot yet. We stay at this slot then.
         let mut latest = self.moved_to(callers_now.max(self.at))?;
         latest.obstacle = obstacle;
         let Some(state) = State::read(&self.plan.client, &self.plan.key).await? else { return Ok(()) };
-        // We only need the gaps that `decide` records, and not its decision.
-        Box::pin(latest.decide(&state)).await?;
+        // We only need the gaps that this records, and not its decision.
+        Box::pin(latest.decide_and_record_gaps(&state)).await?;
         Ok(())
     }
 
-    /// Records the slots up to this one that did not run. `skipped` says why the caller leaves out this one, if it does.
-    async fn record_gaps(&self, state: &State, pause: &Pause, skipped: Option<GapReason>) -> Result<()> {
+    /// Records the slots up to this one that did not run. `skip_reason` says why the caller leaves out this one, if it does.
+    async fn record_gaps(&self, state: &State, pause: &Pause, skip_reason: Option<GapReason>) -> Result<()> {
         let obstacle = self.obstacle.as_ref();
-        let visit = Visit { plan: self.plan, at: self.at, clock: &self.clock, obstacle, state, pause, skipped };
+        let visit = Visit { plan: self.plan, at: self.at, clock: &self.clock, obstacle, state, pause, skip_reason };
         visit.record_gaps().await
     }
 
     /// Stores our schedule, unless the store has it, and returns the job's state. The schedule is stored before any attempt,
     /// because a job that is always too late, or never gets its lock, must still become overdue.
     ///
-    /// The schedule begins with the first slot after `since`. The caller is expected to start that slot with that `lag`.
+    /// The schedule begins with the first slot after `since`. The caller is expected to start that slot `lag` after its time.
     pub(super) async fn store_schedule(&self, stored: Option<State>, since: Micros, lag: Duration) -> Result<State> {
         let Plan { client, key, .. } = self.plan;
         let state = match stored {
@@ -277,30 +294,33 @@ impl<'a> Slot<'a> {
             Some(state) => state,
             None => State::default(),
         };
-        // The slots that the old schedule has left out are recorded before we replace it. A new job expects no slot.
+        // We record the slots that the old schedule has left out, before we replace that schedule.
         let expected = state.timetable.next;
-        let is_slot_due = expected <= self.clock.now() && expected != 0;
-        if is_slot_due {
+        let is_old_slot_due = expected <= self.clock.now() && expected != NO_SLOT;
+        if is_old_slot_due {
             let pause = Pause::read(client, key, &state, Purpose::Decide).await?;
-            let skipped = None;
-            self.record_gaps(&state, &pause, skipped).await?;
+            let skip_reason = None;
+            self.record_gaps(&state, &pause, skip_reason).await?;
         }
-        // The new timetable must expect no slot that has run already. If the latest run is in the future, our own slot counts.
-        let latest_run_slot = state.run.as_ref().map_or(0, Record::slot).min(self.at);
-        let before_first = self.moved_to(since.max(latest_run_slot))?;
-        // A stored `since` of 0 would mean that a slot of this schedule has begun.
-        let timetable = before_first.timetable(since.max(1), lag);
-        State { timetable, ..state }.revise(client, key).await
+        // The first slot of the new schedule comes after `since`, and also after the slot of the latest run. A wrong clock may have put
+        // that run into the future, so its slot only counts up to ours.
+        let latest_run_slot = state.run.as_ref().map_or(NO_SLOT, Record::slot).min(self.at);
+        let slot_before_first = self.moved_to(since.max(latest_run_slot))?;
+        // We store at least 1, because a stored `since` of 0 means that a slot of this schedule has begun.
+        let timetable = slot_before_first.timetable_after(since.max(1), lag);
+        State { timetable, ..state }.write_revision(client, key).await
     }
 
     /// A schedule that begins in the future does not count. It was stored with a wrong clock, and would never become overdue.
     fn has_our_schedule(&self, state: &State) -> bool {
-        self.plan.agrees_with(state) && self.clock.until(state.timetable.since) <= MAX_SKEW
+        self.plan.has_same_schedule(state) && self.clock.until(state.timetable.since) <= MAX_SKEW
     }
 
-    /// Whether the slot is to be run. It also records the slots that will not run, as gaps.
-    pub(super) async fn decide(&self, state: &State) -> Result<Decision<NextAttempt>> {
+    /// Decides whether the slot is to be run, and records the slots that will not run as gaps. If the slot is skipped because of a
+    /// pause or because it is too late, this also changes the stored state, so that the slot does not make the job overdue.
+    pub(super) async fn decide_and_record_gaps(&self, state: &State) -> Result<Decision<NextAttempt>> {
         let period = self.at..self.next;
+        // `Next` applies the rules for attempts to the state. It does not know of a pause, which we read below.
         let next = if self.is_triggered {
             Next::for_trigger(self.plan, state, period, &self.clock)?
         } else {
@@ -314,13 +334,13 @@ impl<'a> Slot<'a> {
         };
 
         let latest_pause = Pause::read(&self.plan.client, &self.plan.key, state, Purpose::Decide).await?;
-        let active_pause = latest_pause.at(self.clock.now());
-        let skipped = match active_pause {
+        let active_pause = latest_pause.active_at(self.clock.now());
+        let skip_reason = match active_pause {
             Some(_) => Some(GapReason::Paused),
             None if is_late => Some(GapReason::TooLate),
             None => None,
         };
-        self.record_gaps(state, &latest_pause, skipped).await?;
+        self.record_gaps(state, &latest_pause, skip_reason).await?;
         if let Some(pause) = &active_pause {
             self.excuse_paused_slot(state, pause).await?;
         } else if is_late {
@@ -340,27 +360,28 @@ impl<'a> Slot<'a> {
         if expects_later_slot {
             return Ok(());
         }
+        // The state also gets a copy of the pause's end, for readers that cannot reach the server of the pause.
         let paused_until = Some(pause.until.map_or(UNTIL_RESUMED, micros));
-        let timetable = self.timetable(state.timetable.since, self.lag());
-        State { timetable, paused_until, ..state.clone() }.revise(&self.plan.client, &self.plan.key).await?;
+        let timetable = self.timetable_after(state.timetable.since, self.lag());
+        State { timetable, paused_until, ..state.clone() }.write_revision(&self.plan.client, &self.plan.key).await?;
         Ok(())
     }
 
-    /// A slot that the option `late` has skipped does not make the job overdue. The state still expects this slot, but the job
-    /// only becomes overdue with the next one.
+    /// Postpones the time at which the job becomes overdue, because the option `late` has skipped this slot. The state still expects
+    /// this slot, but the job only becomes overdue with the next one.
     async fn excuse_late_slot(&self, state: &State) {
-        // A late slot can also be missed, and then its gap has another reason.
+        // A late slot may have been recorded as missed, with another reason than `TooLate`. Such a slot does make the job overdue.
         let is_skipped = self.plan.alerts.gaps.get().latest_reason() == Some(GapReason::TooLate);
         let is_expected = state.timetable.next == self.at;
         if !(is_skipped && is_expected) {
             return;
         }
         let lag = Duration::ZERO;
-        let timetable = Timetable { next: self.at, ..self.timetable(state.timetable.since, lag) };
-        // We only write if that postpones the time by more than our clock is behind.
-        let overdue_without_skew = timetable.overdue - self.behind.as_micros() as Micros;
+        let timetable = Timetable { next: self.at, ..self.timetable_after(state.timetable.since, lag) };
+        // The new time includes how far our clock is behind. A difference that comes only from that is not worth a write.
+        let overdue_without_skew = timetable.overdue - self.clock_behind.as_micros() as Micros;
         if overdue_without_skew > state.timetable.overdue {
-            let _ = State { timetable, ..state.clone() }.revise(&self.plan.client, &self.plan.key).await;
+            let _ = State { timetable, ..state.clone() }.write_revision(&self.plan.client, &self.plan.key).await;
         }
     }
 
@@ -405,7 +426,7 @@ impl<'a> Slot<'a> {
     async fn begin_unless_paused(&self, guard: &Guard, retry_for: Duration) -> Result<Decision<Attempt<'a>>> {
         let Plan { client, key, .. } = self.plan;
         let asked_at = self.plan.env().now();
-        let attempt = match self.win(guard).await? {
+        let attempt = match self.write_next_attempt(guard).await? {
             Decision::Run(attempt) => attempt,
             skip @ Decision::Skip(_) => return Ok(skip),
         };
@@ -414,42 +435,46 @@ impl<'a> Slot<'a> {
             return Ok(Decision::Run(attempt));
         }
 
-        // An operator who has paused the job meanwhile no longer waits for us, and may have seen the job idle.
+        // An operator who pauses the job only waits a little longer than `SLOW_START` for our record, and may have seen the job idle
+        // since. So we read the pause again, and do not start the work if there is one.
         let read_pause = || Pause::read(client, key, &attempt.state, Purpose::Decide);
-        let Some(pause) = repeat(client, retry_for, read_pause).await?.at(self.clock.now()) else {
+        let Some(pause) = repeat_in_outage(client, retry_for, read_pause).await?.active_at(self.clock.now()) else {
             return Ok(Decision::Run(attempt));
         };
         let skipped = Skipped::paused(pause, &attempt.state);
         let is_triggered = attempt.run.is_triggered();
         attempt.end_work(Some("not started, because the job was paused at that moment")).await?;
         if !is_triggered {
-            // The slot gets its attempt back.
+            // We have used up an attempt without running the work, so we allow the slot another one, as an operator's retry does.
             retry::retry(client, key, Some(guard.fence())).await?;
         }
         Ok(Decision::Skip(skipped))
     }
 
-    /// Writes the next attempt into the job's state, until that write comes first or the slot is no longer to be run.
-    async fn win(&self, guard: &Guard) -> Result<Decision<Attempt<'a>>> {
+    /// Writes the next attempt into the job's state. If another write comes first, it decides again with the new state, until our
+    /// attempt is stored or the slot is no longer to be run.
+    async fn write_next_attempt(&self, guard: &Guard) -> Result<Decision<Attempt<'a>>> {
         let plan = self.plan;
         let Plan { client, key, .. } = plan;
         let retry_for = guard.remaining();
-        let mut stored = repeat(client, retry_for, || State::read(client, key)).await?.unwrap_or_default();
+        let mut stored = repeat_in_outage(client, retry_for, || State::read(client, key)).await?.unwrap_or_default();
         let mut history = Pages::default();
         loop {
-            let next = match repeat(client, retry_for, || self.decide(&stored)).await? {
+            let next = match repeat_in_outage(client, retry_for, || self.decide_and_record_gaps(&stored)).await? {
                 Decision::Run(next) => next,
                 Decision::Skip(skipped) => return Ok(Decision::Skip(skipped)),
             };
+            // Our attempt replaces the previous one in the state, so the previous one must be in the history first.
             if let Some(previous) = &stored.run {
-                history = repeat(client, retry_for, || Pages::add_previous(client, key, previous)).await?;
+                history = repeat_in_outage(client, retry_for, || Pages::add_previous(client, key, previous)).await?;
             }
             let run = self.new_record(&next, guard);
             let state = self.state_with(&run, &stored);
             let interrupted = stored.run.filter(|previous| previous.ended.is_none());
-            // After a lost reply, the same write finds out whether the attempt is ours.
-            stored = repeat(client, retry_for, || state.raise(client, key)).await?;
-            let is_ours = stored.run.as_ref().is_some_and(|won| won.request == run.request && won.id() == run.id());
+            // The write returns the state that is stored afterwards. So if a reply is lost, the repeated write shows whose attempt it is.
+            stored = repeat_in_outage(client, retry_for, || state.write_if_newer(client, key)).await?;
+            let is_ours =
+                stored.run.as_ref().is_some_and(|latest| latest.request == run.request && latest.id() == run.id());
             if is_ours {
                 let clock = self.clock.clone();
                 return Ok(Decision::Run(Attempt { plan, clock, run, state, history, interrupted }));
@@ -460,7 +485,8 @@ impl<'a> Slot<'a> {
     /// The record of an attempt that begins now, in this process.
     fn new_record(&self, next: &NextAttempt, guard: &Guard) -> Record {
         Record {
-            // Each retry adds a microsecond to the slot, so that the note gets a higher version.
+            // The store only takes a state with a higher version, and the version begins with `position`. So each retry of a slot
+            // adds one microsecond to the position.
             position: next.slot + next.retries,
             retries: next.retries,
             attempt: next.attempt,
@@ -480,40 +506,43 @@ impl<'a> Slot<'a> {
             // A triggered run uses up no slot.
             stored.timetable.clone()
         } else {
-            // A `since` of 0 says that a slot of this schedule has begun. A retry may repeat a slot of an earlier schedule.
+            // We set `since` to 0, which says that a slot of this schedule has begun. A retry leaves `since` as it is, because the retry
+            // may repeat a slot of an earlier schedule.
             let is_retry = run.retries > 0;
             let since = if is_retry { stored.timetable.since } else { 0 };
-            self.timetable(since, self.lag())
+            self.timetable_after(since, self.lag())
         };
-        let still_waits = !run.answers_trigger() && stored.has_trigger_at(run.started);
+        // A trigger stays in the state, unless this attempt uses it up or it has expired.
+        let keeps_trigger = !run.answers_trigger() && stored.has_trigger_at(run.started);
         State {
             timetable,
             run: Some(run.clone()),
             success: stored.success,
             previous_failure: stored.run.as_ref().and_then(Record::failure),
-            trigger: if still_waits { stored.trigger } else { None },
+            trigger: if keeps_trigger { stored.trigger } else { None },
             ..State::default()
         }
     }
 
     /// How late in its period the caller has come. A daily job that cron starts at 03:00 is not overdue at 00:05.
     fn lag(&self) -> Duration {
-        let lag = self.clock.since(self.at).saturating_sub(self.behind);
+        let lag = self.clock.since(self.at).saturating_sub(self.clock_behind);
         if self.plan.schedule.is_period() { lag } else { Duration::ZERO }
     }
 
-    /// When the slot after this one is due, and when it is overdue.
-    fn timetable(&self, since: Micros, lag: Duration) -> Timetable {
+    /// The timetable that expects the slot after this one. `since` is stored as it is. `lag` is how long after its time the caller
+    /// is expected to start that slot.
+    fn timetable_after(&self, since: Micros, lag: Duration) -> Timetable {
         let period = self.period();
         let allowed_delay = self.plan.late.unwrap_or(lag).min(period);
         let margin = MAX_SKEW.min(period);
-        let tolerance = allowed_delay + margin + self.behind;
+        let tolerance = allowed_delay + margin + self.clock_behind;
         let overdue = self.next + tolerance.as_micros() as Micros;
         Timetable { schedule: self.plan.schedule.to_string(), since, next: self.next, overdue }
     }
 }
 
-/// Refuses to start the job if this machine's clock and the store's are too far apart.
+/// Refuses to start the job if this machine's clock and the store's are more than [`MAX_SKEW`] apart.
 fn check_skew(plan: &Plan, own: &Clock, of_store: &Clock) -> Result<()> {
     let ours = Duration::from_micros(own.now()).as_secs();
     let theirs = Duration::from_micros(of_store.now()).as_secs();

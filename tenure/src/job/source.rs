@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::companion::{Companion, Part, Purpose, fit};
+use super::companion::{Companion, Part, Purpose, shorten_to_fit};
 use super::state::shorten;
 use crate::base::error::Result;
 use crate::base::key::Key;
@@ -28,7 +28,7 @@ impl Source {
     }
 
     pub(super) async fn store(&self, client: &Client, key: &Key) -> Result<()> {
-        let ours = fit(|max_chars| Some(self.shortened(max_chars)));
+        let ours = shorten_to_fit(|max_chars| Some(self.shortened(max_chars)));
         let mut stored = Companion::read(client, key, Part::Source, Purpose::Decide).await?;
         stored.write_unless(client, key, &ours, |stored| *stored == ours).await
     }

@@ -1,4 +1,7 @@
-//! The note that has the job's name. It decides which attempt may begin.
+//! A job's *state*, which decides which attempt may begin.
+//!
+//! The state is the note that has the job's name. A *note* is a small value with a version in the store. A *slot* is a scheduled time,
+//! and an *attempt* is one start of the job's work for a slot.
 //!
 //! ```text
 //!   version:  slot (64 bits) │ step (32) │ revision (32)
@@ -27,6 +30,8 @@ use crate::store::{Note, NoteStore, Store, ask};
 pub(super) const MAX_ATTEMPTS: u32 = 1_000;
 /// Each retry or trigger adds a microsecond to the stored slot, which must stay before the next slot. The shortest period is 10 ms.
 pub(super) const MAX_RETRIES: Micros = 9_999;
+/// The value of [`Record::attempts`] that marks a run which an operator has triggered outside the schedule.
+pub(super) const TRIGGERED: u32 = 0;
 /// The longest cause of a failure, and the longest reason for a pause, in characters.
 pub(super) const MAX_TEXT: usize = 200;
 /// How often a change is tried while other writes come first.
@@ -65,6 +70,7 @@ pub(super) struct Timetable {
     pub(super) since: Micros,
     /// The first slot that has not begun. With this and `overdue`, a reader needs no calendar.
     pub(super) next: Micros,
+    /// After this time, the job is overdue if the slot `next` has not begun.
     pub(super) overdue: Micros,
 }
 
@@ -106,7 +112,7 @@ pub(super) struct AttemptId {
 }
 
 /// The numbers of an attempt as users see them. For a triggered run, they differ from the stored ones.
-pub(super) struct Shown {
+pub(super) struct ShownNumbers {
     pub(super) slot: Micros,
     pub(super) attempt: u32,
     pub(super) attempts: u32,
@@ -118,7 +124,7 @@ impl Record {
     }
 
     pub(super) fn is_triggered(&self) -> bool {
-        self.attempts == 0
+        self.attempts == TRIGGERED
     }
 
     /// Whether a trigger is used up by this attempt. Between two attempts at a slot, a trigger only starts the next attempt sooner.
@@ -126,12 +132,12 @@ impl Record {
         self.is_triggered() || self.attempt > 1
     }
 
-    pub(super) fn shown(&self) -> Shown {
+    pub(super) fn shown_numbers(&self) -> ShownNumbers {
         if self.is_triggered() {
             // Its start serves as its slot, so that the slot is unique.
-            Shown { slot: self.started, attempt: 1, attempts: 1 }
+            ShownNumbers { slot: self.started, attempt: 1, attempts: 1 }
         } else {
-            Shown { slot: self.slot(), attempt: self.attempt, attempts: self.attempts }
+            ShownNumbers { slot: self.slot(), attempt: self.attempt, attempts: self.attempts }
         }
     }
 
@@ -170,7 +176,7 @@ impl Record {
 
 impl State {
     /// Whether the last run had a wrong clock, so that its slot is in the future.
-    pub(super) fn is_blocked(&self, now: Micros) -> bool {
+    pub(super) fn has_future_run(&self, now: Micros) -> bool {
         let horizon = now + MAX_SKEW.as_micros() as Micros;
         self.run.as_ref().is_some_and(|run| run.slot() > horizon)
     }
@@ -186,7 +192,7 @@ impl State {
         (u128::from(run.position) << 64) | (u128::from(run.step()) << 32) | revision
     }
 
-    /// Shortens the cause of a failure until the note fits.
+    /// The state as a note. While the state is too long for a note, this takes one character off the end of the cause of a failure.
     fn encode(mut self) -> Result<Note> {
         loop {
             let value = serde_json::to_vec(&self).expect("text and numbers can be encoded");
@@ -198,6 +204,7 @@ impl State {
                 Some(cause) if !cause.is_empty() => {
                     cause.pop();
                 }
+                // Nothing is left to shorten.
                 _ => return Err(too_long),
             }
         }
@@ -230,25 +237,26 @@ impl State {
     }
 
     /// Writes it, unless the store has a later state. Returns what is stored now.
-    pub(super) async fn raise(&self, client: &Client, key: &Key) -> Result<Self> {
+    pub(super) async fn write_if_newer(&self, client: &Client, key: &Key) -> Result<Self> {
         let note = self.clone().encode()?;
-        let stored = raise(client, key, note).await?;
+        let stored = raise_note(client, key, note).await?;
         Self::decode(key, &stored)
     }
 
     /// Writes it as the next revision. Returns what is stored now, which lacks the change if another write came first.
-    pub(super) async fn revise(self, client: &Client, key: &Key) -> Result<Self> {
-        Self { revision: self.revision.saturating_add(1), ..self }.raise(client, key).await
+    pub(super) async fn write_revision(self, client: &Client, key: &Key) -> Result<Self> {
+        Self { revision: self.revision.saturating_add(1), ..self }.write_if_newer(client, key).await
     }
 
     /// The state of a job that an operator wants to change.
-    pub(super) async fn existing(client: &Client, key: &Key) -> Result<Self> {
+    pub(super) async fn read_existing(client: &Client, key: &Key) -> Result<Self> {
         let unknown = || invalid(format!("there is no job {key:?}: `tenure jobs` lists the jobs of this store"));
         Self::read(client, key).await?.ok_or_else(unknown)
     }
 }
 
-/// Reads or writes the note of that name.
+/// Runs `operation` on the store's notes for that key, within the client's `op_timeout`. It may call `operation` twice. It fails if
+/// the store has no notes.
 pub(super) async fn with_notes<T: Send + 'static>(
     client: &Client,
     key: &Key,
@@ -263,7 +271,7 @@ pub(super) async fn with_notes<T: Send + 'static>(
 }
 
 /// See [`NoteStore::raise`].
-pub(super) async fn raise(client: &Client, key: &Key, note: Note) -> Result<Note> {
+pub(super) async fn raise_note(client: &Client, key: &Key, note: Note) -> Result<Note> {
     with_notes(client, key, move |notes, key| {
         let note = note.clone();
         Box::pin(async move { notes.raise(key, &note).await })
@@ -292,7 +300,7 @@ pub(super) fn shorten(text: &str, max_chars: usize) -> String {
     if length <= max_chars {
         return text.to_owned();
     }
-    // One character is left for the ellipsis.
+    // Head and tail together have `max_chars - 1` characters, which leaves one for the ellipsis.
     let head_length = max_chars / 2;
     let tail_length = max_chars.saturating_sub(1) / 2;
     let head = text.chars().take(head_length);

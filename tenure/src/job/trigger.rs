@@ -1,6 +1,7 @@
-//! An operator's trigger: a mark in the job's note, for which a scheduler starts a run outside the schedule.
+//! An operator's trigger: a request for a run outside the schedule, which one of the job's schedulers starts.
 //!
-//! The mark expires, so a caller that dies causes no run at some later time.
+//! The request is the field `trigger` in the job's stored state. Its value is the time at which the request expires, so a caller that
+//! dies causes no run at some later time.
 
 use std::time::Duration;
 
@@ -23,42 +24,44 @@ const WAIT_FOR_MACHINE: Duration = Duration::from_secs(10);
 /// How often the caller reads the job's state meanwhile.
 const POLL: Duration = Duration::from_millis(200);
 
-/// Writes the mark, and waits until a machine has begun the run.
+/// Stores the trigger, and waits until a machine has begun the run. If none does in time, it withdraws the trigger.
 pub(super) async fn trigger(client: &Client, key: &Key) -> Result<RunInfo> {
     let store = &client.client.store;
-    let clock = Clock::shared(client, key, Clock::own(client)).await?;
-    let mut state = State::existing(client, key).await?;
+    let clock = Clock::of_store(client, key, Clock::own(client)).await?;
+    let mut state = State::read_existing(client, key).await?;
     check_idle(client, key, &state, "trigger").await?;
-    let is_paused = Pause::read(client, key, &state, Purpose::Decide).await?.at(clock.now()).is_some();
+    let is_paused = Pause::read(client, key, &state, Purpose::Decide).await?.active_at(clock.now()).is_some();
     if is_paused {
         return Err(invalid(format!("the job {key:?} is paused: resume it before you trigger it")));
     }
 
+    // Each run has a higher fence than the one before, so this tells our run from earlier ones.
     let fence_before = state.run.as_ref().map_or(0, |run| run.fence);
     let give_up_at = store.env.now() + WAIT_FOR_MACHINE;
-    // The mark is the time at which the trigger expires. Without a common clock, it must also last for a machine that is ahead.
+    // Without a clock that all machines share, the trigger must also last for a machine whose clock is ahead.
     let skew = if store.properties.wall_clock == WallClock::Common { Duration::ZERO } else { MAX_SKEW };
-    let mark = clock.now() + (WAIT_FOR_MACHINE + skew).as_micros() as Micros;
+    let expires_at = clock.now() + (WAIT_FOR_MACHINE + skew).as_micros() as Micros;
     let mut announce_error = None;
     while store.env.now() < give_up_at {
-        // The mark is missing at first, after the run has begun, and after another write has dropped it. The mark of a later caller
-        // serves us too.
-        let is_marked = state.trigger.is_some_and(|stored| stored >= mark);
-        if !is_marked {
-            if let Some(run) = run_after(client, key, fence_before).await? {
+        // The state lacks our trigger before we have written it, after a run has used it up, and after another write has dropped it. The
+        // trigger of a later caller serves us too.
+        let is_stored = state.trigger.is_some_and(|stored| stored >= expires_at);
+        if !is_stored {
+            if let Some(run) = triggered_run_after(client, key, fence_before).await? {
                 return Ok(run);
             }
-            State { trigger: Some(mark), ..state }.revise(client, key).await?;
+            State { trigger: Some(expires_at), ..state }.write_revision(client, key).await?;
+            // We wake the schedulers. If that fails, we go on waiting, and keep the error for our message.
             announce_error = wake::try_announce(client, key).await.err();
         }
         store.env.sleep(POLL).await;
-        state = State::existing(client, key).await?;
+        state = State::read_existing(client, key).await?;
     }
 
-    withdraw(client, key, state, mark).await?;
+    withdraw(client, key, state, expires_at).await?;
     // A machine may have taken the trigger at the last moment. So we wait until the holder of the lock has recorded its run.
-    let is_recorded = holder::until_recorded(client, key).await;
-    if let Some(run) = run_after(client, key, fence_before).await? {
+    let is_recorded = holder::until_free_or_recorded(client, key).await;
+    if let Some(run) = triggered_run_after(client, key, fence_before).await? {
         return Ok(run);
     }
     let advice = if !is_recorded {
@@ -75,20 +78,20 @@ pub(super) async fn trigger(client: &Client, key: &Key) -> Result<RunInfo> {
 }
 
 /// A run with a higher fence that has answered the trigger. A slot may have begun since, so the job's state is not enough.
-async fn run_after(client: &Client, key: &Key, fence: u64) -> Result<Option<RunInfo>> {
+async fn triggered_run_after(client: &Client, key: &Key, fence: u64) -> Result<Option<RunInfo>> {
     let Some(history) = History::read(client, key).await? else { return Ok(None) };
     // Between two attempts at a slot, a trigger only starts the next attempt sooner.
     let answers_trigger = |run: &RunInfo| run.triggered || run.attempt > 1;
     Ok(history.runs.into_iter().find(|run| answers_trigger(run) && run.fence.get() > fence))
 }
 
-/// Removes our mark, but not that of a later caller.
-async fn withdraw(client: &Client, key: &Key, mut state: State, mark: Micros) -> Result<()> {
+/// Removes our trigger, which has the time `expires_at`, but not the trigger of a later caller.
+async fn withdraw(client: &Client, key: &Key, mut state: State, expires_at: Micros) -> Result<()> {
     for _ in 0..MAX_ROUNDS {
-        if state.trigger != Some(mark) {
+        if state.trigger != Some(expires_at) {
             return Ok(());
         }
-        state = State { trigger: None, ..state }.revise(client, key).await?;
+        state = State { trigger: None, ..state }.write_revision(client, key).await?;
     }
     Err(contended(key))
 }

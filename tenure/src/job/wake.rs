@@ -1,7 +1,8 @@
 //! Wakes the schedulers of a job after a retry, a resume or a trigger.
 //!
-//! One note of the store lists the jobs that were changed last. Each client polls it once for all of its jobs. A scheduler that
-//! misses a change still reads its job once a minute.
+//! One *note*, which is a small value with a version in the store, lists the jobs that were changed last. Each client polls that note
+//! once for all of its jobs, and keeps the latest copy in `note_watch`. A scheduler that misses a change still reads its job once a
+//! minute.
 
 use std::time::Duration;
 
@@ -12,13 +13,13 @@ use super::state::notes_of;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
 use crate::client::client::Client;
-use crate::leader::work::rest;
+use crate::leader::work::sleep_unless_closed;
 use crate::store::{Note, ask, attempt};
 
 /// How often a client reads the note.
-const POLL: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How many changes the note lists. After more than these between two reads, all schedulers wake.
-const LISTED: usize = 64;
+const MAX_LISTED: usize = 64;
 /// How long we write the note again while others come first. All jobs share it, so a fixed number of rounds is not enough.
 const LONGEST_WRITE: Duration = Duration::from_secs(5);
 
@@ -42,7 +43,7 @@ pub(super) async fn announce(client: &Client, key: &Key) {
     }
 }
 
-/// The same for a caller that needs the error.
+/// Puts the job at the front of the note's list, which wakes its schedulers.
 pub(super) async fn try_announce(client: &Client, key: &Key) -> Result<()> {
     let store = &client.client.store;
     let mut stored = Companion::<Changes>::read(client, &all_jobs(), Part::Changes, Purpose::Decide).await?;
@@ -50,7 +51,8 @@ pub(super) async fn try_announce(client: &Client, key: &Key) -> Result<()> {
     while store.env.now() < give_up_at {
         let mut changes = stored.data.clone();
         changes.insert(0, listed_hash(key));
-        changes.truncate(LISTED);
+        changes.truncate(MAX_LISTED);
+        // If another write has come first, `replace` leaves that one in `stored` for the next round.
         let is_written = stored.replace(client, &changes).await?;
         if is_written {
             // The schedulers of this client need not wait for its next read.
@@ -76,58 +78,60 @@ pub(super) struct Sleeper {
 }
 
 impl Sleeper {
-    /// Sleeps for that long, unless the job is changed or the client is closed.
+    /// Sleeps for `pause`, but wakes early if the job is changed or the client is closed. With [`OnFailure::Wake`], it also wakes when
+    /// its read of the note fails.
     pub(super) async fn sleep(&mut self, client: &Client, key: &Key, pause: Duration, on_failure: OnFailure) {
         let store = &client.client.store;
-        let name = Part::Changes.key(&all_jobs());
+        let note_key = Part::Changes.key(&all_jobs());
         let read_failed = Notify::new();
         let read = || async {
             client.client.check_open()?;
-            let note = peek(client, &name).await;
+            let note = peek(client, &note_key).await;
             if note.is_err() {
                 read_failed.notify_one();
             }
             note
         };
-        // The poll passes each note that it reads to the subscribers of `note_watch`.
+        // This future never ends. It reads the note again and again, and passes each copy to the subscribers of `note_watch`.
         let poll = async {
-            // After a shorter sleep, the scheduler reads its job anyway, and would only drop the request for the note.
-            if pause < POLL {
+            // A sleep that is shorter than one interval needs no poll, because the scheduler reads its job right after it anyway.
+            if pause < POLL_INTERVAL {
                 return std::future::pending().await;
             }
-            store.note_watch.poll(&store.env, POLL, read).await
+            store.note_watch.poll(&store.env, POLL_INTERVAL, read).await
         };
         let mut latest = store.note_watch.subscribe();
         let job_changed = async {
-            // `wait_for` calls `see` with the present note, and then with each new one.
-            let _ = latest.wait_for(|note| self.see(key, note.as_ref())).await;
+            // `wait_for` calls the closure with the present note, and then with each new one, until the closure returns `true`.
+            let _ = latest.wait_for(|note| self.take_news(key, note.as_ref())).await;
         };
         tokio::select! {
             biased;
             () = job_changed => {}
-            () = rest(client, pause) => {}
+            () = sleep_unless_closed(client, pause) => {}
             () = read_failed.notified(), if on_failure == OnFailure::Wake => {}
             never = poll => match never {},
         }
     }
 
     /// Remembers the note as seen. Returns whether the job may be among the changes that we had not seen before.
-    fn see(&mut self, key: &Key, note: Option<&Note>) -> bool {
+    fn take_news(&mut self, key: &Key, note: Option<&Note>) -> bool {
         let Some(note) = note else {
-            // A store that has lost the note counts its versions from 1 again.
+            // The store has no note, or has lost it. The next note will count its versions from 1, so we forget the version that we saw.
             self.seen = None;
             return false;
         };
         let changes: Changes = data_of(note).unwrap_or_default();
         let listed = changes.len() as u128;
-        // Each change raises the version by one. If the version has fallen, the difference wraps around to a huge number.
+        // Each change raises the version by one, so the difference is the number of changes that we have not seen. If the version has
+        // fallen, the difference wraps around to a huge number.
         let unseen = match self.seen {
             Some(seen) => note.version.wrapping_sub(seen),
             None => listed,
         };
         self.seen = Some(note.version);
         if unseen > listed {
-            // We cannot tell which jobs the other changes were about.
+            // Some of those changes are no longer in the list, and one of them may have been about our job.
             return true;
         }
         changes[..unseen as usize].contains(&listed_hash(key))

@@ -2,6 +2,8 @@
 //!
 //! The job's state shows this: it has our schedule, but times that are none of our slots. Each such time then stands for our nearest
 //! slot. The same holds on one machine after an update of its data.
+//!
+//! A *slot* is a scheduled time. The job's *state* is a value in the store, with the schedule, the latest attempt and the next slot.
 
 use super::plan::Plan;
 use super::state::{Record, State};
@@ -12,8 +14,8 @@ const SMALLEST_SHIFT: Micros = 1_000_000;
 /// The most that two versions of a zone are taken to differ by: three hours.
 const LARGEST_SHIFT: Micros = 3 * 3_600_000_000;
 
-/// Our slot for a stored slot, if it is another time.
-fn shifted(plan: &Plan, stored: Micros) -> Option<Micros> {
+/// Our slot for a stored slot. `None` if both are the same time, or too far apart for two versions of one zone.
+fn our_slot_for(plan: &Plan, stored: Micros) -> Option<Micros> {
     let ours = plan.schedule.nearest(stored).ok()?;
     let shift = ours.abs_diff(stored);
     (SMALLEST_SHIFT..=LARGEST_SHIFT).contains(&shift).then_some(ours)
@@ -26,16 +28,16 @@ fn last_slot(state: &State) -> Option<Micros> {
 }
 
 /// Whether the state has our schedule, but a time that is none of our slots.
-fn differs(plan: &Plan, state: &State) -> bool {
-    if !plan.schedule.has_zone() || !plan.agrees_with(state) {
+fn has_shifted_slot(plan: &Plan, state: &State) -> bool {
+    if !plan.schedule.has_zone() || !plan.has_same_schedule(state) {
         return false;
     }
-    let is_shifted = |slot: Micros| shifted(plan, slot).is_some();
+    let is_shifted = |slot: Micros| our_slot_for(plan, slot).is_some();
     last_slot(state).is_some_and(is_shifted) || is_shifted(state.timetable.next)
 }
 
 pub(super) fn warning(plan: &Plan, state: &State) -> Option<String> {
-    if !differs(plan, state) {
+    if !has_shifted_slot(plan, state) {
         return None;
     }
     Some(format!(
@@ -45,29 +47,31 @@ pub(super) fn warning(plan: &Plan, state: &State) -> Option<String> {
     ))
 }
 
-/// Whether the latest attempt was at our slot, although it has an earlier time.
+/// Whether our `slot` has begun already, on a machine whose data of the time zone gives that slot an earlier time.
 pub(super) fn has_begun(plan: &Plan, state: &State, slot: Micros) -> bool {
     let Some(last) = last_slot(state) else { return false };
-    if last.abs_diff(slot) > LARGEST_SHIFT || !differs(plan, state) {
+    if last.abs_diff(slot) > LARGEST_SHIFT || !has_shifted_slot(plan, state) {
         return false;
     }
-    if shifted(plan, last) == Some(slot) {
+    if our_slot_for(plan, last) == Some(slot) {
         return true;
     }
     // The slot has also begun if the state already expects a later one.
-    shifted(plan, state.timetable.next).is_some_and(|expected| expected > slot)
+    our_slot_for(plan, state.timetable.next).is_some_and(|expected| expected > slot)
 }
 
-/// A new schedule begins with the first slot after the stored time `since`. This is our slot for that time, if it differs.
+/// A new schedule begins with the first slot after the stored time `since`. This returns our slot for that time, or `None` if our
+/// data of the time zone makes no difference.
 pub(super) fn since(plan: &Plan, state: &State) -> Option<Micros> {
     let timetable = &state.timetable;
-    // 0 says that a slot of the schedule has begun, and 1 only says that none has. Neither is a time.
+    // Two values of `since` are no times: 0 says that a slot of the schedule has begun, and 1 only says that none has.
     let has_time = timetable.since > 1;
     if !has_time || !plan.schedule.has_zone() {
         return None;
     }
-    // Both stored times may be shifted. The later result counts, and `None` is less than any time.
-    let by_next = shifted(plan, timetable.next).and_then(|next| plan.schedule.slot_before(next).ok());
-    let by_since = shifted(plan, timetable.since);
+    // The stored `next` is the schedule's first slot, so the slot before it also stands for `since`. Either stored time may be shifted.
+    // We take the later result, and `None` is less than any time.
+    let by_next = our_slot_for(plan, timetable.next).and_then(|next| plan.schedule.slot_before(next).ok());
+    let by_since = our_slot_for(plan, timetable.since);
     by_since.max(by_next)
 }

@@ -1,6 +1,9 @@
 //! Schedules in the forms of Kubernetes, Quartz, Spring and AWS.
 //!
-//! A form with one possible meaning is translated. Any other is refused, with a translation for each of its meanings.
+//! *Our form* is that of Linux's cron, with five fields: minute, hour, day, month and weekday. Spring puts a second before them, AWS puts
+//! a year after them, and Quartz has the second and may have the year. In these dialects, `?` stands for any day or weekday.
+//!
+//! An expression with one possible meaning is translated into our form. Any other is refused, with a translation for each meaning.
 
 use std::time::Duration;
 
@@ -8,7 +11,7 @@ use super::fields::{self, EXPRESSION_MAX, FIVE_FIELDS, SUNDAY_IN_CRON, SUNDAY_IN
 use crate::base::duration;
 use crate::base::error::{Error, Result, invalid};
 
-const NAMES: [&str; 7] = ["@yearly", "@annually", "@monthly", "@weekly", "@daily", "@midnight", "@hourly"];
+const SCHEDULE_NAMES: [&str; 7] = ["@yearly", "@annually", "@monthly", "@weekly", "@daily", "@midnight", "@hourly"];
 /// The second of an expression without that field.
 const ON_THE_MINUTE: &str = "0";
 /// The year of an expression without that field.
@@ -33,7 +36,7 @@ pub(in crate::job) fn read(expression: &str) -> Result<Expression<'_>> {
         return Err(invalid(format!("a cron expression of {} bytes: give at most {EXPRESSION_MAX}", expression.len())));
     }
     let (zone, text) = split_zone(expression.trim());
-    // This must be checked before the text is put into lower case.
+    // In `@every 1M`, the author may mean months. We check this first, because in lower case the unit would be read as minutes.
     if text.starts_with('@') && has_capital_m_as_unit(text) {
         return Err(refusal(expression, "M may mean minutes or months. Write as in \"@every 1m\", or \"@monthly\""));
     }
@@ -67,7 +70,8 @@ fn translate(text: &str) -> Result<When, String> {
     // AWS writes `cron(…)` and `rate(…)`.
     let in_cron_call = argument_of("cron", text);
     let words: Vec<&str> = in_cron_call.unwrap_or(text).split_whitespace().collect();
-    let period = if words.first() == Some(&"@every") { text.strip_prefix("@every") } else { argument_of("rate", text) };
+    let is_every = words.first() == Some(&"@every");
+    let period = if is_every { text.strip_prefix("@every") } else { argument_of("rate", text) };
     if let Some(period) = period {
         return match read_period(period.trim()) {
             Some(period) => Ok(When::Period(period)),
@@ -83,7 +87,7 @@ fn translate(text: &str) -> Result<When, String> {
         return Err("a list has a space or an empty item. Write lists as in 1,15".to_owned());
     }
     if let [name] = words[..]
-        && NAMES.contains(&name)
+        && SCHEDULE_NAMES.contains(&name)
     {
         return Ok(When::Fields(name.to_owned()));
     }
@@ -106,21 +110,22 @@ fn read_period(text: &str) -> Option<Duration> {
     duration::parse(text).ok()
 }
 
-/// What to correct in words that are meant as a name, but are none of the known ones. `None` if they are not meant as a name.
+/// What to correct in words that are meant as a name such as `@daily`, but are none of the known ones. `None` if the words are not
+/// meant as a name.
 fn why_wrong_name(words: &[&str]) -> Option<String> {
     let why = match *words {
         ["@reboot"] => "a machine's start is no time that machines share. Start the command as a service, or by \
                         `tenure lead` if only one machine may run it"
             .to_owned(),
         ["@minutely" | "@every_minute" | "minutely"] => "that name is unknown. Write \"* * * * *\"".to_owned(),
-        [name] if NAMES.contains(&format!("@{name}").as_str()) => format!("it lacks the @. Write \"@{name}\""),
-        [name, ..] if name.starts_with('@') => format!("the known names are {} and @every", NAMES.join(", ")),
+        [name] if SCHEDULE_NAMES.contains(&format!("@{name}").as_str()) => format!("it lacks the @. Write \"@{name}\""),
+        [name, ..] if name.starts_with('@') => format!("the known names are {} and @every", SCHEDULE_NAMES.join(", ")),
         _ => return None,
     };
     Some(why)
 }
 
-/// Translates the fields inside `cron(…)`.
+/// Translates the fields inside `cron(…)`. AWS has six of them. Seven fields are read as if they stood without `cron(…)`.
 fn translate_aws_fields(words: &[&str]) -> Result<When, String> {
     match *words {
         [minute, hour, day, month, weekday, year] => {
@@ -143,9 +148,11 @@ fn translate_fields(words: &[&str]) -> Result<When, String> {
         [second, minute, hour, day, month, weekday] if day == "?" || weekday == "?" => {
             convert(second, [minute, hour, day, month, weekday], EACH_YEAR, &[Dialect::Quartz, Dialect::Spring])
         }
+        // Seven fields have both the second and the year. If the last word cannot be such a field, we report the wrong count.
         [second, minute, hour, day, month, weekday, year] if fields::is_weekday_or_year(year) => {
             convert(second, [minute, hour, day, month, weekday], year, &[Dialect::Quartz, Dialect::Cron])
         }
+        // Six fields without a question mark have two possible meanings. Any other count is wrong.
         _ => match <[&str; 6]>::try_from(words) {
             Ok(six) => Err(ambiguous_six(six)),
             Err(_) => Err(wrong_count(words)),
@@ -199,21 +206,24 @@ impl Dialect {
         Some(format!("{minute} {hour} {day} {month} {plus}{weekday}"))
     }
 
-    /// One item of a list of weekdays, in our form.
+    /// One item of a list of weekdays, in our form, with names instead of numbers. `None` if a number is no weekday in this dialect.
+    /// Only an item with a step, such as `2/3`, needs more than the names.
     fn weekdays_to_ours(self, item: &str) -> Option<String> {
         let named = with_names(item, self.sunday())?;
         let Some((from, step)) = named.split_once('/') else { return Some(named) };
-        // Spring's week is from Monday to Sunday, but its 0 is the Sunday before that Monday.
         if self == Self::Spring {
+            // Spring's week is from Monday to Sunday, so its steps from `*` begin with Monday.
             if from == "*" {
                 return Some(format!("mon-sun/{step}"));
             }
+            // Spring's 0 is the Sunday before that Monday, so a step from 0 goes through the week. A step of 7 or more reaches no other
+            // weekday, and the rule below turns it into Sunday alone.
             let is_step_within_week = step.parse::<u8>().is_ok_and(|step| (1..7).contains(&step));
             if item.starts_with("0/") && is_step_within_week {
                 return Some(format!("0-6/{step}"));
             }
         }
-        // A step from a single day goes on to the end of the dialect's week.
+        // A step from a single day, which is a name of three letters by now, goes on to the end of the dialect's week.
         let is_single_day = from.len() == 3 && from.chars().all(char::is_alphabetic);
         if is_single_day {
             let last_day = if self == Self::Spring { "sun" } else { "sat" };
@@ -246,7 +256,8 @@ struct Meaning {
     text: String,
 }
 
-/// Translates an expression that may come from any of these dialects. It must mean the same in all in which it is valid.
+/// Translates an expression that may come from any of these dialects. It must mean the same in all dialects in which it is valid.
+/// Our form has no second and no year, so the second must be 0, and the year must be `*`.
 fn convert(second: &str, five: [&str; 5], year: &str, dialects: &[Dialect]) -> Result<When, String> {
     let mut meanings = Vec::new();
     for &dialect in dialects {
@@ -255,6 +266,7 @@ fn convert(second: &str, five: [&str; 5], year: &str, dialects: &[Dialect]) -> R
         }
     }
     let Some(Meaning { text, .. }) = meanings.first() else {
+        // A dialect only refuses the fields because of their weekday.
         let [.., weekday] = five;
         return Err(format!("the weekday {weekday:?} is out of range. Give sun to sat"));
     };

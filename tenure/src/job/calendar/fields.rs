@@ -1,7 +1,10 @@
 //! The five fields of a cron expression: minute, hour, day, month and weekday. All text here is in lower case.
 //!
-//! Forms that the parser does not know, such as `5/15`, are rewritten into forms that it knows. All others must keep their text,
-//! because machines compare it with the text that earlier versions have stored.
+//! A field is a list of *items* with commas between them. An item is a value or a *range*, and may have a *suffix*: a *step* as in
+//! `1-9/2`, or the week of the month as in `fri#3`. An `l` stands for "last", and a `w` for the nearest working day.
+//!
+//! The *parser* is that of the crate `croner`. Forms that it does not know, such as `5/15`, are rewritten into forms that it knows. All
+//! others must keep their text, because machines compare it with the text that earlier versions have stored.
 
 use croner::Cron;
 use croner::parser::{CronParser, FixedTimeRule, Seconds, Year};
@@ -78,6 +81,7 @@ pub(in crate::job) fn read(written: &str) -> Result<Parsed, String> {
         .seconds(Seconds::Disallowed)
         .year(Year::Disallowed)
         .dom_and_dow(needs_both)
+        // When daylight saving time repeats an hour, a job without `*` or a step in its minute and hour only runs the first time.
         .fixed_time_rule(FixedTimeRule::NoWildcard)
         .build();
     match parser.parse(&text) {
@@ -116,13 +120,14 @@ pub(in crate::job) fn warnings(text: &str) -> Vec<String> {
     warnings
 }
 
-/// A warning if Kubernetes combines the day and the weekday in another way.
+/// A warning if Kubernetes combines the day and the weekday in another way. A scheduler either needs both fields to match, or only one.
 fn day_and_weekday_warning(day: &str, weekday: &str) -> Option<String> {
+    // A plus before the weekday says that both must match.
     let is_explicit = weekday.starts_with('+');
     if is_explicit {
         return None;
     }
-    // We only look at how a field begins. Kubernetes looks for an item that stands for every day.
+    // We need both if either field begins with a wildcard. Kubernetes needs both if either field has an item that stands for every day.
     let begins_with_wildcard = |word: &str| word.starts_with('*') || word.split(',').next() == Some("?");
     let has_every_day = |word: &str| word.split(',').any(|item| ["*", "?", "*/1", "?/1"].contains(&item));
     let we_need_both = begins_with_wildcard(day) || begins_with_wildcard(weekday);
@@ -163,7 +168,8 @@ pub(in crate::job) fn is_weekday_or_year(word: &str) -> bool {
     word.split([',', '-', '/', '#']).all(is_value)
 }
 
-/// A weekday field with names instead of numbers, if Sunday has that number. `None` if a number is no weekday then.
+/// A weekday field with names instead of numbers. `sunday` is the number that Sunday has in the field. `None` if the field has a
+/// number that is no weekday in that numbering.
 pub(super) fn with_names(weekday: &str, sunday: u16) -> Option<String> {
     let mut items = Vec::new();
     for item in weekday.split(',') {
@@ -177,18 +183,20 @@ pub(super) fn with_names(weekday: &str, sunday: u16) -> Option<String> {
     Some(items.join(","))
 }
 
-/// The same for one day. An `l` after its number stays, which stands for the last such day of the month.
+/// One weekday with its name instead of its number. A word that is no number stays as it is. So does an `l` after the number, which
+/// stands for the last such day of the month.
 fn day_with_name(day: &str, sunday: u16) -> Option<String> {
-    let (digits, last) = match day.strip_suffix('l') {
+    let (digits, last_suffix) = match day.strip_suffix('l') {
         Some(digits) => (digits, "l"),
         None => (day, ""),
     };
     let Ok(number) = digits.parse::<u16>() else { return Some(day.to_owned()) };
+    // Both numberings end with 7, which is Sunday again in cron, and Saturday in Quartz.
     if !(sunday..=7).contains(&number) {
         return None;
     }
     let days_after_sunday = (number - sunday) % 7;
-    Some(format!("{}{last}", WEEKDAY.short_name(days_after_sunday)?))
+    Some(format!("{}{last_suffix}", WEEKDAY.short_name(days_after_sunday)?))
 }
 
 /// Splits an item into its range and its suffix, such as `1-5` and `/2`, or `fri` and `#3`. The suffix may be empty.
@@ -227,7 +235,7 @@ impl Field {
         }
     }
 
-    fn has(&self, value: u16) -> bool {
+    fn is_in_range(&self, value: u16) -> bool {
         (self.first..=self.last).contains(&value) || (*self == WEEKDAY && value == LATE_SUNDAY)
     }
 
@@ -244,13 +252,15 @@ impl Field {
     fn rewrite(&self, item: &str) -> String {
         let (range, suffix) = split_suffix(item);
         let ends: Vec<&str> = range.split('-').map(|end| self.abbreviate(end)).collect();
-        let valid_value = |end: &&str| self.value(end).filter(|value| self.has(*value));
+        let valid_value = |end: &&str| self.value(end).filter(|value| self.is_in_range(*value));
+        // This is `None` if an end is no valid value of the field, such as `*`.
         let values: Option<Vec<u16>> = ends.iter().map(valid_value).collect();
         let step = suffix.strip_prefix('/').and_then(|step| step.parse::<usize>().ok()).filter(|step| *step > 0);
-        // The parser knows a range such as `fri-sun`, although Sunday has the lowest value.
         let ends_with_sunday = ends.last() == Some(&"sun");
         let rewritten = match values.as_deref() {
+            // A step from a single value, such as `5/15`.
             Some(&[from]) if step.is_some() => self.rewrite_step_from(from, suffix),
+            // A range that wraps around, such as `22-2`. One that ends with Sunday, such as `fri-sun`, stays, because the parser knows it.
             Some(&[from, to]) if from > to && !ends_with_sunday => self.rewrite_wrapping_range(from, to, suffix, step),
             // `/15` means `*/15`.
             _ if range.is_empty() && step.is_some() && self.is_minute_or_hour() => Some(format!("*{suffix}")),
@@ -259,24 +269,26 @@ impl Field {
         rewritten.unwrap_or_else(|| ends.join("-") + suffix)
     }
 
-    /// Rewrites a step from a single value, such as `5/15`, which goes on to the end of the field.
+    /// Rewrites a step from a single value, such as `5/15`, which goes on to the end of the field. `None` if it has no certain meaning.
     fn rewrite_step_from(&self, from: u16, suffix: &str) -> Option<String> {
         // Schedulers do not agree on whether a week ends with Saturday or with Sunday.
         if *self == WEEKDAY {
             return None;
         }
-        // A star in the day would change how it combines with the weekday.
+        // A step from the first value is the same as one from a star. But in the day, a star would change how the day combines with
+        // the weekday.
         if from == self.first && *self != DAY {
             return Some(format!("*{suffix}"));
         }
         Some(format!("{from}-{}{suffix}", self.last))
     }
 
-    /// Rewrites a range that goes past the end of the field and begins again, such as the hours `22-2`.
+    /// Rewrites a range that goes past the end of the field and begins again. The hours `22-2` become `22-23,0-2`, and with a step they
+    /// become a list of single values. `None` if the range cannot be rewritten.
     fn rewrite_wrapping_range(&self, from: u16, to: u16, suffix: &str, step: Option<usize>) -> Option<String> {
         if suffix.is_empty() {
             let after_wrap = range_text(self.first, to);
-            // Only Sunday as 7 is after the last value, and it is the same day as the first value.
+            // The range begins with Sunday as 7. That is the same day as 0, so the part after the wrap is the whole range.
             if from > self.last {
                 return Some(after_wrap);
             }
@@ -325,12 +337,13 @@ impl Field {
         let (range, step) = item.split_once('/')?;
         let (first_name, last_name) = range.split_once('-')?;
         let step: usize = step.parse().ok()?;
+        // For a single value or a step of 1, it makes no difference whether a scheduler ignores the step.
         if first_name == last_name || step <= 1 {
             return None;
         }
         let from = self.value_of_name(first_name)?;
         let mut to = self.value_of_name(last_name)?;
-        // `rewrite` has written out all ranges that wrap around, except those that end with Sunday.
+        // A range that still wraps around here ends with Sunday, because `rewrite` has written out all others. We count Sunday as 7.
         if to < from {
             to = LATE_SUNDAY;
         }
@@ -362,6 +375,7 @@ impl Field {
 
     /// The fault of a range that only other schedulers accept.
     fn foreign_form(&self, range: &str) -> Option<String> {
+        // Jenkins writes `H` and `H(0-29)`, and OpenBSD writes `0~29`, for a value that the scheduler chooses.
         let is_random = range == "h" || range.starts_with("h(") || range.contains('~');
         if is_random {
             let all = self.all_values();
@@ -388,18 +402,19 @@ impl Field {
         }
         // An end of the range is `None` if it is neither a number nor a name.
         let ends: Vec<Option<u16>> = range.split('-').map(|end| self.value(end)).collect();
-        if ends.iter().flatten().any(|value| !self.has(*value)) {
+        if ends.iter().flatten().any(|value| !self.is_in_range(*value)) {
             return Some(format!("is out of range. Give {}", self.all_values()));
         }
         if let Some(step) = step {
             match ends[..] {
-                // `rewrite` only leaves a step from a single value in the weekday.
+                // A step from a single value. This is the weekday, because `rewrite` has replaced that form in all other fields.
                 [Some(from)] => {
                     let days = self.weekdays_from(from, step.parse().ok()?);
                     return Some(format!(
                         "means different days in different schedulers. Name the days, such as {days}"
                     ));
                 }
+                // A step in a range of days that wraps around, such as `25-5/2`.
                 [Some(from), Some(to)] if from > to && *self == DAY => {
                     let fix = format!("Write two ranges, such as {from}-31/{step},1-{to}/{step}");
                     return Some(format!("steps into the next month. {fix}"));
@@ -407,6 +422,7 @@ impl Field {
                 _ => {}
             }
         }
+        // An end with one of these characters may be valid although it is no value, as in `5l` or `15w`.
         let has_special_character = range.contains(['*', '?', '#', 'l', 'w']);
         if ends.contains(&None) && !has_special_character {
             return Some(format!("is unknown. Give {}, and write ranges with a plain hyphen", self.all_values()));

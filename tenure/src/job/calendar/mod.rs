@@ -49,10 +49,11 @@ impl Calendar {
         self.zone.iana_name().unwrap_or_default()
     }
 
-    /// The latest slot that is not after `time`, and the one after it.
+    /// The latest slot that is not after `time`, and the one after it. All three are in microseconds since 1970. `None` if the calendar
+    /// does not reach that time.
     pub(super) fn around(&self, time: Micros) -> Option<(Micros, Micros)> {
         let time = Timestamp::from_second((time / 1_000_000) as i64).ok()?;
-        // The zone's file may have been updated. jiff keeps it in a cache for five minutes.
+        // We look the zone up again, because its file may have been updated. That is cheap: jiff caches the file for five minutes.
         let zone = zone::find(self.zone()).unwrap_or_else(|_| self.zone.clone());
         let (slot, next) = match &self.rule {
             Rule::Days(days) => days_around(*days, time, &zone)?,
@@ -63,7 +64,7 @@ impl Calendar {
     }
 }
 
-/// The two slots around `time`, for a period of so many days.
+/// The two slots around `time`, for a period of so many days. A slot is the start of a day whose number is a multiple of the period.
 fn days_around(period: i64, time: Timestamp, zone: &TimeZone) -> Option<(Timestamp, Timestamp)> {
     // No zone is two days ahead of UTC. So we begin with a day that cannot be too early, and go back from there.
     let latest_day = time.as_second() / DAY + 2;

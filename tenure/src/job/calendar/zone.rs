@@ -28,6 +28,7 @@ pub(in crate::job) fn find(name: &str) -> Result<TimeZone> {
 /// A warning for the names that people often misread.
 pub(in crate::job) fn warning(name: &str) -> Option<String> {
     let fix = "Name a place";
+    // These names count the hours the other way round: `Etc/GMT+2` is two hours behind UTC.
     if let Some(hours) = name.strip_prefix("Etc/GMT")
         && let Ok(hours) = hours.parse::<i8>()
         && hours != 0
@@ -53,7 +54,9 @@ pub(in crate::job) fn warning(name: &str) -> Option<String> {
 pub(in crate::job) fn of_machine() -> Result<String> {
     let Some(variable) = std::env::var_os("TZ") else { return of_localtime() };
     let variable = variable.to_string_lossy();
-    match name_in(variable.trim_start_matches(':')) {
+    // `TZ` may begin with a colon, and may hold the path of a zone's file instead of a name.
+    match zone_name_in_path(variable.trim_start_matches(':')) {
+        // An empty `TZ` means UTC, and `UTC0` is the POSIX form of UTC.
         "" | "UTC0" => Ok("UTC".to_owned()),
         path if Some(path) == LOCALTIME => of_localtime(),
         name if find(name).is_ok() => Ok(name.to_owned()),
@@ -63,18 +66,20 @@ pub(in crate::job) fn of_machine() -> Result<String> {
 
 /// The name of the zone in `/etc/localtime`.
 ///
-/// The file's content decides. A container that mounts its host's file there keeps the link and the name of its image.
+/// The file has the zone's rules, but not its name. So we try the names that the system suggests, and take the first whose rules match
+/// the file. The target of the link alone is not enough: a container that mounts its host's file there keeps the link of its image.
 pub(in crate::job) fn of_localtime() -> Result<String> {
     let localtime = LOCALTIME
         .ok_or_else(|| invalid("this system has no name for its time zone: give one, such as Europe/Berlin or UTC"))?;
     let content = match fs::read(localtime) {
         Ok(bytes) => TimeZone::tzif("localtime", &bytes).ok(),
+        // A system without the file runs in UTC.
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok("UTC".to_owned()),
         Err(_) => None,
     };
     if let Some(content) = content {
-        for hint in hints(localtime) {
-            let name = name_in(hint.trim());
+        for candidate in name_candidates(localtime) {
+            let name = zone_name_in_path(candidate.trim());
             if is_name_of(name, &content) {
                 return Ok(name.to_owned());
             }
@@ -86,22 +91,24 @@ pub(in crate::job) fn of_localtime() -> Result<String> {
 }
 
 /// The paths and names that may say which zone is in the file `localtime`, in the order in which we try them.
-fn hints(localtime: &str) -> Vec<String> {
-    let mut hints = Vec::new();
+fn name_candidates(localtime: &str) -> Vec<String> {
+    let mut candidates = Vec::new();
+    // The file is usually a link to a path that ends in the zone's name, and that path may be a further link.
     if let Ok(target) = fs::read_link(localtime) {
-        hints.push(target.display().to_string());
+        candidates.push(target.display().to_string());
     }
     if let Ok(last_target) = fs::canonicalize(localtime) {
-        hints.push(last_target.display().to_string());
+        candidates.push(last_target.display().to_string());
     }
     if let Ok(name) = fs::read_to_string("/etc/timezone") {
-        hints.push(name);
+        candidates.push(name);
     }
-    hints.push("UTC".to_owned());
-    hints
+    candidates.push("UTC".to_owned());
+    candidates
 }
 
-/// Whether the name is a real one, and its zone has the same offsets as `content` in winter and in summer.
+/// Whether the zone of that name has the same offsets as `content` in winter and in summer. `localtime` does not count as a name,
+/// because it stands for another zone on each machine.
 fn is_name_of(name: &str, content: &TimeZone) -> bool {
     if name.ends_with("localtime") {
         return false;
@@ -113,7 +120,7 @@ fn is_name_of(name: &str, content: &TimeZone) -> bool {
 }
 
 /// The zone's name in the path of its file.
-fn name_in(path: &str) -> &str {
+fn zone_name_in_path(path: &str) -> &str {
     let name = path.rsplit("zoneinfo/").next().unwrap_or(path);
     name.strip_prefix("posix/").unwrap_or(name)
 }
