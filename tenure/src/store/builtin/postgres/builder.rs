@@ -1,4 +1,4 @@
-//! Opens a store.
+//! Opens a store, either at a URL or over a Postgres client that the program already has.
 
 use std::fmt;
 use std::sync::Arc;
@@ -6,10 +6,10 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tracing::Level;
 
-use super::connection::database::{Connect, Connections, Database};
+use super::connection::database::{CloneClient, Connections, Database};
 use super::connection::pool::Pool;
 use super::locks::join::Lines;
-use super::locks::legacy::Turns;
+use super::locks::legacy::RowMutexes;
 use super::notifications::Listener;
 use super::schema::LockTable;
 use super::upkeep::Upkeep;
@@ -30,7 +30,7 @@ const STATEMENTS_OVER_CLIENT: usize = 32;
 pub struct PostgresBuilder {
     source: Source,
     /// Where to listen for notifications, if that is not the source.
-    listener: Option<Options>,
+    listen_options: Option<Options>,
     schemas: Vec<String>,
     pool_size: usize,
     password: Option<Password>,
@@ -39,22 +39,22 @@ pub struct PostgresBuilder {
 #[derive(Clone)]
 enum Source {
     Url(Box<Options>),
-    Client(Connect),
+    Client(CloneClient),
 }
 
 impl PostgresBuilder {
     pub(super) fn of_url(url: &str) -> Result<Self> {
         let options = Options::parse(url)?;
-        let listener = options.listen_url.as_deref().map(Options::parse).transpose()?;
+        let listen_options = options.listen_url.as_deref().map(Options::parse).transpose()?;
         let schemas = options.schemas.clone();
         let pool_size = options.pool_size;
-        Ok(Self { source: Source::Url(Box::new(options)), listener, schemas, pool_size, password: None })
+        Ok(Self { source: Source::Url(Box::new(options)), listen_options, schemas, pool_size, password: None })
     }
 
-    pub(super) fn of_client(connect: Connect) -> Self {
+    pub(super) fn of_client(clone_client: CloneClient) -> Self {
         Self {
-            source: Source::Client(connect),
-            listener: None,
+            source: Source::Client(clone_client),
+            listen_options: None,
             schemas: Vec::new(),
             pool_size: STATEMENTS_OVER_CLIENT,
             password: None,
@@ -68,7 +68,7 @@ impl PostgresBuilder {
     ///
     /// [`Invalid`](crate::ErrorKind::Invalid) for an invalid URL.
     pub fn notifications(mut self, url: &str) -> Result<Self> {
-        self.listener = Some(Options::parse(url)?);
+        self.listen_options = Some(Options::parse(url)?);
         Ok(self)
     }
 
@@ -111,8 +111,9 @@ impl PostgresBuilder {
             return Err(invalid(format!("invalid pool_size {}: expected 1 to {MAX_POOL_SIZE}", self.pool_size)));
         }
         let mut database = Database::new(self.connections());
-        let (table, others) = database.find_table(&self.schemas).await?;
-        use_table(&mut database, &table, &others);
+        let (table, other_tables) = database.find_table(&self.schemas).await?;
+        use_table(&mut database, &table, &other_tables);
+        // Outdated SQL functions still work, so they only cause a hint in the log. A user who may only read gets no hint.
         if table.may_lock && !table.is_current {
             let server = database.location().to_owned();
             env::log(Level::INFO, move || {
@@ -122,8 +123,10 @@ impl PostgresBuilder {
                 )
             });
         }
+        // The hub passes the notifications that the listener receives on to the tasks of this process.
         let hub = Hub::new();
         let listener = Box::pin(self.listen(&database, &hub)).await;
+        // The inbox is the channel on which the listener listens. An empty one means that this store gets no notifications.
         let inbox = listener.as_ref().map(|listener| listener.inbox.clone()).unwrap_or_default();
         Ok(Postgres(Arc::new(Inner {
             upkeep: Upkeep::new(&table, database.location()),
@@ -131,26 +134,31 @@ impl PostgresBuilder {
             hub,
             inbox,
             listener,
+            // Operations wait in these lines until a statement takes them to the server.
             lines: Lines::new(self.pool_size),
-            turns: Turns::new(),
+            row_mutexes: RowMutexes::new(),
         })))
     }
 
     fn connections(&self) -> Connections {
         match &self.source {
             Source::Url(options) => {
-                // A pooler may be in between, and it would pass the settings of a session on to other programs.
+                // The connections run no `SET`. A pooler such as PgBouncer may be in between, and would pass it on to other programs.
                 let no_settings = String::new();
-                Connections::Own(Pool::new(self.complete(options), no_settings))
+                Connections::Own(Pool::new(self.with_builder_settings(options), no_settings))
             }
-            Source::Client(connect) => {
-                Connections::Borrowed { connect: connect.clone(), permits: Arc::new(Semaphore::new(self.pool_size)) }
+            Source::Client(clone_client) => {
+                // The permits limit how many statements run at once over the program's client.
+                Connections::Borrowed {
+                    clone_client: clone_client.clone(),
+                    permits: Arc::new(Semaphore::new(self.pool_size)),
+                }
             }
         }
     }
 
     /// The options of a URL, with the settings of this builder.
-    fn complete(&self, options: &Options) -> Options {
+    fn with_builder_settings(&self, options: &Options) -> Options {
         let mut options = options.clone();
         options.pool_size = self.pool_size;
         if let Some(password) = &self.password {
@@ -160,11 +168,14 @@ impl PostgresBuilder {
         options
     }
 
-    /// Opens the connection for notifications. If no notifications arrive, the store works without them.
+    /// Opens the connection for notifications. Returns `None` if no notifications arrive, and the store then works without them.
+    ///
+    /// If they arrive over the pool's own URL, this also tells the pool that its connections lead directly to the server.
     async fn listen(&self, database: &Database, hub: &Hub) -> Option<Listener> {
-        let options = match (&self.listener, &self.source) {
-            (Some(options), _) => self.complete(options),
-            (None, Source::Url(options)) => self.complete(options),
+        let options = match (&self.listen_options, &self.source) {
+            (Some(options), _) => self.with_builder_settings(options),
+            (None, Source::Url(options)) => self.with_builder_settings(options),
+            // The program's own client cannot listen, and there is no URL to connect to.
             (None, Source::Client(_)) => return None,
         };
         let in_time = Env::system().timeout(LISTEN_TIMEOUT, Listener::open(options, database, hub.clone())).await;
@@ -181,25 +192,26 @@ impl PostgresBuilder {
             }
         };
         // A pooler that gives each transaction another session delivers no notifications. So if they arrive over the pool's own URL,
-        // no such pooler is in between.
-        if self.listener.is_none()
-            && let Connections::Own(pool) = &database.connections
-        {
+        // no such pooler is in between, and the pool may keep statements prepared and share its connections.
+        let listens_at_url_of_pool = self.listen_options.is_none();
+        if listens_at_url_of_pool && let Connections::Own(pool) = &database.connections {
             pool.set_direct();
         }
         Some(listener)
     }
 }
 
-/// Makes the statements of `database` use this table, and none of the `others`.
-fn use_table(database: &mut Database, table: &LockTable, others: &[LockTable]) {
-    database.was_complete = table.has_apply;
-    if table.is_default(others) {
-        // The statements rely on the search path, so each new connection has to check that it leads to the same table.
+/// Makes the statements of `database` use this table for locks, and none of the `other_tables`, which are in other schemas.
+fn use_table(database: &mut Database, table: &LockTable, other_tables: &[LockTable]) {
+    // `has_apply` says that the function `tenure_apply` and the table `tenure_request` exist. An old migration lacks them.
+    database.had_all_tables = table.has_apply;
+    if table.is_alone_in_search_path(other_tables) {
+        // The statements name no schema. So each new connection has to check that its search path leads to the same table.
         if let Connections::Own(pool) = &database.connections {
             pool.connector.expect_table_in(&table.schema);
         }
     } else {
+        // Each statement names the schema.
         database.schema = Some(Arc::from(table.schema.as_str()));
     }
 }

@@ -1,4 +1,6 @@
 //! A Postgres server for the other crates of this project: for journals, participants, and `tenure doctor`.
+//!
+//! A commit is *unconfirmed* if the server has made it, but has stopped waiting for its synchronous standby. A failover may undo it.
 
 #![cfg_attr(
     not(feature = "internals"),
@@ -12,7 +14,7 @@ use async_trait::async_trait;
 use tokio_postgres::{Client, Error as Failure, Transaction};
 
 use super::connection::database::{Connections, Database};
-use super::connection::pool::{Class, Lent, Plan, Pool};
+use super::connection::pool::{Lent, Plan, Pool, StatementClass};
 use super::connection::standby::unconfirmed;
 use super::connection::user_connection::{PostgresClient, PostgresError};
 use super::errors::explain;
@@ -46,7 +48,7 @@ impl PostgresServer {
     /// Nothing is left behind.
     pub async fn connect(url: &str) -> Result<Self> {
         let mut options = Options::parse(url)?;
-        options.insist_on_target();
+        options.drop_fallback_target();
         let settings = SETTINGS.to_owned() + &set_search_path("SESSION", &options.schemas);
         let pool = Pool::new(options, settings);
         // This opens the first connection, and so shows that the server can be reached.
@@ -78,7 +80,7 @@ impl PostgresServer {
     pub(super) async fn migrate_locks(&self) -> Result<()> {
         self.run_in_schema(super::Postgres::MIGRATION).await?;
         let (table, _others) = self.lock_tables().await?;
-        // This fails if the table lacks its key.
+        // Only the error of this call matters: it fails if the table lacks its primary key.
         table.has_rule(self.location())?;
         Ok(())
     }
@@ -108,9 +110,10 @@ impl PostgresServer {
     /// The transaction is rolled back, unless its commit was sent.
     pub async fn transact<T>(&self, work: impl AsyncFnOnce(&Transaction<'_>) -> Result<End<T>>) -> Result<T> {
         let mut lent = self.0.lend().await?;
-        let cancelled_waits_before = lent.session.cancelled_waits();
+        // `give_back_and_check_standby` compares this count, in order to notice if the standby does not confirm our commit.
+        let unconfirmed_commits_before = lent.session.unconfirmed_commits();
         let tx = lent.session.client.transaction().await.map_err(|error| self.explain(error))?;
-        // An error drops the connection, with its open transaction.
+        // After an error, the connection is not given back to the pool. So it closes, and the server rolls the transaction back.
         let value = match work(&tx).await? {
             End::Commit(value) => {
                 tx.commit().await.map_err(|error| self.explain_write(error))?;
@@ -121,7 +124,7 @@ impl PostgresServer {
                 value
             }
         };
-        self.finish_write(lent, cancelled_waits_before)?;
+        self.give_back_and_check_standby(lent, unconfirmed_commits_before)?;
         Ok(value)
     }
 
@@ -149,9 +152,9 @@ impl PostgresServer {
     /// The statement may have been carried out.
     pub async fn write<T>(&self, work: impl AsyncFnOnce(&Client) -> Result<T, Failure>) -> Result<T> {
         let lent = self.0.lend().await?;
-        let cancelled_waits_before = lent.session.cancelled_waits();
+        let unconfirmed_commits_before = lent.session.unconfirmed_commits();
         let value = work(&lent.session.client).await.map_err(|error| self.explain_write(error))?;
-        self.finish_write(lent, cancelled_waits_before)?;
+        self.give_back_and_check_standby(lent, unconfirmed_commits_before)?;
         Ok(value)
     }
 
@@ -175,14 +178,14 @@ impl PostgresServer {
     ///
     /// All tables are created, or none.
     pub async fn migrate(&self, statements: &str) -> Result<()> {
-        // The lock keeps two processes from creating the same table. The number is "tenu".
+        // The advisory lock keeps two processes from creating the same table. Its key is "tenu" in ASCII, read as a number.
         let statements = format!("BEGIN; SELECT pg_advisory_xact_lock(1952804469); {statements} COMMIT;");
         self.write(async |client| client.batch_execute(&statements).await).await
     }
 
-    /// Gives the connection back. It fails if a commit on it has stopped waiting for a synchronous standby meanwhile.
-    fn finish_write(&self, lent: Lent, cancelled_waits_before: u64) -> Result<()> {
-        let is_unconfirmed = lent.session.cancelled_waits() != cancelled_waits_before;
+    /// Gives the connection back to the pool. Then it fails if the connection's count of unconfirmed commits has risen.
+    fn give_back_and_check_standby(&self, lent: Lent, unconfirmed_commits_before: u64) -> Result<()> {
+        let is_unconfirmed = lent.session.unconfirmed_commits() != unconfirmed_commits_before;
         lent.give_back();
         if is_unconfirmed { Err(unconfirmed(self.location())) } else { Ok(()) }
     }
@@ -192,8 +195,9 @@ impl PostgresServer {
         explain(self.0.connector.location(), error)
     }
 
-    /// Explains an error of a write, which may have been carried out unless the server itself says otherwise.
+    /// Explains an error of a write. If the server has refused the write, nothing has changed. Otherwise the write may have been made.
     fn explain_write(&self, error: Failure) -> Error {
+        // An error without a code does not come from the server. A code for a lost connection or a shutdown is no refusal either.
         let is_refused = error.code().is_some_and(|state| !is_away(state.code()));
         if is_refused {
             return self.explain(error);
@@ -207,8 +211,8 @@ impl PostgresServer {
 #[async_trait]
 impl PostgresClient for PostgresServer {
     async fn query(&mut self, statement: &str, parameters: &[&str]) -> Result<Vec<String>, PostgresError> {
-        // This pool serves no holds, so the statement may take the place that is kept for renewals.
-        let class = Class { is_renewal: true, ..Class::SLOW };
+        // The pool keeps one connection free for renewals. This pool renews no locks, so the statement may use that connection too.
+        let class = StatementClass { is_renewal: true, ..StatementClass::SLOW };
         let reserved = self.0.reserve(class).await.map_err(|error| PostgresError::NotSent(error.into()))?;
         reserved.query(statement, parameters, Plan::MayBeKept).await
     }

@@ -10,13 +10,14 @@ use crate::base::error::{Cause, Error, ErrorKind};
 use crate::base::key::Key;
 use crate::store::shared::url::short;
 
-/// Explains an error after which nothing has changed.
+/// Explains an error of tokio-postgres after which nothing has changed in the database. `location` names the server in the message.
 pub(super) fn explain(location: &str, failure: Failure) -> Error {
     if let Some(answer) = failure.as_db_error() {
         let error = refused(location, answer.code().code(), answer.message());
+        // This builds the same error again, with `failure` as its source.
         return Error::with_source(error.kind(), error.to_string(), failure).because(error.cause());
     }
-    // The error's source says more than the words of tokio-postgres.
+    // The server has not answered. The underlying error, such as that of the socket, says more than the text of tokio-postgres.
     let why = match failure.source() {
         Some(source) => source.to_string(),
         None => failure.to_string(),
@@ -25,12 +26,13 @@ pub(super) fn explain(location: &str, failure: Failure) -> Error {
         "{location} cannot be reached, or the connection was lost: {why}. Start it, or correct the host and port"
     );
     let socket_error = failure.source().and_then(|source| source.downcast_ref::<io::Error>());
-    let is_silent = socket_error.is_some_and(|error| error.kind() == io::ErrorKind::TimedOut);
-    let cause = if is_silent { Cause::Silent } else { Cause::Other };
+    let has_timed_out = socket_error.is_some_and(|error| error.kind() == io::ErrorKind::TimedOut);
+    let cause = if has_timed_out { Cause::Silent } else { Cause::Other };
     Error::with_source(ErrorKind::Unavailable, message, failure).because(cause)
 }
 
-/// An error that the server answered: it has changed nothing.
+/// Explains why the server has refused a statement, which has therefore changed nothing. `code` is the SQLSTATE, and `text` is the
+/// server's message. If a code has several meanings, the name of the table or function in `text` tells them apart.
 pub(super) fn refused(location: &str, code: &str, text: &str) -> Error {
     let (kind, what) = match code {
         sqlstate::INVALID_PASSWORD => (ErrorKind::Denied, "refuses this user and password: correct them"),
@@ -52,9 +54,11 @@ pub(super) fn refused(location: &str, code: &str, text: &str) -> Error {
             ErrorKind::Mismatch,
             "has a table for locks already, and clients of a second one would not exclude its clients. Name the schema that you mean with ?schema=NAME",
         ),
+        // Jobs keep their state in the table `tenure_note`.
         sqlstate::UNDEFINED_TABLE if text.contains("tenure_note") => {
             (ErrorKind::Missing, "lacks the table for the state of jobs. Run `tenure migrate`")
         }
+        // `tenure_verify` runs in the program's own transaction, which may be in another database or schema than the locks.
         sqlstate::UNDEFINED_FUNCTION if text.contains("tenure_verify") => (
             ErrorKind::Missing,
             "has no locks where this transaction looks. Begin it in the locks' database, with their schema in its search_path",
@@ -79,7 +83,8 @@ pub(super) fn refused(location: &str, code: &str, text: &str) -> Error {
             ErrorKind::Unsupported,
             "lacks a column. If the table is one for locks, run `tenure doctor`. Otherwise compare it with the SQL of `tenure tx migration`",
         ),
-        // The first three of these codes come while tables and functions are being replaced.
+        // These errors are transient. The first three come while tables and functions are being replaced, and the rest if
+        // transactions conflict or the statement was cancelled.
         sqlstate::INTERNAL_ERROR
         | sqlstate::DATATYPE_MISMATCH
         | sqlstate::NOT_IN_PREREQUISITE_STATE
@@ -105,7 +110,8 @@ pub(super) fn cause(code: &str, text: &str) -> Cause {
         sqlstate::INVALID_PASSWORD => Cause::WrongLogin,
         sqlstate::INVALID_AUTHORIZATION => Cause::Refused,
         sqlstate::TOO_MANY_CONNECTIONS => Cause::Full,
-        // The program's transaction looks in the wrong database or schema, so a migration would not help.
+        // `tenure_verify` runs in the program's own transaction. If the function is missing there, that transaction looks in the wrong
+        // database or schema, so a migration would not help.
         sqlstate::UNDEFINED_FUNCTION if text.contains("tenure_verify") => Cause::Other,
         sqlstate::UNDEFINED_TABLE | sqlstate::UNDEFINED_FUNCTION | sqlstate::UNDEFINED_OBJECT => Cause::NeedsMigration,
         _ => Cause::Other,

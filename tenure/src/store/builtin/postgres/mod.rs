@@ -15,7 +15,7 @@ use async_trait::async_trait;
 
 use self::commands::PostgresServer;
 use self::connection::database::Connections;
-use self::connection::pool::Class;
+use self::connection::pool::StatementClass;
 #[cfg(doc)]
 use crate::ErrorKind;
 use crate::base::env::unblock;
@@ -105,13 +105,15 @@ pub struct Postgres(Arc<Inner>);
 
 struct Inner {
     database: connection::database::Database,
+    /// Passes notifications on to the tasks of this process.
     hub: Hub,
     /// The channel of this client's notifications; empty without notifications.
     inbox: Inbox,
     listener: Option<notifications::Listener>,
     upkeep: upkeep::Upkeep,
+    /// The operations that wait to be sent, and the statements that are under way.
     lines: locks::join::Lines,
-    turns: locks::legacy::Turns,
+    row_mutexes: locks::legacy::RowMutexes,
 }
 
 impl Postgres {
@@ -214,9 +216,10 @@ impl Postgres {
 }
 
 impl Inner {
+    /// Starts or stops all that keeps connections open: the pool's idle connections, the upkeep, and the listener for notifications.
     /// A store that no client uses keeps no connection open.
     fn set_used(&self, is_used: bool) {
-        // In the child of a fork, the connections belong to the parent.
+        // If this process is the child of a fork, it has inherited the store, and the connections belong to the parent.
         if self.database.process.is_inherited() {
             return;
         }
@@ -246,21 +249,22 @@ impl fmt::Debug for Postgres {
 #[async_trait]
 impl Store for Postgres {
     async fn apply(&self, key: &Key, op: &Op) -> Result<Reply> {
-        // Only an acquisition puts the store back into use. A closed client may still release or renew, and after that no further
-        // `flush` would close the connections.
+        // A store in use keeps its connections open until the last client closes and calls `flush`. Only an acquisition puts the store
+        // back into use. A closed client may still release or renew, but it calls no further `flush` that would close the connections.
         if let Op::Acquire(_) = op {
             self.0.set_used(true);
         }
         let reply = locks::apply::one(&self.0, key, op).await;
+        // The background upkeep may only delete unused rows after an operation has succeeded.
         let may_write = reply.is_ok();
-        upkeep::start(&self.0, may_write);
+        upkeep::start_if_due(&self.0, may_write);
         reply
     }
 
     async fn apply_many(&self, ops: &[(Key, Op)]) -> Vec<Result<Reply>> {
         let replies = locks::apply::many(&self.0, ops).await;
         let may_write = replies.iter().any(Result::is_ok);
-        upkeep::start(&self.0, may_write);
+        upkeep::start_if_due(&self.0, may_write);
         replies
     }
 
@@ -271,7 +275,7 @@ impl Store for Postgres {
     async fn read_many(&self, keys: &[Key]) -> Vec<Result<Snapshot>> {
         let snapshots = locks::read::snapshots(&self.0, keys).await;
         let may_write = false;
-        upkeep::start(&self.0, may_write);
+        upkeep::start_if_due(&self.0, may_write);
         snapshots.unwrap_or_else(|error| vec![Err(error); keys.len()])
     }
 
@@ -280,7 +284,7 @@ impl Store for Postgres {
     }
 
     async fn ping(&self) -> Result<()> {
-        self.0.database.query(Class::QUICK, "SELECT ''", &[]).await.map(drop)
+        self.0.database.query(StatementClass::QUICK, "SELECT ''", &[]).await.map(drop)
     }
 
     fn watch(&self, _key: &Key, id: RequestId) -> Watch {
@@ -301,7 +305,9 @@ impl Store for Postgres {
     }
 
     async fn flush(&self) {
-        self.0.set_used(!self.0.hub.is_done());
+        // A client is done when it is closed and holds no lock.
+        let are_all_clients_done = self.0.hub.is_done();
+        self.0.set_used(!are_all_clients_done);
     }
 
     fn note_store(&self) -> Option<&dyn NoteStore> {

@@ -1,11 +1,13 @@
-//! Notes, in the table `tenure_note`.
+//! Notes, in the table `tenure_note`. A *note* is a small value with a version that never expires, such as the state of a job.
+//!
+//! [`Database`] replaces each `@` in a statement with the schema of the tables.
 
 use async_trait::async_trait;
 
 use super::connection::database::Database;
-use super::connection::pool::Class;
+use super::connection::pool::StatementClass;
 use super::errors::unexpected;
-use super::locks::row::{encode, from_hex, sorted_keys, to_hex};
+use super::locks::row::{from_hex, name_in_table, sorted_keys, to_hex};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
 use crate::store::shared::{Note, NoteStore};
@@ -18,19 +20,25 @@ const RAISE: &str = r"
         value = CASE WHEN excluded.version > note.version THEN excluded.value ELSE note.value END
     RETURNING version || E' \\x' || encode(value, 'hex')";
 
+/// Returns the note, an empty text if there is none, or `standby` if the server is a standby.
 const GET: &str = r"SELECT CASE WHEN pg_is_in_recovery() THEN 'standby' ELSE
     coalesce((SELECT version || E' \\x' || encode(value, 'hex') FROM @tenure_note WHERE name = $1), '') END";
+
+const REMOVE: &str = "DELETE FROM @tenure_note WHERE name = $1 RETURNING name";
+
+/// It locks no row, but a standby refuses it as a write.
+const WRITE_WITHOUT_EFFECT: &str = "SELECT name FROM @tenure_note WHERE false FOR UPDATE";
 
 #[async_trait]
 impl NoteStore for Database {
     async fn get(&self, key: &Key) -> Result<Option<Note>> {
-        let answer = self.query_one(Class::QUICK, GET, &[&encode(key)]).await?;
+        let answer = self.query_one(StatementClass::QUICK, GET, &[&name_in_table(key)]).await?;
         match answer.as_str() {
             "" => Ok(None),
             "standby" => {
-                // This statement is meant to fail, because a standby refuses a write. The pool then closes the connection, and the next
-                // one may reach the primary.
-                let _ = self.query(Class::QUICK, "SELECT name FROM @tenure_note WHERE false FOR UPDATE", &[]).await;
+                // The next call should reach the primary. So this sends a write, which the standby refuses. After that refusal, the pool
+                // closes the connection, and opens a new one when it needs one.
+                let _ = self.query(StatementClass::QUICK, WRITE_WITHOUT_EFFECT, &[]).await;
                 let what = "is a standby, whose state of jobs may be old. Connect to the primary";
                 Err(Error::new(ErrorKind::Unavailable, format!("{} {what}", self.location())))
             }
@@ -39,17 +47,17 @@ impl NoteStore for Database {
     }
 
     async fn raise(&self, key: &Key, note: &Note) -> Result<Note> {
-        let parameters: [&str; 3] = [&encode(key), &note.version.to_string(), &to_hex(&note.value)];
-        let answer = self.write_one(Class::QUICK, RAISE, &parameters).await?;
+        let parameters: [&str; 3] = [&name_in_table(key), &note.version.to_string(), &to_hex(&note.value)];
+        let answer = self.write_one(StatementClass::QUICK, RAISE, &parameters).await?;
         parse(&answer)
     }
 
     async fn list(&self) -> Result<Vec<Key>> {
-        sorted_keys(&self.query(Class::SLOW, "SELECT name FROM @tenure_note", &[]).await?)
+        sorted_keys(&self.query(StatementClass::SLOW, "SELECT name FROM @tenure_note", &[]).await?)
     }
 
     async fn remove(&self, key: &Key) -> Result<()> {
-        self.write(Class::SLOW, "DELETE FROM @tenure_note WHERE name = $1 RETURNING name", &[&encode(key)]).await?;
+        self.write(StatementClass::SLOW, REMOVE, &[&name_in_table(key)]).await?;
         Ok(())
     }
 }

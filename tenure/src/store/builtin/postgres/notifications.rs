@@ -1,4 +1,8 @@
-//! Notifications: one connection listens on this client's channel.
+//! Notifications: one connection listens on this client's channel, which is called its *inbox*. The *hub* passes the notifications on
+//! to the tasks of this process.
+//!
+//! A *pooler* is a proxy such as PgBouncer. In *transaction mode*, it may run each transaction of a connection in another *backend*,
+//! which is a process of the server. `LISTEN` does not work through such a pooler.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,7 +11,7 @@ use tokio::task::JoinHandle;
 
 use super::connection::database::Database;
 use super::connection::dial::Connector;
-use super::connection::pool::Class;
+use super::connection::pool::StatementClass;
 use super::connection::session::Session;
 use super::connection::user_connection::PostgresClient;
 use super::errors::{explain, unexpected};
@@ -21,7 +25,7 @@ use crate::store::shared::net::listener::keep_listening;
 
 /// How long the notification that tests the connection may take.
 const TEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often [`session_of_its_own`] compares processes if a pooler may be in between. A busy pooler may pass a round by chance.
+/// How often [`connect_unless_pooled`] compares backends if a pooler may be in between. A busy pooler may pass a round by chance.
 const ROUNDS_FOR_POOLER: u32 = 12;
 /// Returns a [`Backend`].
 const BACKEND: &str = "SELECT concat_ws(' ', pid, coalesce(extract(epoch FROM backend_start), 0), extract(epoch FROM clock_timestamp())) \
@@ -42,19 +46,23 @@ struct Backend {
 }
 
 impl Listener {
-    /// Listens on a connection with these options. Returns `None` if the notifications that `database` sends do not arrive there.
+    /// Connects with these options, and starts the task that listens. Returns `None` if the connection leads to a pooler in transaction
+    /// mode, or if a test notification that `database` sends does not arrive.
     pub(super) async fn open(options: Options, database: &Database, hub: Hub) -> Result<Option<Self>> {
         if options.is_pooler {
             return Ok(None);
         }
         let env = Env::system();
         let connector = Connector::new(options);
-        let inbox = Inbox::from(format!("tenure_{:032x}", env.bits()));
-        let Some(mut session) = session_of_its_own(&connector, database).await? else { return Ok(None) };
+        let random_id = env.bits();
+        let inbox = Inbox::from(format!("tenure_{random_id:032x}"));
+        let Some(mut session) = connect_unless_pooled(&connector, database).await? else { return Ok(None) };
         subscribe(&connector, &session, &inbox).await?;
         send(database, &inbox, "test").await?;
+        // Nothing arrives if the time runs out, or if the connection ends.
         let has_arrived = env.timeout(TEST_TIMEOUT, session.notifications.recv()).await.flatten().is_some();
         if !has_arrived {
+            // Behind a pooler, the subscription would otherwise stay on a backend that other programs use.
             let _ = session.client.batch_execute(&format!("UNLISTEN {inbox}")).await;
             return Ok(None);
         }
@@ -84,20 +92,25 @@ impl Drop for Listener {
     }
 }
 
-/// Connects, unless that leads to a pooler in transaction mode, where a `LISTEN` would stay on a connection that others use.
+/// Opens a connection for listening. Returns `None` if it leads to a pooler in transaction mode, where a `LISTEN` would stay on a
+/// backend that others use.
 ///
-/// Such a pooler moves a client between the server's processes, or gives one process to two clients.
-async fn session_of_its_own(connector: &Arc<Connector>, database: &Database) -> Result<Option<Session>> {
+/// The function asks both the new connection and `database`, which has the store's other connections, for their backends. Two signs
+/// show such a pooler: both get the same backend, or the new connection moves to another backend.
+async fn connect_unless_pooled(connector: &Arc<Connector>, database: &Database) -> Result<Option<Session>> {
     let before_connecting = Backend::of_database(database).await?;
     let mut session = connector.connect().await?;
     let ours = Backend::of_session(&mut session, connector).await?;
-    if ours.pid == before_connecting.pid {
+    let shares_backend = ours.pid == before_connecting.pid;
+    if shares_backend {
         return Ok(None);
     }
-    // A process that is older than our connection belongs to a pooler. Only several rounds show whether that is in transaction mode.
-    let is_new_process = ours.started_at > before_connecting.answered_at;
-    let rounds = if is_new_process { 1 } else { ROUNDS_FOR_POOLER };
+    // The server starts a new backend for each direct connection, so a backend that is older than our connection belongs to a pooler.
+    // Only several rounds show whether that pooler is in transaction mode.
+    let is_new_backend = ours.started_at > before_connecting.answered_at;
+    let rounds = if is_new_backend { 1 } else { ROUNDS_FOR_POOLER };
     for round in 0..rounds {
+        // Between two questions on the new connection, `database` asks twice in one round, and once in the next.
         let statements_of_database = if round % 2 == 0 { 2 } else { 1 };
         for _ in 0..statements_of_database {
             let is_shared = Backend::of_database(database).await?.pid == ours.pid;
@@ -115,7 +128,7 @@ async fn session_of_its_own(connector: &Arc<Connector>, database: &Database) -> 
 
 impl Backend {
     async fn of_database(database: &Database) -> Result<Self> {
-        Self::parse(&database.query(Class::QUICK, BACKEND, &[]).await?)
+        Self::parse(&database.query(StatementClass::QUICK, BACKEND, &[]).await?)
     }
 
     async fn of_session(session: &mut Session, connector: &Connector) -> Result<Self> {
@@ -134,7 +147,7 @@ impl Backend {
 async fn subscribe(connector: &Connector, session: &Session, inbox: &str) -> Result<()> {
     let location = connector.location();
     let statement = format!("LISTEN {inbox}");
-    match Env::system().timeout(connector.limit(), session.client.batch_execute(&statement)).await {
+    match Env::system().timeout(connector.time_limit(), session.client.batch_execute(&statement)).await {
         Some(reply) => reply.map_err(|error| explain(location, error)),
         None => {
             Err(Error::new(ErrorKind::Unavailable, format!("{location} did not answer LISTEN")).because(Cause::Silent))
@@ -142,13 +155,14 @@ async fn subscribe(connector: &Connector, session: &Session, inbox: &str) -> Res
     }
 }
 
-/// Passes notifications on to the hub, and connects again whenever the connection ends. If `first_session` is given, it has
-/// subscribed already, and serves as the first connection.
+/// Passes notifications on to the hub, and connects again whenever the connection ends. `first_session` is a connection that has
+/// subscribed already. If there is one, it is used first.
 async fn listen(connector: Arc<Connector>, inbox: Inbox, hub: Hub, mut first_session: Option<Session>) {
-    // Each connection has a future of its own, and those futures borrow these values.
+    // The `async move` block below is created once for each connection, so it must capture references, and not the values.
     let connector = &connector;
     let inbox: &str = &inbox;
     let hub = &hub;
+    // `keep_listening` calls the closure again whenever its future has ended. `listener` is that loop's link to the hub.
     keep_listening(Env::system(), hub.clone(), |listener| {
         let subscribed = first_session.take();
         async move {
@@ -160,6 +174,7 @@ async fn listen(connector: Arc<Connector>, inbox: Inbox, hub: Hub, mut first_ses
                     session
                 }
             };
+            // This makes all waiters ask the store again, because they may have missed a notification while nobody listened.
             listener.began();
             while let Some(text) = session.notifications.recv().await {
                 match request_to_wake(&text) {
@@ -173,16 +188,16 @@ async fn listen(connector: Arc<Connector>, inbox: Inbox, hub: Hub, mut first_ses
     .await;
 }
 
-/// The waiter that has to ask again, if the notification is only a wake-up.
+/// Reads a *wake-up*, which only tells one waiter to ask the store again, and returns that waiter. `None` for any other notification.
 fn request_to_wake(text: &str) -> Option<RequestId> {
     if let Some(id) = text.strip_prefix("wake ") {
         return RequestId::parse(id);
     }
-    // Earlier versions send a grant of the fence 1 for a wake-up.
+    // Earlier versions of tenure write a wake-up as `granted ID 1`: a grant with the fence 1.
     let id = text.strip_prefix("granted ")?.strip_suffix(" 1")?;
     RequestId::parse(id)
 }
 
 pub(super) async fn send(database: &Database, inbox: &str, text: &str) -> Result<()> {
-    database.query(Class::QUICK, "SELECT pg_notify($1, $2)::text", &[inbox, text]).await.map(drop)
+    database.query(StatementClass::QUICK, "SELECT pg_notify($1, $2)::text", &[inbox, text]).await.map(drop)
 }

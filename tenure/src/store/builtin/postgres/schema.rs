@@ -1,4 +1,7 @@
 //! Finds the table for locks. Clients of two tables would not exclude each other, so it never guesses.
+//!
+//! Each schema of a database may have such a table. The *named* schemas are those that the URL or the builder names. The *rule* is the
+//! SQL function `tenure_apply`, which carries out any operation on a lock. A database with an old migration lacks it.
 
 #![cfg_attr(not(feature = "internals"), allow(unreachable_pub, reason = "`PostgresServer` returns the tables"))]
 
@@ -33,6 +36,7 @@ pub struct LockTable {
     pub has_all_rights: bool,
 }
 
+/// Returns a [`LockTable`] as JSON for each table `tenure_lock` in the database.
 pub(super) const TABLES: &str = "
     SELECT json_build_object(
         'schema', nspname,
@@ -57,7 +61,9 @@ pub(super) const TABLES: &str = "
     WHERE relname = 'tenure_lock'";
 
 impl LockTable {
-    /// Whether the server can carry out the rule for this user. It fails without the table's key, which older functions do not notice.
+    /// Whether the server has the rule, and this user has the rights that the rule needs.
+    ///
+    /// It fails if the table lacks its primary key. The SQL functions of older migrations do not notice that themselves.
     pub(super) fn has_rule(&self, location: &str) -> Result<bool> {
         if self.has_key {
             Ok(self.has_apply && self.has_all_rights)
@@ -73,12 +79,14 @@ impl LockTable {
     }
 
     /// Whether the search path leads to this table, and to none of the others.
-    pub(super) fn is_default(&self, others: &[Self]) -> bool {
+    pub(super) fn is_alone_in_search_path(&self, others: &[Self]) -> bool {
         self.position.is_some() && others.iter().all(|other| other.position.is_none())
     }
 }
 
-/// The table that the rows of [`TABLES`] lead to now. It fails if that hides the table in the schema `ours`, which the store has opened.
+/// Picks the table again, for a store that is already open and uses the table in the schema `ours`. `rows` is the result of [`TABLES`].
+///
+/// It fails if our table still exists, but another table now comes first and so *hides* it.
 pub(super) fn find_again(location: &str, rows: &[String], named: &[String], ours: &str) -> Result<LockTable> {
     let (table, others) = choose(location, rows, named)?;
     let is_ours_hidden = others.iter().any(|other| other.schema == ours);
@@ -107,23 +115,26 @@ pub(super) fn choose(location: &str, rows: &[String], named: &[String]) -> Resul
         return Err(Error::new(ErrorKind::Missing, format!("{location} {what}")).because(Cause::NeedsMigration));
     }
 
-    // The tables without a rank come last.
+    // The rank of a table is the position of its schema among those in which the client looks. A table in any other schema has no
+    // rank, and comes last.
     tables.sort_by_key(|table| table.rank(named).unwrap_or(usize::MAX));
     let table = tables.remove(0);
     let others = tables;
     if table.rank(named).is_none() {
-        return Err(out_of_sight(location, &table));
+        return Err(error_for_table_out_of_sight(location, &table));
     }
 
-    // If only the user's name has led to this table, other users would take the next table in the search path.
+    // The search path may have led to this table only through `$user`, which stands for the schema with the user's name. If the
+    // search path has a second table, other users would take that one, and their locks would not exclude ours.
     let is_only_for_this_user = named.is_empty() && table.is_implied;
     if is_only_for_this_user
         && let Some(next) = others.first()
         && next.position.is_some()
     {
-        return Err(two_tables(location, &table, next));
+        return Err(error_for_two_tables(location, &table, next));
     }
 
+    // A missing right gives the same error as if the server had refused a statement.
     if !table.may_enter {
         let text = format!("permission denied for schema {}", table.schema);
         return Err(refused(location, sqlstate::INSUFFICIENT_PRIVILEGE, &text));
@@ -134,7 +145,7 @@ pub(super) fn choose(location: &str, rows: &[String], named: &[String]) -> Resul
     Ok((table, others))
 }
 
-fn out_of_sight(location: &str, table: &LockTable) -> Error {
+fn error_for_table_out_of_sight(location: &str, table: &LockTable) -> Error {
     let name = &table.schema;
     let usage = if table.may_enter { "" } else { "grant this user USAGE on it, and " };
     let what = format!(
@@ -144,7 +155,7 @@ fn out_of_sight(location: &str, table: &LockTable) -> Error {
     Error::new(ErrorKind::Missing, format!("{location} {what}"))
 }
 
-fn two_tables(location: &str, table: &LockTable, hidden: &LockTable) -> Error {
+fn error_for_two_tables(location: &str, table: &LockTable, hidden: &LockTable) -> Error {
     let what = format!(
         "has two tables for locks: this user would take the one in the schema {:?}, and others the one in {:?}. They would \
          not exclude each other. Drop one with its functions, or name one with ?schema=",

@@ -1,11 +1,14 @@
 //! What a client does from time to time while it uses locks: it deletes unused rows, and notices a migration.
+//!
+//! A *check* looks at the table for locks again. A *cleaning* goes through all names of that table in *batches*, and deletes the rows of
+//! unused locks. The *rule* is the SQL function `tenure_apply`, which a database with an old migration lacks.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
 
-use super::connection::pool::Class;
+use super::connection::pool::StatementClass;
 use super::schema::LockTable;
 use super::{Inner, schema};
 use crate::base::env::{Env, Moment};
@@ -22,7 +25,7 @@ const PAUSE_BETWEEN_BATCHES: Duration = Duration::from_millis(100);
 const TIME_LIMIT: Duration = Duration::from_secs(10);
 
 /// Deletes the requests of locks whose row was deleted.
-const ORPHANS: &str = "DELETE FROM @tenure_request WHERE key = ANY (ARRAY(
+const DELETE_ORPHANED_REQUESTS: &str = "DELETE FROM @tenure_request WHERE key = ANY (ARRAY(
     SELECT key FROM @tenure_request one WHERE until < (SELECT @tenure_now() - 60000000)
     AND NOT EXISTS (SELECT FROM @tenure_lock WHERE name = one.name) LIMIT 10000 FOR UPDATE SKIP LOCKED)) RETURNING ''::text";
 
@@ -34,6 +37,7 @@ pub(super) struct Upkeep {
 }
 
 struct State {
+    /// The result of the last check: see [`Upkeep::has_rule`]. An error means that the table is unusable.
     has_rule: Result<bool>,
     checked_at: Moment,
     /// When the next batch of a cleaning is due.
@@ -69,17 +73,20 @@ struct Due {
     clean: bool,
 }
 
-/// Does what is due, in the background. Without `may_write` it deletes nothing, so a client that only reads never writes.
-pub(super) fn start(store: &Arc<Inner>, may_write: bool) {
+/// Starts a check and a batch of a cleaning in the background, each only if it is due. Without `may_write` it deletes nothing, so a
+/// client that only reads never writes.
+pub(super) fn start_if_due(store: &Arc<Inner>, may_write: bool) {
     let now = Env::system().now();
     let mut state = store.upkeep.state.lock();
-    let pause = if state.has_rule.is_ok() { PAUSE } else { PAUSE_WHILE_UNUSABLE };
+    let is_table_usable = state.has_rule.is_ok();
+    let pause = if is_table_usable { PAUSE } else { PAUSE_WHILE_UNUSABLE };
     let due = Due { check: now - state.checked_at >= pause, clean: may_write && now >= state.clean_at };
     if due.check {
         state.checked_at = now;
     }
     if due.clean {
-        // No other batch may begin while this one may still run. It runs after the check, and each of them has its time limit.
+        // No second batch must begin while this one runs. The check and then the batch each take at most `TIME_LIMIT`. When the
+        // batch ends, it sets the real time of the next one.
         state.clean_at = now + 2 * TIME_LIMIT;
     }
     if due.check || due.clean {
@@ -87,6 +94,7 @@ pub(super) fn start(store: &Arc<Inner>, may_write: bool) {
     }
 }
 
+/// Does the work that is due, but stops as soon as no client uses the store.
 async fn work_while_used(store: Arc<Inner>, due: Due) {
     let work = async {
         if due.check {
@@ -99,24 +107,28 @@ async fn work_while_used(store: Arc<Inner>, due: Due) {
     let mut is_used = store.upkeep.is_used.subscribe();
     tokio::select! {
         biased;
+        // The last client has closed, so the work is dropped.
         _ = is_used.wait_for(|is_used| !is_used) => {}
         () = work => {}
     }
 }
 
-/// Looks at the table for locks again, in order to notice a migration, a missing key, or another table that hides it.
+/// Looks at the table for locks again, in order to notice a migration, a missing primary key, or a new table in another schema that
+/// comes before ours in the search path. It stores the result in `has_rule`. While that is an error, all operations on locks fail.
 async fn check_table(store: &Inner) {
     let Inner { database, upkeep, .. } = store;
-    let Ok(rows) = database.query(Class::QUICK, schema::TABLES, &[]).await else { return };
+    // If the query fails, the store keeps the result of the last check.
+    let Ok(rows) = database.query(StatementClass::QUICK, schema::TABLES, &[]).await else { return };
+    // The check has to look where the store's statements look: in their schema, or in the search path if they name none.
     let named_schemas = match &database.schema {
         Some(schema) => vec![schema.to_string()],
         None => Vec::new(),
     };
     let has_rule = match schema::find_again(database.location(), &rows, &named_schemas, &upkeep.schema) {
         Ok(table) => table.has_rule(database.location()),
-        // Another table hides ours, so operations have to fail.
+        // Another table comes before ours. Its clients would not exclude ours, so operations have to fail.
         Err(error) if error.kind() == ErrorKind::Mismatch => Err(error),
-        // After any other error, the store keeps what it knew.
+        // After any other error, the store keeps the result of the last check.
         Err(_) => return,
     };
     upkeep.state.lock().has_rule = has_rule;
@@ -126,11 +138,14 @@ async fn check_table(store: &Inner) {
 async fn clean_batch(store: &Inner) {
     let Inner { database, upkeep, .. } = store;
     let after = upkeep.state.lock().cleaned_up_to.clone();
-    // The function returns the last name that it has looked at. An empty name or an error ends this cleaning.
-    let last_name = database.query_one(Class::SLOW, "SELECT @tenure_clean($1)", &[&after]).await.unwrap_or_default();
+    // `tenure_clean` deletes unused rows among the names after `after`, and returns the last name that it has looked at. It returns an
+    // empty name at the end of the table. An error counts as an empty name, and so also ends this cleaning.
+    let last_name =
+        database.query_one(StatementClass::SLOW, "SELECT @tenure_clean($1)", &[&after]).await.unwrap_or_default();
     let is_first_batch = after.is_empty();
+    // The table of requests is cleaned once in each cleaning. Only a database with the rule has that table.
     if is_first_batch && upkeep.has_rule().unwrap_or(false) {
-        let _ = database.query(Class::SLOW, ORPHANS, &[]).await;
+        let _ = database.query(StatementClass::SLOW, DELETE_ORPHANED_REQUESTS, &[]).await;
     }
     let pause = if last_name.is_empty() { PAUSE } else { PAUSE_BETWEEN_BATCHES };
     let mut state = upkeep.state.lock();

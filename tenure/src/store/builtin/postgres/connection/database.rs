@@ -1,14 +1,17 @@
 //! Runs the store's statements: over our pool or the program's client, and in the schema that has the tables.
+//!
+//! In a statement, an `@` before the name of a table or function stands for that schema. A *pooler* is a proxy such as PgBouncer, which
+//! may run each statement in another session of the server.
 
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::pool::{Class, Plan, Pool, Reserved, Rows};
+use super::pool::{Plan, Pool, Reserved, Rows, StatementClass};
 use super::standby;
 use super::user_connection::{PostgresClient, PostgresError, literal};
-use crate::base::env::{Executor, start, with_result};
+use crate::base::env::{self, Executor, with_result};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::process::Process;
 use crate::store::builtin::postgres::errors::unexpected;
@@ -16,7 +19,7 @@ use crate::store::builtin::postgres::schema::{self, LockTable, quoted};
 use crate::store::builtin::postgres::sqlstate;
 
 /// Clones the program's client.
-pub(crate) type Connect = Arc<dyn Fn() -> Box<dyn PostgresClient> + Send + Sync>;
+pub(crate) type CloneClient = Arc<dyn Fn() -> Box<dyn PostgresClient> + Send + Sync>;
 
 /// How often a statement is sent again after a serialization failure.
 const RETRIES: u32 = 100;
@@ -24,7 +27,7 @@ const RETRIES: u32 = 100;
 /// delay the others for long.
 const RETRIES_WHEN_READING_TABLE: u32 = 2;
 /// Locks the table as a writer. A transaction that reads the table before its functions write it can deadlock with `REINDEX`.
-const WRITER: &str = "writer AS (DELETE FROM @tenure_lock WHERE false), ";
+const LOCK_TABLE_AS_WRITER: &str = "writer AS (DELETE FROM @tenure_lock WHERE false), ";
 
 #[derive(Clone)]
 pub(crate) enum Connections {
@@ -32,8 +35,9 @@ pub(crate) enum Connections {
     Own(Arc<Pool>),
     /// The program's client.
     Borrowed {
-        connect: Connect,
-        /// The program's pool serves in the order of arrival, so only few statements may be in it. Renewals need no permit.
+        clone_client: CloneClient,
+        /// Limits the statements that are in the program's pool at once. That pool serves in the order of arrival, so a renewal would
+        /// have to wait behind all of them. Renewals need no permit.
         permits: Arc<Semaphore>,
     },
 }
@@ -44,21 +48,21 @@ pub(crate) struct Database {
     /// The schema of the tables, unless the session's search path finds them.
     pub(crate) schema: Option<Arc<str>>,
     /// The database had all tables when the store was opened.
-    pub(crate) was_complete: bool,
+    pub(crate) had_all_tables: bool,
     pub(crate) process: Process,
 }
 
 /// The right to send one statement. A statement has an `@` before the names of our tables and functions.
 pub(crate) struct Reservation<'a> {
     database: &'a Database,
-    way: Way<'a>,
+    connection: ReservedConnection<'a>,
     /// See [`Self::reading_table`].
     reads_table: bool,
 }
 
-enum Way<'a> {
+enum ReservedConnection<'a> {
     Own(Reserved),
-    Borrowed { connect: &'a Connect, _permit: Option<OwnedSemaphorePermit> },
+    Borrowed { clone_client: &'a CloneClient, _permit: Option<OwnedSemaphorePermit> },
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -71,7 +75,7 @@ enum Kind {
 
 impl Database {
     pub(crate) fn new(connections: Connections) -> Self {
-        Self { connections, schema: None, was_complete: false, process: Process::default() }
+        Self { connections, schema: None, had_all_tables: false, process: Process::default() }
     }
 
     /// The server, as messages name it.
@@ -89,72 +93,96 @@ impl Database {
         }
     }
 
-    /// Runs work that others wait for in a task, because the caller might never be polled again.
+    /// Runs `work` in a task of its own. Other callers may depend on the work, and this caller's future might never be polled again.
     pub(crate) fn start(&self, work: impl Future<Output = ()> + Send + 'static) {
         match self.executor() {
             Executor::Thread => {
                 Executor::Thread.spawn(work);
             }
-            // `start` takes the first step at once, because the caller may drop a guard and then block the runtime.
-            Executor::Caller => start(work),
+            // `env::start` polls the work once before it spawns it. So a release is sent even if the caller drops a lock's guard and
+            // then blocks its runtime.
+            Executor::Caller => env::start(work),
         }
     }
 
-    /// The same with a result. Dropping the future ends the work.
+    /// Runs `work` in a [task](Self::start), and waits for its result. Dropping the future ends the work.
     pub(crate) async fn in_task<T: Send + 'static>(
         &self,
         work: impl Future<Output = Result<T>> + Send + 'static,
     ) -> Result<T> {
+        // This fails in the child of a fork, where the connections belong to the parent.
         self.process.check()?;
         let (task, result) = with_result(work);
         self.start(task);
         result.await
     }
 
-    /// Waits until a statement can be sent. Call it in a [task](Self::start).
-    pub(crate) fn reserve(&self, class: Class) -> BoxFuture<'_, Result<Reservation<'_>>> {
+    /// Waits until a statement can be sent: for a connection of our pool, or for a permit to use the program's client. Call it in a
+    /// [task](Self::start).
+    pub(crate) fn reserve(&self, class: StatementClass) -> BoxFuture<'_, Result<Reservation<'_>>> {
         Box::pin(async move {
-            let way = match &self.connections {
+            let connection = match &self.connections {
                 Connections::Own(pool) => {
                     let reserved = pool.reserve(class).await.map_err(|error| self.treat_missing_as_outage(error))?;
-                    Way::Own(reserved)
+                    ReservedConnection::Own(reserved)
                 }
-                Connections::Borrowed { connect, permits } => {
+                Connections::Borrowed { clone_client, permits } => {
+                    // A renewal must not wait behind other statements, so it needs no permit. The semaphore is never closed.
                     let permit = if class.is_renewal { None } else { permits.clone().acquire_owned().await.ok() };
-                    Way::Borrowed { connect, _permit: permit }
+                    ReservedConnection::Borrowed { clone_client, _permit: permit }
                 }
             };
-            Ok(Reservation { database: self, way, reads_table: false })
+            Ok(Reservation { database: self, connection, reads_table: false })
         })
     }
 
-    /// A restore drops the tables and creates them again. That must end no wait, campaign or schedule. So if the tables were there
-    /// before, their absence is a transient error.
+    /// Turns the error for a missing table into a transient one, if the tables were there when the store was opened. A restore drops
+    /// the tables and creates them again, and callers that wait for a lock must not give up because of that.
     fn treat_missing_as_outage(&self, error: Error) -> Error {
-        let is_gone = self.was_complete && error.kind() == ErrorKind::Missing;
+        let is_gone = self.had_all_tables && error.kind() == ErrorKind::Missing;
         if is_gone { Error::with_source(ErrorKind::Unavailable, error.to_string(), error) } else { error }
     }
 
     /// The table for locks that [`schema::choose`] picks, and all others.
     pub(crate) async fn find_table(&self, named: &[String]) -> Result<(LockTable, Vec<LockTable>)> {
-        schema::choose(self.location(), &self.query(Class::QUICK, schema::TABLES, &[]).await?, named)
+        schema::choose(self.location(), &self.query(StatementClass::QUICK, schema::TABLES, &[]).await?, named)
     }
 
     /// Runs a statement that returns rows.
-    pub(crate) async fn query(&self, class: Class, statement: &str, parameters: &[&str]) -> Result<Vec<String>> {
+    pub(crate) async fn query(
+        &self,
+        class: StatementClass,
+        statement: &str,
+        parameters: &[&str],
+    ) -> Result<Vec<String>> {
         self.run(Kind::Query, class, statement, parameters).await
     }
 
-    pub(crate) async fn query_one(&self, class: Class, statement: &str, parameters: &[&str]) -> Result<String> {
+    pub(crate) async fn query_one(
+        &self,
+        class: StatementClass,
+        statement: &str,
+        parameters: &[&str],
+    ) -> Result<String> {
         self.query(class, statement, parameters).await?.pop().ok_or_else(|| unexpected(""))
     }
 
     /// Runs a statement whose writes the synchronous standbys must have, unless it turns `synchronous_commit` off.
-    pub(crate) async fn write_one(&self, class: Class, statement: &str, parameters: &[&str]) -> Result<String> {
+    pub(crate) async fn write_one(
+        &self,
+        class: StatementClass,
+        statement: &str,
+        parameters: &[&str],
+    ) -> Result<String> {
         self.write(class, statement, parameters).await?.pop().ok_or_else(|| unexpected(""))
     }
 
-    pub(crate) async fn write(&self, class: Class, statement: &str, parameters: &[&str]) -> Result<Vec<String>> {
+    pub(crate) async fn write(
+        &self,
+        class: StatementClass,
+        statement: &str,
+        parameters: &[&str],
+    ) -> Result<Vec<String>> {
         self.run(Kind::Write, class, statement, parameters).await
     }
 
@@ -162,7 +190,7 @@ impl Database {
     fn run(
         &self,
         kind: Kind,
-        class: Class,
+        class: StatementClass,
         statement: &str,
         parameters: &[&str],
     ) -> BoxFuture<'_, Result<Vec<String>>> {
@@ -181,34 +209,37 @@ impl Database {
 }
 
 impl Reservation<'_> {
-    /// The same for a joined statement that reads the table for locks itself, and not only through our functions. The server has to
-    /// plan it each time: a prepared one would keep scanning a table that has grown since.
+    /// Marks the reservation for a statement that serves several locks, and reads the table for locks itself, and not only through our
+    /// functions. The server has to plan it each time: a prepared one would keep scanning a table that has grown since.
     pub(crate) fn reading_table(self) -> Self {
         Self { reads_table: true, ..self }
     }
 
     /// See [`Database::query`].
     pub(crate) async fn query(self, statement: &str, parameters: &[&str]) -> Result<Vec<String>> {
-        self.run(&self.complete(Kind::Query, statement), parameters).await
+        self.run(&self.full_statement(Kind::Query, statement), parameters).await
     }
 
-    /// See [`Database::write_one`].
+    /// Runs a statement, and makes sure that the synchronous standbys have what it has written.
     pub(crate) async fn write(self, statement: &str, parameters: &[&str]) -> Result<Vec<String>> {
         let database = self.database;
-        let rows = self.run(&self.complete(Kind::Write, statement), parameters).await?;
-        // The questions about the standbys make reservations of their own. They have the priority of renewals.
+        let rows = self.run(&self.full_statement(Kind::Write, statement), parameters).await?;
+        // `standby::confirm` may have to ask the server how far the standbys are. Each such question makes a reservation of its own, so
+        // this reservation has to end first.
         drop(self);
-        let class = Class { is_renewal: true, ..Class::QUICK };
-        let ask = |position: String| async move { database.query(class, standby::LACKING, &[&position]).await };
+        // The questions count as renewals, so that they do not wait behind other statements.
+        let class = StatementClass { is_renewal: true, ..StatementClass::QUICK };
+        let ask =
+            |position: String| async move { database.query(class, standby::UNCONFIRMED_POSITION, &[&position]).await };
         standby::confirm(database.location(), rows, ask).await
     }
 
-    /// Puts the schema in the place of each `@`, and adds the settings that the statement needs: the search path by which the
-    /// functions find the tables, and the settings for standbys.
+    /// The SQL that is sent for a statement. It has the schema in the place of each `@`, and makes the settings that the statement needs.
     ///
-    /// A pooler keeps no setting of a session, so each statement makes its own settings, in conditions that are always true.
-    /// Postgres checks a condition without columns before it reads any row.
-    fn complete(&self, kind: Kind, statement: &str) -> String {
+    /// A pooler keeps no setting of a session. So the statement is wrapped in a query whose `WHERE` calls `set_config`, in conditions
+    /// that are always true. Postgres checks such a condition, which has no columns, before it reads any row.
+    fn full_statement(&self, kind: Kind, statement: &str) -> String {
+        // The schema is `None` if the session's search path finds the tables, or if the statement uses none of them.
         let schema = match &self.database.schema {
             Some(schema) if statement.contains('@') => Some(quoted(schema)),
             _ => None,
@@ -219,6 +250,7 @@ impl Reservation<'_> {
         };
         let statement = statement.replace('@', &prefix);
 
+        // Our SQL functions name their tables without a schema, so they need the schema as their search path.
         let set_path =
             schema.map(|schema| format!("(SELECT set_config('search_path', {}, true)) <> ''", literal(&schema)));
         let mut settings: Vec<&str> = Vec::new();
@@ -226,16 +258,19 @@ impl Reservation<'_> {
             settings.push(set_path);
         }
         if kind == Kind::Write {
-            settings.push(standby::WAIT);
+            settings.push(standby::WAIT_FOR_STANDBYS);
         }
+        // The statement needs no wrapper if it makes no settings, and does not have to lock the table.
         if settings.is_empty() && !self.reads_table {
             return statement;
         }
 
-        let writer = if self.reads_table { WRITER.replace('@', &prefix) } else { String::new() };
-        // The program's client does not pass on the warning of a cancelled wait for a standby, so the store has to ask afterwards.
+        // A statement that reads the table first locks it as a writer, because it could otherwise deadlock with `REINDEX`.
+        let writer = if self.reads_table { LOCK_TABLE_AS_WRITER.replace('@', &prefix) } else { String::new() };
+        // The server warns if a commit has stopped waiting for a standby, but the program's client does not pass that warning on. So
+        // over that client, a write appends a mark to its rows if it waits for a standby. `standby::confirm` then asks the server.
         let is_borrowed = matches!(self.database.connections, Connections::Borrowed { .. });
-        let mark = if kind == Kind::Write && is_borrowed { standby::MARK } else { "" };
+        let mark = if kind == Kind::Write && is_borrowed { standby::APPEND_MARK } else { "" };
         let condition = if settings.is_empty() { "true" } else { &settings.join(" AND ") };
         format!(
             "WITH {writer}result (answer) AS MATERIALIZED ({statement}) SELECT answer{mark} FROM result WHERE {condition}"
@@ -248,7 +283,8 @@ impl Reservation<'_> {
         loop {
             match self.send(statement, parameters).await {
                 Ok(rows) => return Ok(rows),
-                // Somebody else changed the row first. With READ COMMITTED, the statement would have seen the new row.
+                // The session has a stricter isolation level than READ COMMITTED, and somebody else has changed the row first. The
+                // statement has done nothing, and its next run sees the new row.
                 Err(PostgresError::Refused { code, .. })
                     if code == sqlstate::SERIALIZATION_FAILURE && retries_left > 0 =>
                 {
@@ -263,12 +299,12 @@ impl Reservation<'_> {
     }
 
     async fn send(&self, statement: &str, parameters: &[&str]) -> Rows {
-        match &self.way {
-            Way::Own(reserved) => {
+        match &self.connection {
+            ReservedConnection::Own(reserved) => {
                 let plan = if self.reads_table { Plan::EachTime } else { Plan::MayBeKept };
                 reserved.query(statement, parameters, plan).await
             }
-            Way::Borrowed { connect, .. } => connect().query(statement, parameters).await,
+            ReservedConnection::Borrowed { clone_client, .. } => clone_client().query(statement, parameters).await,
         }
     }
 }

@@ -1,4 +1,7 @@
 //! Opens one connection as libpq would: to the first host that suits, with the TLS and the password that apply to it.
+//!
+//! A *target* is a kind of server that the option `target_session_attrs` asks for, such as the primary. A host *suits* if it is of that
+//! kind. A *location* is a server's URL without the password, as messages show it.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -20,7 +23,7 @@ use crate::base::system::{self, libpq};
 use crate::store::builtin::postgres::errors::explain;
 use crate::store::builtin::postgres::schema;
 use crate::store::builtin::postgres::url::parameters::{self, Login};
-use crate::store::builtin::postgres::url::{self, Host, Options, SILENCE, Target};
+use crate::store::builtin::postgres::url::{self, Host, Options, SILENCE_LIMIT, Target};
 use crate::store::shared::net::dial;
 use crate::store::shared::net::server::KnownServer;
 use crate::store::shared::net::tls::{Tls, Verify};
@@ -41,7 +44,12 @@ pub(crate) struct Connector {
 
 impl Connector {
     pub(crate) fn new(options: Options) -> Arc<Self> {
-        let first_host = if options.starts_at_random { Env::system().bits() as usize % options.hosts.len() } else { 0 };
+        let first_host = if options.starts_at_random_host {
+            let random_number = Env::system().bits() as usize;
+            random_number % options.hosts.len()
+        } else {
+            0
+        };
         Arc::new(Self {
             options,
             first_host: AtomicUsize::new(first_host),
@@ -56,6 +64,7 @@ impl Connector {
         self.schema.get_or_init(|| schema.to_owned());
     }
 
+    /// Fails if the session's search path leads to another table for locks than the one that the store [expects](Self::expect_table_in).
     async fn check_table(&self, session: &Session, location: &str) -> Result<()> {
         let Some(ours) = self.schema.get() else { return Ok(()) };
         let rows = session.client.query_typed(schema::TABLES, &[]).await.map_err(|error| explain(location, error))?;
@@ -71,47 +80,57 @@ impl Connector {
     }
 
     /// The time limit for a host: `connect_timeout` to reach it, and the same to log in.
-    pub(crate) fn limit(&self) -> Duration {
-        2 * *self.options.config.get_connect_timeout().unwrap_or(&SILENCE)
+    pub(crate) fn time_limit(&self) -> Duration {
+        2 * *self.options.config.get_connect_timeout().unwrap_or(&SILENCE_LIMIT)
     }
 
-    /// Tries all hosts for the kind of server that the options prefer, and then, if that is of use, for their second choice.
+    /// Opens a connection. The options have one or two targets, the preferred one first, and this tries all hosts for each target in turn.
     pub(crate) fn connect(self: &Arc<Self>) -> BoxFuture<'_, Result<Session>> {
         Box::pin(async move {
             let host_count = self.options.hosts.len();
             // An attempt sets this if its host has answered, but is not the kind of server that was wanted.
-            let has_other_kind = Arc::new(AtomicBool::new(false));
+            let found_wrong_kind = Arc::new(AtomicBool::new(false));
             let mut errors = Vec::new();
             for target in self.options.targets {
                 let first_host = self.first_host.load(Relaxed);
+                // The hosts are tried in a circle, which begins with the one that has last suited.
                 let host_order = (0..host_count).map(|offset| (first_host + offset) % host_count);
-                let attempts = host_order.map(|number| self.try_host(number, *target, &has_other_kind)).collect();
+                // These futures have not started yet. `dial::first` starts them `HEAD_START` apart, and returns the first success.
+                let attempts =
+                    host_order.map(|host_index| self.try_host(host_index, *target, &found_wrong_kind)).collect();
                 match dial::first(&Env::system(), HEAD_START, attempts).await {
                     Ok(session) => return Ok(session),
-                    Err(failed) => errors = failed,
+                    Err(errors_of_hosts) => errors = errors_of_hosts,
                 }
-                // A lasting error, such as a refused login, tells the user more than a connection to the second choice would.
-                let tries_next_target = has_other_kind.load(Relaxed) && errors.iter().all(Error::is_transient);
+                // The next target is only worth trying if some host has answered. And if a host has given a lasting error, such as a
+                // refused login, the user should see that error, and not get a connection to a server of the second choice.
+                let tries_next_target = found_wrong_kind.load(Relaxed) && errors.iter().all(Error::is_transient);
                 if !tries_next_target {
                     break;
                 }
             }
-            Err(self.clearest(errors))
+            Err(self.most_useful_error(errors))
         })
     }
 
-    /// Connects to the host with this number within the time limit. After a success, later connections try that host first.
+    /// Connects to the host at this index of the options within the time limit. After a success, later connections try that host first.
+    ///
+    /// It sets `found_wrong_kind` if the host answers, but is not the `target` kind of server.
     async fn try_host(
         self: &Arc<Self>,
-        number: usize,
+        host_index: usize,
         target: Target,
-        has_other_kind: &Arc<AtomicBool>,
+        found_wrong_kind: &Arc<AtomicBool>,
     ) -> Result<Session> {
-        let location = &self.options.hosts[number].location;
-        let limit = self.limit();
+        let location = &self.options.hosts[host_index].location;
+        let limit = self.time_limit();
         let connector = self.clone();
-        let has_other_kind = has_other_kind.clone();
-        let attempt = async move { connector.reach(&connector.options.hosts[number], target, &has_other_kind).await };
+        let found_wrong_kind = found_wrong_kind.clone();
+        let attempt = async move {
+            connector.try_addresses(&connector.options.hosts[host_index], target, &found_wrong_kind).await
+        };
+        // `KnownServer` remembers how slow this server has been, and extends the limit for a slow one. Its `connect` returns `None`
+        // if the time runs out.
         let in_time = KnownServer::named(location).connect(limit, Box::pin(attempt)).await;
         let Some(result) = in_time else {
             let advice = "Check the host and port, or raise connect_timeout";
@@ -119,30 +138,33 @@ impl Connector {
             return Err(Error::new(ErrorKind::Unavailable, message).because(Cause::Silent));
         };
         let session = result?;
-        self.first_host.store(number, Relaxed);
+        self.first_host.store(host_index, Relaxed);
         Ok(session)
     }
 
-    /// Tries each address of a host, until one leads to the `target` kind of server.
-    async fn reach(&self, host: &Host, target: Target, has_other_kind: &AtomicBool) -> Result<Session> {
+    /// Tries each address of a host, until one leads to the `target` kind of server. It sets `found_wrong_kind` if an address leads to
+    /// another kind.
+    async fn try_addresses(&self, host: &Host, target: Target, found_wrong_kind: &AtomicBool) -> Result<Session> {
         let location = &host.location;
         let try_address = |address| async move {
             let session = self.log_in(host, address).await?;
             let is_wanted = session.is_connected_to(target).await.map_err(|error| explain(location, error))?;
             if !is_wanted {
-                has_other_kind.store(true, Relaxed);
+                found_wrong_kind.store(true, Relaxed);
                 let why = "is not the kind of server that target_session_attrs asks for. Locks need the primary";
                 return Err(Error::new(ErrorKind::Unavailable, format!("{location} {why}")));
             }
             self.check_table(&session, location).await?;
             Ok(session)
         };
+        // These futures have not started yet. `dial::first` starts them `HEAD_START` apart, and returns the first success.
         let attempts = addresses_of(host).await?.into_iter().map(try_address).collect();
-        dial::first(&Env::system(), HEAD_START, attempts).await.map_err(|errors| self.clearest(errors))
+        dial::first(&Env::system(), HEAD_START, attempts).await.map_err(|errors| self.most_useful_error(errors))
     }
 
-    /// The first error that is not transient, or otherwise the first of all.
-    fn clearest(&self, mut errors: Vec<Error>) -> Error {
+    /// Picks the error to report after all attempts have failed: the first one that is not transient, or otherwise the first of all.
+    fn most_useful_error(&self, mut errors: Vec<Error>) -> Error {
+        // Without any error, there was no address to try.
         if errors.is_empty() {
             let message = format!("{} has no address. Correct the host", self.options.location);
             return Error::new(ErrorKind::Unavailable, message);
@@ -151,7 +173,7 @@ impl Connector {
         errors.swap_remove(first_lasting.unwrap_or(0))
     }
 
-    /// Without an address, the host is the folder of a socket.
+    /// Connects to one address of a host, and logs in. If `address` is `None`, the host's name is the folder of a Unix socket.
     async fn log_in(&self, host: &Host, address: Option<IpAddr>) -> Result<Session> {
         let location = &host.location;
         let mut config = self.options.config.clone();
@@ -160,14 +182,16 @@ impl Connector {
             config.hostaddr(address);
         }
         if config.get_user().is_none() {
-            config.user(self.own_user(location).await?);
+            config.user(self.system_user(location).await?);
         }
         match self.add_password(&mut config, host).await {
-            Ok(password_advice) => self.open(config, address, location, &password_advice).await,
-            // No thread could look for a saved password, but the server may need none.
+            Ok(password_advice) => self.try_tls_modes(config, address, location, &password_advice).await,
+            // The options have no password, so `add_password` has tried to read the file of passwords, and could not start a thread for
+            // that. The server may need no password, so the login is tried without one.
             Err(lookup_error) if self.options.password.is_none() => {
                 let no_advice = "";
-                match self.open(config, address, location, no_advice).await {
+                match self.try_tls_modes(config, address, location, no_advice).await {
+                    // The server has refused the login without a password, so the failed lookup is the error to report.
                     Err(error) if error.kind() == ErrorKind::Denied => Err(lookup_error),
                     opened => opened,
                 }
@@ -176,7 +200,8 @@ impl Connector {
         }
     }
 
-    async fn own_user(&self, location: &str) -> Result<&str> {
+    /// The name of the operating system's user that runs this process. It is looked up once.
+    async fn system_user(&self, location: &str) -> Result<&str> {
         if let Some(user) = self.user.get() {
             return Ok(user);
         }
@@ -187,27 +212,30 @@ impl Connector {
         Ok(self.user.get_or_init(|| user))
     }
 
-    /// Tries each mode of TLS. `password_advice` says what to do if the server refuses the password.
-    async fn open(
+    /// Opens the connection, with each mode of TLS that `sslmode` allows, until one works. For example, `sslmode=prefer` tries TLS first,
+    /// and then plain text. `password_advice` goes into the error if the server refuses the password.
+    async fn try_tls_modes(
         &self,
         mut config: Config,
         address: Option<IpAddr>,
         location: &str,
         password_advice: &str,
     ) -> Result<Session> {
-        // Like libpq, this uses no TLS on a Unix socket.
+        // Without an address, the connection uses a Unix socket. Like libpq, this uses no TLS there.
         let modes = if address.is_some() { self.options.ssl_modes } else { &[SslMode::Disable] };
         let mut errors = Vec::new();
         for &mode in modes {
             let config = config.ssl_mode(mode).clone();
             let tls = self.tls(mode).await?;
-            // A socket belongs to the runtime that has opened it, so tenure's thread has to open it.
+            // A socket belongs to the runtime that has opened it, so tenure's own background thread has to open it. The outer `Result`
+            // only says whether that thread could run the future. The inner one is the result of the login.
             let opening = async move { Ok(Session::open(&config, tls).await) };
             let failure = match Executor::Thread.run(opening).await? {
                 Ok(session) => return Ok(session),
                 Err(failure) => failure,
             };
 
+            // This is `Some` if TLS itself has failed, for example because of a certificate.
             let tls_error = self.options.tls.explain(location, &failure);
             let may_try_next_mode = tls_error.is_some() || login_errors::may_depend_on_tls(&failure);
             let attempt =
@@ -216,7 +244,7 @@ impl Connector {
             if !may_try_next_mode {
                 return Err(error);
             }
-            // The caller gets the first error. That of an attempt with TLS says more.
+            // If all modes fail, the caller gets the error at the front. An attempt with TLS has the more useful error, so it goes there.
             if mode == SslMode::Disable {
                 errors.push(error);
             } else {
@@ -236,10 +264,12 @@ impl Connector {
         let Some(path) = &self.options.passfile else { return Ok(how_to_give_password()) };
 
         let user = config.get_user().unwrap_or_default();
+        // In the file of passwords, `localhost` also stands for the default folder of the Unix socket, as in libpq.
         let host_name = if host.name == libpq::default_host() { "localhost" } else { &host.name };
         let login = Login {
             host: host_name.to_owned(),
             port: host.port,
+            // Without `dbname`, the database has the name of the user.
             database: config.get_dbname().unwrap_or(user).to_owned(),
             user: user.to_owned(),
         };
@@ -250,17 +280,19 @@ impl Connector {
                 config.password(password);
                 Ok(format!("Correct the user, or the password in {}", path.display()))
             }
+            // The file has no password for this login. That is no error yet, because the server may need none.
             Err(why) => Ok(format!("{} ({why})", how_to_give_password())),
         }
     }
 
+    /// The TLS connector for one attempt. It fails if other users can use the client's private key.
     async fn tls(&self, mode: SslMode) -> Result<MakeRustlsConnect> {
-        // tokio-postgres wants a connector even for a connection without TLS. This one needs no files.
+        // tokio-postgres wants a connector even for a connection without TLS. The placeholder for that case reads no files.
         let placeholder = Tls { verify: Verify::Nothing, ..Tls::new(url::TLS) };
         let tls = if mode == SslMode::Disable { &placeholder } else { &self.options.tls };
         let mut config = tls.config().await?;
-        config.enable_sni = self.options.sends_name;
-        // Without a file of its own, the private key is in the file of the certificate.
+        config.enable_sni = self.options.sends_sni;
+        // If the options name no file for the private key, the key is in the file of the certificate.
         if let Some(key_file) = tls.key.as_ref().or(tls.cert.as_ref()) {
             refuse_exposed_key(key_file).await?;
         }
@@ -271,6 +303,7 @@ impl Connector {
 /// The addresses to try for a host. The folder of a Unix socket has the single address `None`.
 async fn addresses_of(host: &Host) -> Result<Vec<Option<IpAddr>>> {
     let is_folder = host.name.starts_with('/');
+    // No name has to be resolved for a socket, or if the option `hostaddr` has given the address.
     if host.address.is_some() || is_folder {
         return Ok(vec![host.address]);
     }
@@ -292,6 +325,7 @@ fn how_to_give_password() -> String {
 async fn refuse_exposed_key(key_file: &Path) -> Result<()> {
     let path = key_file.to_owned();
     let metadata = env::unblock(move || Ok(path.metadata())).await?;
+    // `is_private_key` checks the file's permissions. A file whose metadata cannot be read is not refused here.
     let is_exposed = metadata.is_ok_and(|metadata| !system::is_private_key(&metadata));
     if is_exposed {
         let how = "Its owner has to run chmod 600 on it, or chmod 640 if that is root";

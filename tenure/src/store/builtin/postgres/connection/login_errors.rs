@@ -1,4 +1,6 @@
 //! Why a login has failed, and what to do about it.
+//!
+//! The refusal may also come from a *pooler*, which is a proxy such as PgBouncer in front of the server.
 
 use std::error::Error as _;
 
@@ -15,12 +17,15 @@ const NO_CODE: &str = "";
 /// Whether the same login may succeed with TLS if it was without, or the other way round.
 pub(super) fn may_depend_on_tls(failure: &Failure) -> bool {
     if let Some(answer) = failure.as_db_error() {
+        // The server's pg_hba.conf can have different rules for connections with and without TLS.
         let is_refused_by_server = answer.code().code() == sqlstate::INVALID_AUTHORIZATION;
+        // These are the messages of PgBouncer.
         let is_refused_by_pooler = matches!(answer.message(), "SSL required" | "login rejected");
         if is_refused_by_server || is_refused_by_pooler {
             return true;
         }
     }
+    // tokio-postgres shows a failed handshake only in the text of its error.
     failure.to_string().contains("TLS handshake")
 }
 
@@ -35,16 +40,18 @@ pub(super) struct LoginAttempt<'a> {
 }
 
 impl LoginAttempt<'_> {
+    /// Turns the failure of this login into an error that says what has failed, and what to do.
     pub(super) fn explain(self, failure: Failure) -> Error {
         use ErrorKind::{Denied, Invalid, Missing, Unavailable, Unsupported};
         let Self { location, mode, has_certificate, password_advice } = self;
-        // tokio-postgres and PgBouncer tell their reasons apart only by text.
+        // Many reasons share one code, and the errors of tokio-postgres itself have none. So the arms below also look for words in the text.
         let (code, text) = match failure.as_db_error() {
             Some(answer) => (answer.code().code(), answer.message().to_owned()),
             None => (NO_CODE, failure.source().map(ToString::to_string).unwrap_or_default()),
         };
         let has = |words| text.contains(words);
         let (kind, what, advice) = match code {
+            // tokio-postgres itself has given up.
             NO_CODE if has("password missing") => (Denied, "wants a password", password_advice),
             NO_CODE if has("does not support TLS") => {
                 (Unsupported, "has no TLS, but sslmode or PGSSLMODE requires it", "Set ssl = on there")
@@ -55,6 +62,7 @@ impl LoginAttempt<'_> {
             NO_CODE if has("unsupported") => {
                 (Unsupported, "wants a kind of login that tenure lacks", "Allow a password or a certificate")
             }
+            // The server has refused the login.
             sqlstate::INVALID_PASSWORD => (Denied, "refuses this user and password", password_advice),
             sqlstate::INVALID_AUTHORIZATION if has("certificate") && !has_certificate => {
                 (Denied, "wants a client certificate", "Add sslcert=FILE&sslkey=FILE")
@@ -76,10 +84,12 @@ impl LoginAttempt<'_> {
                 "accepts no connections to this database now",
                 "Wait, or see ALLOW_CONNECTIONS of ALTER DATABASE",
             ),
+            // A pooler has refused the login. PgBouncer sends `PROTOCOL_VIOLATION` for all the reasons below.
             sqlstate::PROTOCOL_VIOLATION | sqlstate::INTERNAL_ERROR if is_pooler_full(&text) => {
                 (Unavailable, "is a pooler that accepts no further connection", "Lower pool_size, or raise its limit")
             }
-            // The rest of this text is the server's answer to the pooler, and not about our login.
+            // The pooler's own login has failed, and the text quotes the server's answer to it. This arm must come before the next
+            // ones, which would mistake that answer for a refusal of our login.
             sqlstate::PROTOCOL_VIOLATION if has("server_login_retry") => {
                 (Unavailable, "is a pooler that cannot log in to its server", "See its log")
             }
@@ -102,6 +112,7 @@ impl LoginAttempt<'_> {
                 "is a pooler that refuses an option",
                 "Remove options and PGOPTIONS; schema=NAME names a schema",
             ),
+            // The error is not specific to a login, so it gets the general explanation.
             _ => return explain(location, failure),
         };
         let detail = format!("{code} {text}");

@@ -1,4 +1,6 @@
 //! One open connection.
+//!
+//! A commit is *unconfirmed* if the server has made it, but has stopped waiting for its synchronous standby. The server then sends a warning.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,7 +15,7 @@ use tokio_postgres::{AsyncMessage, Client, Config, Error as Failure, Row, Statem
 use tokio_postgres_rustls::MakeRustlsConnect;
 use tracing::Level;
 
-use super::standby::is_cancelled_wait;
+use super::standby::is_unconfirmed_commit;
 use super::user_connection::typed;
 use crate::base::env::{self, Env, Executor};
 use crate::base::sync::Mutex;
@@ -31,7 +33,7 @@ pub(crate) struct Session {
     pub(crate) tls: MakeRustlsConnect,
     prepared: Mutex<HashMap<String, Statement>>,
     has_lock_timeout: AtomicBool,
-    cancelled_waits: Arc<AtomicU64>,
+    unconfirmed_commits: Arc<AtomicU64>,
 }
 
 /// The task of a connection. It ends by itself once the client is gone and the server has replied. A silent server never replies, so
@@ -57,20 +59,22 @@ impl Drop for SessionTask {
 }
 
 impl Session {
-    /// Connects, and starts the task that reads and writes the socket.
+    /// Connects, and starts the task that reads and writes the socket. That task also passes notifications on, and counts the warnings
+    /// about unconfirmed commits.
     pub(super) async fn open(config: &Config, tls: MakeRustlsConnect) -> Result<Self, Failure> {
         let (client, mut connection) = config.connect(tls.clone()).await?;
         let (notification_sender, notifications) = mpsc::unbounded_channel();
-        let cancelled_waits = Arc::new(AtomicU64::new(0));
-        let cancelled_waits_of_task = cancelled_waits.clone();
+        let unconfirmed_commits = Arc::new(AtomicU64::new(0));
+        let unconfirmed_commits_of_task = unconfirmed_commits.clone();
         let task = Executor::Thread.spawn(async move {
+            // Polling for messages also sends the client's statements and receives their replies.
             while let Some(message) = poll_fn(|context| connection.poll_message(context)).await {
                 match message {
                     Ok(AsyncMessage::Notification(notification)) => {
                         let _ = notification_sender.send(notification.payload().to_owned());
                     }
-                    Ok(AsyncMessage::Notice(notice)) if is_cancelled_wait(&notice) => {
-                        cancelled_waits_of_task.fetch_add(1, Relaxed);
+                    Ok(AsyncMessage::Notice(notice)) if is_unconfirmed_commit(&notice) => {
+                        unconfirmed_commits_of_task.fetch_add(1, Relaxed);
                     }
                     Ok(_) => {}
                     Err(error) => {
@@ -87,13 +91,14 @@ impl Session {
             tls,
             prepared: Mutex::default(),
             has_lock_timeout: AtomicBool::new(false),
-            cancelled_waits,
+            unconfirmed_commits,
         })
     }
 
-    /// How many commits have stopped waiting for a synchronous standby. The warning comes before the commit's reply.
-    pub(crate) fn cancelled_waits(&self) -> u64 {
-        self.cancelled_waits.load(Relaxed)
+    /// How many commits of this connection were unconfirmed. The server's warning comes before its reply to the commit, so the count is
+    /// up to date when that reply arrives.
+    pub(crate) fn unconfirmed_commits(&self) -> u64 {
+        self.unconfirmed_commits.load(Relaxed)
     }
 
     /// Runs a statement whose parameters are text, and keeps it prepared.
@@ -103,19 +108,23 @@ impl Session {
             let values: Vec<_> = parameters.iter().map(|parameter| parameter as &(dyn ToSql + Sync)).collect();
             return self.client.query(prepared, &values).await;
         }
-        // The first run does not wait for the preparation: both are sent at once.
+        // The statement is not prepared yet. In order to save a round trip, it runs unprepared now, and is prepared for its later runs
+        // at the same time.
         let values = typed(parameters);
         let types = vec![Type::TEXT; parameters.len()];
         let (rows, prepared) =
             join(self.client.query_typed(statement, &values), self.client.prepare_typed(statement, &types)).await;
+        // If the preparation has failed, the next run tries it again.
         if let Ok(prepared) = prepared {
             self.prepared.lock().insert(statement.to_owned(), prepared);
         }
         rows
     }
 
-    /// Runs a statement that names a table. Such a statement waits for the table before any of our functions can limit that wait, so
-    /// the session needs a limit of its own.
+    /// Runs a statement, and sets the session's `lock_timeout` first if no earlier call has set it.
+    ///
+    /// Our SQL functions have a `lock_timeout` of their own. But a statement that names a table itself waits for the lock on that table
+    /// before any function runs, so it needs the limit in the session.
     pub(super) async fn query_with_lock_timeout(
         &self,
         statement: &str,
@@ -132,7 +141,7 @@ impl Session {
         rows
     }
 
-    /// Asks the server whether it is of this kind.
+    /// Asks the server whether it is the `target` kind of server, such as a primary.
     pub(super) async fn is_connected_to(&self, target: Target) -> Result<bool, Failure> {
         const IS_READ_ONLY: &str = "SELECT current_setting('transaction_read_only')::boolean";
         const IS_STANDBY: &str = "SELECT pg_is_in_recovery()";
@@ -144,6 +153,7 @@ impl Session {
             Target::Primary => (IS_STANDBY, false),
         };
         let rows = self.client.query_typed(question, &[]).await?;
+        // The result is one row with one boolean.
         Ok(rows.iter().any(|row| row.try_get(0).ok() == Some(expected_answer)))
     }
 }

@@ -5,7 +5,9 @@
 
 use super::user_connection::literal;
 
-/// The statement with a quoted value in the place of each `$1`, `$2` and so on. Text in quotes stays as it is.
+/// The statement with a quoted value in the place of each `$1`, `$2` and so on.
+///
+/// A *token* is such a placeholder, or a whole text in quotes. A quoted text is copied as it is, so a `$1` inside it is not replaced.
 fn with_values(statement: &str, parameters: &[&str]) -> String {
     let mut text = String::new();
     let mut rest = statement;
@@ -29,8 +31,10 @@ fn token_length(text: &str) -> usize {
         let digits = rest.bytes().take_while(u8::is_ascii_digit).count();
         return opening.len() + digits;
     }
+    // `opening` is a quote, and the token ends with the next quote of the same kind.
     match rest.find(opening) {
-        Some(quoted_length) => quoted_length + 2 * opening.len(),
+        Some(length_between_quotes) => length_between_quotes + 2 * opening.len(),
+        // The closing quote is missing.
         None => text.len(),
     }
 }
@@ -42,7 +46,8 @@ fn value_for<'a>(token: &str, parameters: &[&'a str]) -> Option<&'a str> {
     parameters.get(index).copied()
 }
 
-/// The same code for each version. `$sql` makes a query of a `&str`.
+/// Implements our traits for one version of sqlx, whose crates are `$core` and `$postgres`. `$sql` turns a `&str` into what that version
+/// accepts as a query.
 macro_rules! clients {
     ($module:ident, $core:ident, $postgres:ident, $sql:path) => {
         mod $module {
@@ -79,6 +84,7 @@ macro_rules! clients {
                 async fn query(&mut self, statement: &str, parameters: &[&str]) -> Result<Vec<String>, PostgresError> {
                     match self.acquire().await {
                         Ok(mut connection) => PostgresClient::query(&mut *connection, statement, parameters).await,
+                        // The server has refused the login. The conversion keeps the code of that refusal.
                         Err(error @ Error::Database(_)) => Err(error.into()),
                         Err(error) => Err(PostgresError::NotSent(error.into())),
                     }

@@ -11,17 +11,17 @@ use crate::base::env::Env;
 use crate::base::error::{Error, ErrorKind, Result};
 
 /// A condition that is always true. It makes the commit wait for the standbys, and warn if the wait is cancelled.
-pub(super) const WAIT: &str = "(SELECT current_setting('synchronous_standby_names') = '' OR concat(
+pub(super) const WAIT_FOR_STANDBYS: &str = "(SELECT current_setting('synchronous_standby_names') = '' OR concat(
     set_config('client_min_messages', 'warning', true),
     CASE WHEN current_setting('synchronous_commit') IN ('off', 'local') THEN set_config('synchronous_commit', 'on', true) END) <> '')";
 
-/// Goes behind each row of a result: a `!` if the commit is going to wait for a standby.
-pub(super) const MARK: &str = " || CASE WHEN current_setting('synchronous_standby_names') <> ''
+/// SQL that appends the *mark* `!` to each row of a result, if the commit is going to wait for a standby.
+pub(super) const APPEND_MARK: &str = " || CASE WHEN current_setting('synchronous_standby_names') <> ''
     AND current_setting('synchronous_commit') <> 'off' AND txid_current_if_assigned() IS NOT NULL THEN '!' ELSE '' END";
 
 /// Takes a position in the log. An empty text means the present end of the log. Returns that position if too few standbys have it, and
 /// otherwise no row. A user without `pg_read_all_stats` only sees that a standby is connected.
-pub(super) const LACKING: &str = "
+pub(super) const UNCONFIRMED_POSITION: &str = "
     SELECT wanted::text FROM coalesce(nullif($1, '')::pg_lsn, pg_current_wal_flush_lsn()) wanted,
         current_setting('synchronous_standby_names') names
     WHERE names <> '' AND coalesce(substring(names FROM '(?i)^ *(?:any|first)? *([0-9]+) *[(]')::int, 1) > (
@@ -31,8 +31,12 @@ pub(super) const LACKING: &str = "
 /// The pauses, in milliseconds, in which the standbys may catch up with what others have written since the commit.
 const PAUSES: [u64; 8] = [1, 2, 4, 8, 16, 64, 128, 512];
 
-/// Removes the [`MARK`] from the rows. If it was there, waits until the standbys have all that was committed. `ask` runs
-/// [`LACKING`] with a position.
+/// Returns the rows of a write once the standbys have that write, and fails if they do not get it in time.
+///
+/// Only a write whose rows end with the [mark](APPEND_MARK) `!` needs this check. The rows are returned without the mark.
+///
+/// `ask` runs [`UNCONFIRMED_POSITION`] for a position in the server's write-ahead log. Its result is that position if the standbys
+/// still lack it, and empty if they have it.
 pub(super) async fn confirm<F>(location: &str, mut rows: Vec<String>, ask: impl Fn(String) -> F) -> Result<Vec<String>>
 where
     F: Future<Output = Result<Vec<String>>>,
@@ -47,23 +51,28 @@ where
     if !is_marked {
         return Ok(rows);
     }
-    // The first question has no position, so it is about the present end of the log. The later ones ask for that same position.
+    // An empty position means the present end of the log, which is behind our write. The first answer names that position, and the
+    // later questions ask for it again.
     let mut position = String::new();
     for pause in PAUSES {
         let mut lacking = match ask(position).await {
             Ok(lacking) => lacking,
-            // The write was made, so no error may say that nothing has changed.
+            // The write was made, so the error must not say that nothing has changed. `NoReply` says that the outcome is unknown.
             Err(error) => return Err(Error::with_source(ErrorKind::NoReply, unconfirmed(location).to_string(), error)),
         };
-        let Some(lacking_position) = lacking.pop() else { return Ok(rows) };
+        let Some(lacking_position) = lacking.pop() else {
+            // The standbys have caught up.
+            return Ok(rows);
+        };
         position = lacking_position;
         Env::system().sleep(Duration::from_millis(pause)).await;
     }
     Err(unconfirmed(location))
 }
 
-/// Whether this is the warning of a cancelled wait. Its text depends on the server's language.
-pub(super) fn is_cancelled_wait(notice: &DbError) -> bool {
+/// Whether this is the warning that a commit has stopped waiting for a standby. The warning's text depends on the server's language, so
+/// this looks at the name of the server's function that has sent it.
+pub(super) fn is_unconfirmed_commit(notice: &DbError) -> bool {
     notice.routine() == Some("SyncRepWaitForLSN")
 }
 

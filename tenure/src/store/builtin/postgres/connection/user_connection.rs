@@ -47,23 +47,25 @@ pub enum PostgresError {
 }
 
 impl PostgresError {
-    /// The error of this crate. `location` is the server, as messages name it.
+    /// Turns this into an error of this crate. `location` is the server, as messages name it.
     pub(crate) fn explain(self, location: &str) -> Error {
         match self {
             Self::NotSent(error) => match error.downcast::<Error>() {
-                // Our own connections have explained it already.
+                // The error comes from tenure's own pool, so it already has its explanation.
                 Ok(ours) => *ours,
                 Err(error) => {
                     let message = format!("{location} has no connection: {error}");
                     Error::with_source(ErrorKind::Unavailable, message, error)
                 }
             },
-            // With these codes, the server may have carried out the statement all the same.
+            // The code says that the connection has failed or the server is shutting down. The server may have carried out the
+            // statement, so this counts as a missing reply.
             Self::Refused { code, message } if is_away(&code) => {
                 Self::NoReply(format!("{code} {message}").into()).explain(location)
             }
             Self::Refused { code, message } => refused(location, &code, &message),
             Self::NoReply(error) => match error.downcast_ref::<Error>() {
+                // Here too, an error from tenure's own pool already has its explanation.
                 Some(ours) if ours.kind() == ErrorKind::NoReply => ours.clone(),
                 _ => {
                     let message = format!("{location} sent no reply: {error}. The statement may have been carried out");

@@ -1,4 +1,7 @@
 //! Carries out operations, and reads their answers.
+//!
+//! The server has two ways to carry out an operation. The *fast* SQL functions only serve a lock with a lone exclusive holder. The *rule*,
+//! which is the SQL function `tenure_apply`, serves any lock. A database with an old migration lacks the rule.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,10 +18,10 @@ use crate::record::{Op, Outcome, Refusal, Reply, Role};
 use crate::store::builtin::postgres::Inner;
 use crate::store::builtin::postgres::errors::{damaged, unexpected};
 
-/// This answer asks the client to call the rule, `tenure_apply`, after a pause. It has two senders:
+/// This answer says that the operation is not done, and asks the client to call the rule after a pause. It comes in two cases:
 ///
-/// * the fast functions of a migration that has added the rule since the store last looked,
-/// * the rule of an earlier migration, which *yields* to a client that applies the rule itself.
+/// * A migration has added the rule since the store last looked, so the statement has only called a fast function.
+/// * The rule is that of an earlier migration, and *yields*: it lets a client go first that applies the rule itself.
 const LATER: &str = "later";
 /// The pauses after each [`LATER`], in milliseconds.
 const PAUSES: [u64; 7] = [2, 4, 8, 16, 32, 64, 128];
@@ -30,11 +33,13 @@ pub(crate) async fn one(store: &Arc<Inner>, key: &Key, op: &Op) -> Result<Reply>
     finish(store, key, op, answer.await?).await
 }
 
+/// Carries out several operations at once, and returns their replies in the same order.
 pub(crate) async fn many(store: &Arc<Inner>, ops: &[(Key, Op)]) -> Vec<Result<Reply>> {
     if let Err(error) = check_usable(store) {
         return vec![Err(error); ops.len()];
     }
     let operations = ops.iter().map(|(key, op)| Operation::new(store, key, op)).collect();
+    // This queues all operations, so that they can share statements. It returns a future for each answer.
     let answers = join::send(store, operations);
     let mut replies = Vec::with_capacity(ops.len());
     for ((key, op), answer) in ops.iter().zip(answers) {
@@ -43,23 +48,27 @@ pub(crate) async fn many(store: &Arc<Inner>, ops: &[(Key, Op)]) -> Vec<Result<Re
     join_all(replies).await
 }
 
-/// Fails in the child of a fork, and while the table lacks its key or is hidden by another one.
+/// Fails in the child of a fork. It also fails while the table for locks lacks its primary key, or another such table comes before it
+/// in the search path.
 fn check_usable(store: &Inner) -> Result<()> {
     store.database.process.check()?;
     store.upkeep.has_rule()?;
     Ok(())
 }
 
-/// Turns the server's first answer into the reply. If the operation is not done yet, this takes further statements.
+/// Turns the server's first answer to an operation into the reply. If the operation is not done yet, this sends further statements.
+///
+/// The answer is that of a fast function, or [`LATER`], or that of the rule.
 async fn finish(store: &Arc<Inner>, key: &Key, op: &Op, mut answer: String) -> Result<Reply> {
-    // A fast function answers with `t` or `f` for whether the operation is done, and the lock's row.
-    let is_row = answer.starts_with(['t', 'f']);
-    if is_row {
+    // Only the answer of a fast function begins with `t` (done) or `f` (not done). The lock's row follows.
+    let is_from_fast_function = answer.starts_with(['t', 'f']);
+    if is_from_fast_function {
         let row = Answer::parse(&answer)?;
         if !row.done {
-            // The database has no rule, or the statement would have called it.
+            // The statement would have called the rule if the database had one. So the client has to apply the rule itself.
             return Box::pin(legacy::apply(store, key, op, row)).await;
         }
+        // A fast function only succeeds for a lone holder. So a release has ended a hold, and nobody waits behind a grant or a renewal.
         let outcome = match op {
             Op::Release(_) => Outcome::NotHeld { was: Role::Holder },
             Op::Acquire(_) | Op::Renew(_) => Outcome::Held { fence: row.fence, until: row.until, waiting: 0 },
@@ -67,22 +76,25 @@ async fn finish(store: &Arc<Inner>, key: &Key, op: &Op, mut answer: String) -> R
         return Ok(Reply { outcome, now: row.now });
     }
 
+    // While the answer is `later`, the client pauses and calls the rule. On the last try, the rule must not yield again.
     for (position, pause) in PAUSES.into_iter().enumerate() {
         if answer != LATER {
             break;
         }
         Env::system().sleep(Duration::from_millis(pause)).await;
         let is_last_try = position == PAUSES.len() - 1;
-        let request = Operation::new(store, key, op).request(RuleFlags { is_alone: true, may_yield: !is_last_try });
-        answer = store.database.write_one(legacy::class_of(op), APPLY, &[&request]).await?;
+        let argument =
+            Operation::new(store, key, op).rule_argument(RuleFlags { is_alone: true, may_yield: !is_last_try });
+        answer = store.database.write_one(legacy::class_of(op), APPLY, &[&argument]).await?;
     }
+    // The rule answers with this word if it cannot read the lock's row.
     if answer == "damaged" {
         return Err(damaged(key));
     }
     parse_reply(&answer).ok_or_else(|| unexpected(&answer))
 }
 
-/// Reads an answer of the rule: the server's clock, and then the words of the outcome.
+/// Reads an answer of the rule: the server's time, and then the words of the outcome. All times are in microseconds.
 fn parse_reply(answer: &str) -> Option<Reply> {
     let words: Vec<&str> = answer.split(' ').collect();
     let (now, outcome_words) = words.split_first()?;
@@ -90,8 +102,8 @@ fn parse_reply(answer: &str) -> Option<Reply> {
         ["held", fence, until, waiting] => {
             Outcome::Held { fence: fence.parse().ok()?, until: until.parse().ok()?, waiting: waiting.parse().ok()? }
         }
-        ["busy", ahead, time] => {
-            Outcome::Busy { ahead: ahead.parse().ok()?, retry_in: Duration::from_micros(time.parse().ok()?) }
+        ["busy", ahead, retry_in] => {
+            Outcome::Busy { ahead: ahead.parse().ok()?, retry_in: Duration::from_micros(retry_in.parse().ok()?) }
         }
         ["not_held", "holder"] => Outcome::NotHeld { was: Role::Holder },
         ["not_held", "waiter"] => Outcome::NotHeld { was: Role::Waiter },

@@ -7,9 +7,13 @@
 //!
 //! A row is *kept* while another transaction has locked it.
 //!
-//! Operations wait in *lines*: one for renewals, one for other operations, and one for each lock whose row has to be waited for. A
-//! line sends its next statement at once, unless that statement would be tiny beside those under way. So about eight statements of
-//! similar size are under way, however far away the server is.
+//! A *line* is a queue in this process, in which operations wait until a statement takes them to the server. There is one line for
+//! renewals and one for other operations. Their *joined* statements serve many locks, and skip kept rows. And there is a *line of a lock*
+//! for each lock whose row has to be waited for.
+//!
+//! A statement is *under way* from the moment at which it begins to wait for a connection. It is *overdue* if it takes so long that its
+//! line stops counting it. A line sends its next statement at once, unless that statement would be tiny beside those under way. So
+//! about eight statements of similar size are under way, however far away the server is.
 //!
 //! An operation goes directly to the line of its lock if the store has nothing else to do. An operation other than a renewal also
 //! goes there if that line already exists.
@@ -29,7 +33,7 @@ use crate::base::env::{self, Env, Executor, Moment};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::sync::{Mutex, MutexGuard};
 use crate::store::builtin::postgres::Inner;
-use crate::store::builtin::postgres::connection::pool::{Class, ROW_WAIT, SUSPECT};
+use crate::store::builtin::postgres::connection::pool::{ROW_WAIT, SUSPECT_AFTER, StatementClass};
 
 /// The most operations in a statement. Their rows stay locked until it ends.
 const MAX_OPERATIONS: usize = 128;
@@ -41,7 +45,7 @@ const MAX_OVERDUE_RENEWALS: usize = 32 * MAX_OPERATIONS;
 /// A line aims at so many statements of similar size under way.
 const PARALLEL_STATEMENTS: usize = 8;
 /// So many operations on one lock get a line of their own. They would delay the other locks in their statement.
-const CROWD: usize = 8;
+const OPERATIONS_FOR_OWN_LINE: usize = 8;
 
 /// The lines that have operations waiting or under way.
 pub(crate) struct Lines {
@@ -50,7 +54,7 @@ pub(crate) struct Lines {
     statements_per_lock: usize,
     /// Each statement that may wait for a row needs a permit. So those statements leave one connection to renewals, and one to
     /// other locks.
-    row_waits: Semaphore,
+    row_wait_permits: Semaphore,
     /// The joined statements of renewals that are under way.
     sent_renewals: Mutex<Vec<SentRenewals>>,
 }
@@ -85,8 +89,9 @@ struct Waiting {
 type Caller = oneshot::Sender<Result<String>>;
 
 struct Statement {
+    /// A random number that identifies the statement.
     number: u128,
-    begun: Moment,
+    begun_at: Moment,
     /// How many operations it has. This is zero only while the statement waits for a connection. With the connection, it takes the
     /// operations that have come meanwhile.
     operations: usize,
@@ -122,16 +127,19 @@ struct Sending {
 
 impl Lines {
     pub(crate) fn new(pool_size: usize) -> Self {
+        // Statements that wait for a row leave two connections free: one for renewals, and one for other locks.
         let connections_for_row_waits = pool_size.saturating_sub(2).max(1);
         Self {
             lines: Mutex::default(),
+            // In a small pool, a single lock must not take more than one connection.
             statements_per_lock: if pool_size > 4 { 2 } else { 1 },
-            row_waits: Semaphore::new(connections_for_row_waits),
+            row_wait_permits: Semaphore::new(connections_for_row_waits),
             sent_renewals: Mutex::default(),
         }
     }
 
-    /// Notes the renewals of a statement, and finds those of them that a slow statement has under way already.
+    /// Records that a statement is about to renew these holds. The result also says which of them an earlier statement is still renewing,
+    /// if that statement is slow.
     fn begin_renewals(&self, operations: &[Operation]) -> Renewals {
         let holds: Arc<HashSet<HoldId>> = Arc::new(operations.iter().map(HoldId::of).collect());
 
@@ -142,7 +150,8 @@ impl Lines {
 
         let mut repeated = HashSet::new();
         for earlier in sent_renewals.iter() {
-            let is_slow = now - earlier.sent_at > 2 * SUSPECT;
+            // A statement is slow after twice the time that makes it overdue. The one that was just added is never slow.
+            let is_slow = now - earlier.sent_at > 2 * SUSPECT_AFTER;
             if is_slow && let Some(earlier_holds) = earlier.holds.upgrade() {
                 repeated.extend(earlier_holds.intersection(&holds).cloned());
             }
@@ -155,7 +164,8 @@ impl Lines {
     }
 }
 
-/// Queues operations, and returns a future for each answer. An operation is not sent if its future is dropped before.
+/// Puts each operation into a line, starts the statements that are due, and returns a future for each answer. If such a future is dropped
+/// while its operation still waits in the line, the operation is not sent.
 pub(super) fn send(
     store: &Arc<Inner>,
     operations: Vec<Operation>,
@@ -167,13 +177,15 @@ pub(super) fn send(
     for operation in operations {
         let line_of_lock = LineId::of_lock(store, &operation);
         let line_id = if is_only_work {
+            // There is nothing to join the operation with, and the line of its lock has the cheaper statement.
             line_of_lock
         } else if operation.is_renewal {
-            line_of_lock.with_kind(Kind::Renewals)
+            line_of_lock.in_same_runtime(Kind::Renewals)
         } else if lines.contains_key(&line_of_lock) {
+            // Other operations on this lock already have their own line, so this one goes behind them.
             line_of_lock
         } else {
-            line_of_lock.with_kind(Kind::Others)
+            line_of_lock.in_same_runtime(Kind::Others)
         };
         let (reply_to, answer) = oneshot::channel();
         let line = lines.entry(line_id.clone()).or_default();
@@ -207,7 +219,7 @@ fn advance(store: &Arc<Inner>, line_id: &LineId) {
     let Some(line) = lines.get_mut(line_id) else { return };
     let now = env.now();
     // An overdue statement must not hold up the line: its connection may be dead, or its runtime may not be running.
-    line.under_way.retain(|statement| now - statement.begun < line_id.longest_delay());
+    line.under_way.retain(|statement| now - statement.begun_at < line_id.overdue_after());
     if line.waiting.is_empty() && line.under_way.is_empty() {
         lines.remove(line_id);
         return;
@@ -217,6 +229,7 @@ fn advance(store: &Arc<Inner>, line_id: &LineId) {
         return;
     }
     let is_due = match line_id.kind {
+        // Each statement of this line takes a connection while it waits for the row, so their number is limited.
         Kind::Lock(_) => line.under_way.len() < store.lines.statements_per_lock,
         Kind::Renewals | Kind::Others => line.waiting.len() >= line.smallest_next_statement(),
     };
@@ -225,47 +238,56 @@ fn advance(store: &Arc<Inner>, line_id: &LineId) {
     }
 
     let has_renewal = line.waiting.iter().any(|waiting| waiting.operation.is_renewal);
+    // A random number identifies the statement.
     let number = env.bits();
-    line.under_way.push(Statement { number, begun: now, operations: 0 });
+    // The statement has no operations yet. It takes them from the line when it has got its connection.
+    line.under_way.push(Statement { number, begun_at: now, operations: 0 });
     drop(lines);
     let sending = Sending { store: store.clone(), line_id: line_id.clone(), number };
-    store.database.start(run(sending, has_renewal));
+    store.database.start(run_statement(sending, has_renewal));
 }
 
-/// The task of one statement.
-async fn run(sending: Sending, has_renewal: bool) {
-    let longest_delay = sending.line_id.longest_delay();
-    let mut exchange = pin!(exchange(&sending, has_renewal));
-    let in_time = Env::system().timeout(longest_delay, &mut exchange).await;
+/// The task of one statement. The line may begin its next statement when this one has ended, or earlier if this one is overdue.
+async fn run_statement(sending: Sending, has_renewal: bool) {
+    let overdue_after = sending.line_id.overdue_after();
+    let mut work = pin!(send_and_reply(&sending, has_renewal));
+    let in_time = Env::system().timeout(overdue_after, &mut work).await;
     if in_time.is_none() {
-        // The line moves on, but the callers of this statement still get its late answer.
-        sending.make_way();
-        exchange.await;
+        // The statement is overdue. The line moves on, but the callers of this statement still get its late answer.
+        sending.leave_line_and_start_next();
+        work.await;
     }
-    sending.make_way();
+    // It does no harm if the statement has already left the line.
+    sending.leave_line_and_start_next();
 }
 
-/// Waits for a connection, sends the operations that wait in the line by then, and passes the answers on to their callers.
-async fn exchange(sending: &Sending, has_renewal: bool) {
+/// Waits for a connection, sends the operations that wait in the line by then, and passes the answers on to their callers. Operations that
+/// a joined statement leaves undone move to the lines of their locks.
+async fn send_and_reply(sending: &Sending, has_renewal: bool) {
     let Sending { store, line_id, .. } = sending;
-    let may_wait = line_id.may_wait_for_row();
-    let permit = if may_wait { store.lines.row_waits.acquire().await.ok() } else { None };
+    let may_wait_for_row = line_id.may_wait_for_row();
+    // The permits limit how many connections wait for rows at once. The semaphore is never closed.
+    let permit = if may_wait_for_row { store.lines.row_wait_permits.acquire().await.ok() } else { None };
     let reserved = tokio::select! {
         biased;
-        reserved = store.database.reserve(Class { is_renewal: has_renewal, may_wait }) => reserved,
-        // The statement has to stop waiting, because the pool would go on connecting for it, even after the client has closed.
+        reserved = store.database.reserve(StatementClass { is_renewal: has_renewal, may_wait: may_wait_for_row }) => reserved,
+        // All callers in the line have gone. The statement gives up, because the pool would otherwise go on connecting for it, even
+        // after the client has closed.
         () = sending.until_no_caller_waits() => return,
     };
 
     let mut taken = sending.take_operations();
-    if !may_wait {
-        let crowds = take_crowds(&mut taken);
-        move_to_their_locks(store, crowds);
+    if !may_wait_for_row {
+        // Many operations on one lock would delay the other locks in this statement, so they move to the line of their lock.
+        let of_busy_locks = take_those_of_busy_locks(&mut taken);
+        move_to_lines_of_their_locks(store, of_busy_locks);
     }
     let (operations, mut callers): (Vec<Operation>, Vec<Caller>) =
         taken.into_iter().map(|waiting| (waiting.operation, waiting.reply_to)).unzip();
+    // If operations are left in the line, they may need the next statement.
     advance(store, line_id);
 
+    // If no connection could be got, the operations that this statement has taken fail with that error.
     let reservation = match reserved {
         Ok(reservation) => reservation,
         Err(error) => {
@@ -275,35 +297,39 @@ async fn exchange(sending: &Sending, has_renewal: bool) {
             return;
         }
     };
+    // While `renewals` lives, later statements can see that these holds are being renewed.
     let renewals = match line_id.kind {
         Kind::Renewals => Some(store.lines.begin_renewals(&operations)),
         Kind::Others | Kind::Lock(_) => None,
     };
     let answers = tokio::select! {
         biased;
+        // Nobody waits for the answers any more.
         () = until_all_have_gone(&mut callers) => return,
-        answers = statement::run(store, reservation, &operations, may_wait) => answers,
+        answers = statement::run(store, reservation, &operations, may_wait_for_row) => answers,
+        // This arm never completes. It only returns the permit early if the statement hangs.
         never = return_permit_when_overdue(permit) => match never {},
     };
 
-    // A lone caller sends its next operation as soon as it has the reply. If the store looks busy then, that operation gets the
-    // joined statement, which the server has to plan each time. So this statement leaves the line before it replies.
+    // A statement with a single operation leaves the line before it replies, because its caller may send the next operation at once.
+    // If the line still existed then, the store would look busy. That operation might then go into a joined statement, which costs
+    // more, because the server has to plan it each time.
     if operations.len() == 1 {
-        sending.make_way();
+        sending.leave_line_and_start_next();
     }
     let undone = reply(line_id, operations, callers, answers, renewals.as_ref());
-    move_to_their_locks(store, undone);
+    move_to_lines_of_their_locks(store, undone);
 }
 
-/// Takes out the operations of each lock that has a [crowd](CROWD) of them. `operations` must be sorted by lock.
-fn take_crowds(operations: &mut Vec<Waiting>) -> Vec<Waiting> {
-    let mut crowded_locks = Vec::new();
+/// Takes out the operations of each *busy* lock, which has at least [`OPERATIONS_FOR_OWN_LINE`] of them. `operations` must be sorted by lock.
+fn take_those_of_busy_locks(operations: &mut Vec<Waiting>) -> Vec<Waiting> {
+    let mut busy_locks = Vec::new();
     for of_one_lock in operations.chunk_by(|one, next| one.operation.name == next.operation.name) {
-        if of_one_lock.len() >= CROWD {
-            crowded_locks.push(of_one_lock[0].operation.name.clone());
+        if of_one_lock.len() >= OPERATIONS_FOR_OWN_LINE {
+            busy_locks.push(of_one_lock[0].operation.name.clone());
         }
     }
-    operations.extract_if(.., |waiting| crowded_locks.contains(&waiting.operation.name)).collect()
+    operations.extract_if(.., |waiting| busy_locks.contains(&waiting.operation.name)).collect()
 }
 
 async fn until_all_have_gone(callers: &mut [Caller]) {
@@ -316,13 +342,16 @@ async fn until_all_have_gone(callers: &mut [Caller]) {
 /// The future never completes. Dropping it also returns the permit.
 async fn return_permit_when_overdue(permit: Option<SemaphorePermit<'_>>) -> Infallible {
     if let Some(permit) = permit {
-        Env::system().sleep(ROW_WAIT + SUSPECT).await;
+        Env::system().sleep(ROW_WAIT + SUSPECT_AFTER).await;
         drop(permit);
     }
     std::future::pending().await
 }
 
-/// Gives each caller its answer. Returns the operations that have to be sent again, in the lines of their locks.
+/// Gives each caller its answer, except for the operations that a joined statement has left undone. It returns those, and they have to be
+/// sent again from the lines of their locks.
+///
+/// `answers` has one answer for each operation, or the error of the whole statement. Only a statement of renewals has `renewals`.
 fn reply(
     line_id: &LineId,
     operations: Vec<Operation>,
@@ -334,27 +363,30 @@ fn reply(
     let mut undone = Vec::new();
     for (operation, reply_to) in operations.into_iter().zip(callers) {
         let answer = match &mut answers {
+            // A missing answer counts as an empty text, which the caller reports as an unexpected answer.
             Ok(answers) => Ok(answers.next().unwrap_or_default()),
             Err(error) => Err(error.clone()),
         };
-        // An operation that was sent from the line of its lock is not sent again.
+        // The line of a lock is the last resort, so the answer of its statement is final.
         if line_id.may_wait_for_row() {
             let _ = reply_to.send(answer);
             continue;
         }
         match answer {
+            // The statement has skipped this operation, because its row is kept.
             Ok(text) if text == KEPT => {
                 let is_repeated = renewals.is_some_and(|renewals| renewals.repeated.contains(&HoldId::of(&operation)));
                 if is_repeated {
-                    // The earlier attempt of this renewal keeps the row. In the lines of their locks, such renewals would cost a
-                    // slow commit each.
+                    // Our own earlier renewal of this hold keeps the row, because its commit is slow. This renewal fails, because in
+                    // the line of its lock it would cost one more slow commit.
                     let error = Error::new(ErrorKind::Unavailable, "the store is slow to commit the last renewal");
                     let _ = reply_to.send(Err(error));
                 } else {
                     undone.push(Waiting { operation, reply_to });
                 }
             }
-            // The server has refused the statement, so it has done nothing. Another lock in the statement may be the cause.
+            // An error that is not ambiguous means that the statement has done nothing. Another lock in the statement may be the
+            // cause, so the operation tries again without the others.
             Err(error) if !error.is_ambiguous() => undone.push(Waiting { operation, reply_to }),
             answer => {
                 let _ = reply_to.send(answer);
@@ -364,8 +396,8 @@ fn reply(
     undone
 }
 
-/// Puts each operation into the line of its lock.
-fn move_to_their_locks(store: &Arc<Inner>, operations: Vec<Waiting>) {
+/// Puts each operation into the line of its lock, and starts the statements of those lines that are due.
+fn move_to_lines_of_their_locks(store: &Arc<Inner>, operations: Vec<Waiting>) {
     let mut line_ids = Vec::with_capacity(operations.len());
     for waiting in operations {
         let line_id = LineId::of_lock(store, &waiting.operation);
@@ -450,19 +482,22 @@ impl SentRenewals {
 }
 
 impl Sending {
-    /// Takes the operations of this statement from the line, and sorts them by lock.
+    /// Takes the operations of this statement from the line, and sorts them by lock. It also records their number in the line, which shows
+    /// that this statement no longer waits for a connection.
     fn take_operations(&self) -> Vec<Waiting> {
         let mut lines = self.store.lines.lock();
         let Some(line) = lines.get_mut(&self.line_id) else { return Vec::new() };
+        // The line has forgotten this statement if it is overdue.
         let is_overdue = line.statement_under_way(self.number).is_none();
         let most = match self.line_id.kind {
             Kind::Lock(_) => MAX_OPERATIONS_OF_ONE_LOCK,
+            // The connection was slow to come, and the next one may come too late for any renewals that are left behind.
             Kind::Renewals if is_overdue => MAX_OVERDUE_RENEWALS,
             Kind::Renewals | Kind::Others => MAX_OPERATIONS,
         };
         let mut taken = line.take_waiting(most);
         if let Some(statement) = line.statement_under_way(self.number) {
-            // Zero would mean that the statement still waits for a connection.
+            // The count is at least one, because zero would mean that the statement still waits for a connection.
             statement.operations = taken.len().max(1);
         }
         drop(lines);
@@ -472,13 +507,14 @@ impl Sending {
         taken
     }
 
+    /// Completes when no operation in the line has a caller any more. It checks that at intervals.
     async fn until_no_caller_waits(&self) {
         loop {
             let has_caller = self.look_for_caller();
             if !has_caller {
                 return;
             }
-            Env::system().sleep(SUSPECT).await;
+            Env::system().sleep(SUSPECT_AFTER).await;
         }
     }
 
@@ -491,7 +527,7 @@ impl Sending {
     }
 
     /// Stops counting as under way, and lets the line begin its next statement.
-    fn make_way(&self) {
+    fn leave_line_and_start_next(&self) {
         self.leave_line();
         advance(&self.store, &self.line_id);
     }
@@ -519,8 +555,8 @@ impl LineId {
         Self { kind: Kind::Lock(operation.name.clone()), runtime }
     }
 
-    /// Another line of the same runtime.
-    fn with_kind(self, kind: Kind) -> Self {
+    /// The line of that kind which belongs to the same runtime as this line.
+    fn in_same_runtime(self, kind: Kind) -> Self {
         Self { kind, runtime: self.runtime }
     }
 
@@ -530,7 +566,7 @@ impl LineId {
     }
 
     /// For how long a statement of this line holds up the next ones at most. After that time, it is *overdue*.
-    fn longest_delay(&self) -> Duration {
-        if self.may_wait_for_row() { ROW_WAIT } else { SUSPECT }
+    fn overdue_after(&self) -> Duration {
+        if self.may_wait_for_row() { ROW_WAIT } else { SUSPECT_AFTER }
     }
 }

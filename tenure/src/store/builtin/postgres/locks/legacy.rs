@@ -1,18 +1,21 @@
-//! Locks in a database whose migration is older than the rule in SQL. The client applies the rule itself, and replaces
-//! the row if the row is still the same.
+//! Locks in a database with an old migration, which lacks the rule in SQL. The *rule* decides how an operation changes a lock's *record*
+//! of holders and waiters. Here the client applies the rule itself, and replaces the lock's row if the row is still the same.
 //!
 //! It is safe beside all other clients of such a database, but a distant client may have to try many times.
+//!
+//! A *verified transaction* is a transaction of a program that keeps the lock until it ends. The record does not show it, but it has locked
+//! the row, so the server refuses writes. An *inbox* is the channel on which a client gets notifications. A client without one polls.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::row::{Answer, encode, holder_data, to_hex};
+use super::row::{Answer, holder_data, name_in_table, to_hex};
 use super::verify::{TRANSACTION, transaction_as_holder};
 use crate::base::env::Env;
 use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::record::{Entry, Micros, Notification, Op, Outcome, Permits, Record, Reply, RequestId};
-use crate::store::builtin::postgres::connection::pool::Class;
+use crate::store::builtin::postgres::connection::pool::StatementClass;
 use crate::store::builtin::postgres::{Inner, notifications};
 
 /// After a later migration, this statement fails until the store has noticed the migration.
@@ -20,79 +23,88 @@ const READ_AGAIN: &str = "SELECT @tenure_read($1)";
 const REPLACE: &str = "SELECT @tenure_replace($1, $2::bigint, $3::bigint, $4::bigint, nullif($5, ''), nullif($6, '')::bytea, \
                        $7::boolean, $8::json)";
 
-/// How long a task waits for its turn. The connection of the task before it may hang.
-const LONGEST_TURN: Duration = Duration::from_secs(1);
+/// How long a task waits for one of the [`RowMutexes`]. The task that has the mutex may hang on its connection.
+const LONGEST_WAIT_FOR_MUTEX: Duration = Duration::from_secs(1);
 /// While a verified transaction keeps a request out, the request asks again after this time, because nobody sends a notification when
 /// a transaction ends.
 const TRANSACTION_POLL: Micros = 20_000;
 /// If the server refuses so many writes while the row stays the same, a verified transaction has locked the row. Fewer refusals do
 /// not show that, because another client also locks the row for a moment.
-const REFUSALS: u32 = 4;
+const REFUSALS_THAT_SHOW_TRANSACTION: u32 = 4;
 
 /// The tasks of this process change a row one after another, so that they do not make each other try again. Several locks share
 /// each mutex.
-pub(crate) struct Turns([tokio::sync::Mutex<()>; 64]);
+pub(crate) struct RowMutexes([tokio::sync::Mutex<()>; 64]);
 
-impl Turns {
+impl RowMutexes {
     pub(crate) fn new() -> Self {
         Self(std::array::from_fn(|_| tokio::sync::Mutex::new(())))
     }
 
-    fn of(&self, name: &str) -> &tokio::sync::Mutex<()> {
+    fn for_lock(&self, name: &str) -> &tokio::sync::Mutex<()> {
         let hash: usize = name.bytes().map(usize::from).sum();
         &self.0[hash % self.0.len()]
     }
 }
 
-pub(super) fn class_of(op: &Op) -> Class {
-    Class { is_renewal: matches!(op, Op::Renew(_)), ..Class::SLOW }
+pub(super) fn class_of(op: &Op) -> StatementClass {
+    StatementClass { is_renewal: matches!(op, Op::Renew(_)), ..StatementClass::SLOW }
 }
 
-/// Carries out an operation on a row that was read, and on the newer one if it has changed meanwhile.
+/// Carries out an operation, starting from the `row` that the server has last returned. It first takes this process's mutex for that
+/// row. The work runs in a task, so that a caller that is no longer polled does not keep the mutex.
 pub(super) async fn apply(store: &Arc<Inner>, key: &Key, op: &Op, mut row: Answer) -> Result<Reply> {
     let work = {
         let store = store.clone();
         let key = key.clone();
         let op = op.clone();
         async move {
-            let turn = store.turns.of(key.as_str());
-            let _turn_guard = match turn.try_lock() {
+            let mutex = store.row_mutexes.for_lock(key.as_str());
+            let _guard = match mutex.try_lock() {
                 Ok(guard) => Some(guard),
                 Err(_) => {
-                    let guard = Env::system().timeout(LONGEST_TURN, turn.lock()).await;
-                    // The task that had the turn may have changed the row.
-                    let text = store.database.query_one(class_of(&op), READ_AGAIN, &[&encode(&key)]).await?;
+                    // If the time runs out, the task goes on without the mutex. That is safe, because the server checks each write.
+                    let guard = Env::system().timeout(LONGEST_WAIT_FOR_MUTEX, mutex.lock()).await;
+                    // The task that had the mutex may have changed the row.
+                    let text = store.database.query_one(class_of(&op), READ_AGAIN, &[&name_in_table(&key)]).await?;
                     row = Answer::parse(&text)?;
                     guard
                 }
             };
-            replace(&store, &key, &op, row).await
+            apply_and_write(&store, &key, &op, row).await
         }
     };
     store.database.in_task(work).await
 }
 
-/// Applies the rule to the row, and writes the result. If the server refuses the write, it begins again with the server's row.
-async fn replace(store: &Inner, key: &Key, op: &Op, mut row: Answer) -> Result<Reply> {
+/// Applies the rule to the row, and writes the result. If the server refuses the write, this begins again with the server's row.
+///
+/// The server refuses if another client has changed the row, or if a verified transaction keeps the lock. Several refusals for an
+/// unchanged row show such a transaction, and from then on the rule treats it as a holder.
+async fn apply_and_write(store: &Inner, key: &Key, op: &Op, mut row: Answer) -> Result<Reply> {
+    // This counts the writes that the server has refused although the row stayed the same.
     let mut refusals = 0;
     loop {
         let before = row.record(key)?;
-        let is_verified = refusals >= REFUSALS;
+        let is_kept_by_transaction = refusals >= REFUSALS_THAT_SHOW_TRANSACTION;
 
         let mut after = before.clone();
-        if is_verified {
+        if is_kept_by_transaction {
             add_transaction(&mut after, op, row.now);
         }
         let (reply, notifications) = after.apply(op, row.now, &store.inbox);
         // The transaction was only added for the rule, and must not be stored.
         after.holders.retain(|holder| holder.id != TRANSACTION);
+        // The limit, which is the lock's number of permits, means nothing without holders and waiters. It is set back, so that it does
+        // not count as a change.
         if after.is_empty() {
             after.limit = before.limit;
         }
 
         let mut messages: Vec<Message> = notifications.iter().map(Message::of).collect();
-        // The first waiter has to ask again. The reply then tells it to ask often enough to see the end of the transaction.
-        if is_verified
+        // Nobody sends a notification when the transaction ends, so the first waiter has to poll. If that waiter is another request, it
+        // is woken. It then asks the store, finds the transaction too, and starts to poll.
+        if is_kept_by_transaction
             && let Some(first_waiter) = after.queue.first()
             && first_waiter.id != op.id()
         {
@@ -101,12 +113,14 @@ async fn replace(store: &Inner, key: &Key, op: &Op, mut row: Answer) -> Result<R
         // A client without an inbox gets no notifications.
         messages.retain(|message| !message.inbox.is_empty());
 
-        // A hold is written even if the row has it already: the standby may still lack it, and only a write waits for the standby.
+        // If the request holds the lock, the row is written even without a change. The standby may still lack the hold, and only a
+        // write waits for the standby.
         let is_held = matches!(reply.outcome, Outcome::Held { .. });
-        let polls = store.inbox.is_empty();
-        let needs_write = is_held || has_changed(&before, &after, op.id(), reply.now, polls);
+        let client_polls = store.inbox.is_empty();
+        let needs_write = is_held || has_changed(&before, &after, op.id(), reply.now, client_polls);
         if !needs_write {
-            // If the request was in the queue before, the holder knows already that it wants the lock.
+            // No write carries the messages, so they are sent on their own. The usual one tells the holder that somebody wants the
+            // lock. If this request was in the queue before, the holder knows that already.
             let was_queued = before.queue.iter().any(|waiter| waiter.id == op.id());
             if !was_queued {
                 for message in messages {
@@ -126,12 +140,14 @@ async fn replace(store: &Inner, key: &Key, op: &Op, mut row: Answer) -> Result<R
         if answer.done {
             return Ok(reply);
         }
+        // The version zero means that the lock has no row, so no transaction can have locked one.
         let is_same_row = row.version > 0 && answer.version == row.version;
         refusals = if is_same_row {
             refusals + 1
-        } else if is_verified {
-            // Another client has changed the row. One more refusal confirms the transaction that was found before.
-            REFUSALS - 1
+        } else if is_kept_by_transaction {
+            // Another client has changed the row, so the transaction may have ended. The next round tries without the transaction, but
+            // a single further refusal is enough to show it again.
+            REFUSALS_THAT_SHOW_TRANSACTION - 1
         } else {
             0
         };
@@ -139,12 +155,13 @@ async fn replace(store: &Inner, key: &Key, op: &Op, mut row: Answer) -> Result<R
     }
 }
 
-/// Asks the server to make the change. The answer says whether it has, and has the present row.
+/// Asks the server to make the change. The answer says whether the server has made it, and contains the row as it is now.
 async fn write(store: &Inner, key: &Key, op: &Op, change: Change) -> Result<Answer> {
+    // The server takes the messages as a JSON list of `[inbox, text]`.
     let pairs = change.messages.into_iter().map(|message| vec![message.inbox, message.text]);
     let messages = serde_json::Value::from_iter(pairs).to_string();
     let parameters: [&str; 8] = [
-        &encode(key),
+        &name_in_table(key),
         &change.old_version.to_string(),
         &change.row.fence.to_string(),
         &change.row.until.to_string(),
@@ -157,7 +174,8 @@ async fn write(store: &Inner, key: &Key, op: &Op, change: Change) -> Result<Answ
     Answer::parse(&text)
 }
 
-/// An owner that enters again is no new holder. Its requests share a fence.
+/// Whether `after` has a holder that `before` lacks. A further request of an owner that already holds the lock does not count. It has
+/// the same fence as that owner's earlier request.
 fn has_new_holder(before: &Record, after: &Record) -> bool {
     let held_before =
         |holder: &Entry| before.holders.iter().any(|earlier| earlier.id == holder.id || earlier.fence == holder.fence);
@@ -166,9 +184,11 @@ fn has_new_holder(before: &Record, after: &Record) -> bool {
 
 /// Whether the request `id` has changed the record enough to write it. The expiry of the record as a whole does not count.
 ///
-/// If the waiter `polls`, the later expiry of its entry in the queue only counts once half of the entry's time has passed.
+/// A waiter *refreshes* its entry in the queue each time it asks: the entry gets a later expiry. A waiter that `polls` asks very often,
+/// so its refresh only counts once half of the entry's time has passed.
 fn has_changed(before: &Record, after: &Record, id: RequestId, now: Micros, polls: bool) -> bool {
     let ignores_refresh = polls && is_entry_fresh(before, after, id, now);
+    // This copies a record, and sets the expiries that do not count to zero.
     let without_expiries = |record: &Record| {
         let mut record = record.clone();
         record.expires = 0;
@@ -190,18 +210,22 @@ fn is_entry_fresh(before: &Record, after: &Record, id: RequestId, now: Micros) -
     };
     match (time_left(before), time_left(after)) {
         (Some(old), Some(refreshed)) => old > refreshed / 2,
+        // The request has entered or left the queue, or is not in it at all.
         _ => false,
     }
 }
 
-/// A transaction that has verified the lock keeps everybody else out. So to the rule it is one more holder, with all permits.
+/// Adds a verified transaction to the record as one more holder, with all permits, so that the rule keeps everybody else out.
 fn add_transaction(record: &mut Record, op: &Op, now: Micros) {
+    // The limit is the lock's number of permits. A lock without holders and waiters takes it from the request.
     if record.is_empty()
         && let Op::Acquire(acquire) = op
     {
         record.limit = acquire.permits.limit();
     }
+    // This holder expires soon, so the rule tells a waiter to ask again by then.
     let until = now + TRANSACTION_POLL;
+    // The limit may still be zero, but a holder needs at least one permit.
     let all_permits = record.limit.max(1);
     record.expires = record.expires.max(until);
     record.holders.push(transaction_as_holder(all_permits, until));
@@ -242,15 +266,17 @@ struct Row {
 }
 
 impl Row {
-    /// A free lock and a lone exclusive holder have short forms. Any other row has the whole record in `data`.
+    /// The row that stores a record. A free lock and a lone exclusive holder have short forms. Any other row has the whole record in `data`.
     fn of(record: &Record) -> Self {
         let Record { fence, limit, retention, expires, holders, queue, tombstones } = record;
+        // The short forms cannot store waiters, tombstones of released requests, or a time for which the last fence is retained.
         let has_only_holders = queue.is_empty() && tombstones.is_empty() && *retention == 0;
-        let is_plain =
+        let is_exclusive_without_owner =
             |holder: &Entry| holder.permits == Permits::ALL && *limit == Permits::ALL && holder.owner.is_none();
         match holders.as_slice() {
+            // The lock is free, and the row keeps only its last fence.
             [] if has_only_holders => Self { fence: *fence, until: 0, holder: String::new(), data: String::new() },
-            [holder] if has_only_holders && is_plain(holder) => Self {
+            [holder] if has_only_holders && is_exclusive_without_owner(holder) => Self {
                 fence: *fence,
                 until: holder.until,
                 holder: holder.id.to_string(),

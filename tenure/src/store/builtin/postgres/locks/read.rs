@@ -1,19 +1,25 @@
 //! Reads locks. It writes nothing, so it works on a standby, and with the right `SELECT` alone.
+//!
+//! A *record* is the state of a lock: its holders, its waiters, and its *tombstones*, which are the ids of released requests. A part of
+//! it is in the lock's row, and the rest in the table `tenure_request`.
+//!
+//! A *verifier* is a transaction of a program that has verified a hold. It keeps the permits of that hold until it ends, even if the hold
+//! ends first.
 
 use std::collections::HashSet;
 
-use super::row::{Answer, encode, from_hex, sorted_keys};
+use super::row::{Answer, from_hex, name_in_table, sorted_keys};
 use super::verify::transaction_as_holder;
 use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::record::{Entry, Micros, Permits, Record, RequestId};
 use crate::store::builtin::postgres::Inner;
-use crate::store::builtin::postgres::connection::pool::Class;
+use crate::store::builtin::postgres::connection::pool::StatementClass;
 use crate::store::builtin::postgres::errors::{damaged, unexpected};
 use crate::store::shared::Snapshot;
 
-/// What `tenure_show` returns, from the locks' rows alone.
-const ROWS: &str = r"
+/// Answers in the format of `tenure_show`, but only from the locks' rows. It serves if the store cannot call that function.
+const SHOW_ROWS_ONLY: &str = r"
     SELECT concat_ws(' ', 'f', (extract(epoch FROM clock_timestamp()) * 1000000)::bigint, coalesce((
         SELECT concat_ws(' ', version, fence, until, coalesce(holder, '-'), coalesce(E'\\x' || encode(data, 'hex'), '-'))
         FROM @tenure_lock WHERE name = wanted), '0 0 0 - -'))
@@ -24,24 +30,26 @@ const NAMES: &str = "SELECT name FROM @tenure_lock WHERE until > (SELECT (extrac
                      OR hashtext(tableoid || name) IN (SELECT classid::int FROM pg_locks WHERE locktype = 'advisory' AND objsubid = 2)";
 
 pub(crate) async fn names(store: &Inner) -> Result<Vec<Key>> {
-    sorted_keys(&store.database.query(Class::SLOW, NAMES, &[]).await?)
+    sorted_keys(&store.database.query(StatementClass::SLOW, NAMES, &[]).await?)
 }
 
 /// A transaction that has verified the lock.
 struct Verifier {
     /// Its Postgres backend, or zero if the transaction is prepared.
     pid: u32,
-    /// The [`mark`] of the holder that it has verified.
-    holder_mark: u32,
+    /// The [`short_id`] of the holder that it has verified.
+    short_id_of_holder: u32,
 }
 
-/// One result for each key, in one round trip.
+/// Reads the locks in one round trip, and returns one result for each key.
 pub(crate) async fn snapshots(store: &Inner, keys: &[Key]) -> Result<Vec<Result<Snapshot>>> {
-    let statement = if store.upkeep.has_rule()? { "SELECT @tenure_show($1::json)" } else { ROWS };
-    let names = serde_json::Value::from_iter(keys.iter().map(encode)).to_string();
-    let mut rows = store.database.query(Class::QUICK, statement, &[&names]).await?.into_iter();
+    // `has_rule` is false if the database has an old migration, or if this user lacks the rights for the newer tables and functions.
+    let statement = if store.upkeep.has_rule()? { "SELECT @tenure_show($1::json)" } else { SHOW_ROWS_ONLY };
+    let names = serde_json::Value::from_iter(keys.iter().map(name_in_table)).to_string();
+    let mut rows = store.database.query(StatementClass::QUICK, statement, &[&names]).await?.into_iter();
     let mut snapshots = Vec::with_capacity(keys.len());
     for key in keys {
+        // The rows come in the order of the keys. A missing row counts as an empty text, for which `snapshot` returns an error.
         let row = rows.next().unwrap_or_default();
         snapshots.push(snapshot(key, &row));
     }
@@ -51,38 +59,41 @@ pub(crate) async fn snapshots(store: &Inner, keys: &[Key]) -> Result<Vec<Result<
 /// Reads what `tenure_show` returns for one lock. It has up to three parts, with `;` between them:
 ///
 /// 1. the lock's row,
-/// 2. a record of the other requests: the waiters, the tombstones, and the holders whose hold has ended,
+/// 2. a record from the table `tenure_request`, in hex: the waiters, the tombstones, and the holders whose hold has ended,
 /// 3. the transactions that have verified the lock.
 fn snapshot(key: &Key, text: &str) -> Result<Snapshot> {
     let mut parts = text.split(';');
     let row_text = parts.next().unwrap_or_default();
-    let others_text = parts.next().unwrap_or_default();
+    let requests_text = parts.next().unwrap_or_default();
     let verifiers_text = parts.next().unwrap_or_default();
 
     let row = Answer::parse(row_text)?;
-    // The row of a free lock still has the last fence. Only the rule needs that, so the snapshot is empty.
+    // The row of a free lock still has the last fence, but only the next grant needs that. So the snapshot of a free lock is empty.
     let is_free = row.until <= row.now;
     let mut record = if is_free { Record::default() } else { row.record(key)? };
 
-    let others = match from_hex(others_text) {
+    let from_request_table = match from_hex(requests_text) {
         Some(bytes) if !bytes.is_empty() => Record::from_bytes(&bytes).ok_or_else(|| damaged(key))?,
+        // The second part is missing or empty.
         _ => Record::default(),
     };
-    add_waiters(&mut record, &others);
-    add_tombstones(&mut record, &others);
-    add_verifiers(&mut record, &others, verifiers_text)?;
+    add_waiters(&mut record, &from_request_table);
+    add_tombstones(&mut record, &from_request_table);
+    add_verifiers(&mut record, &from_request_table, verifiers_text)?;
     Ok(Snapshot { record, now: row.now })
 }
 
-/// Adds the waiters that only the table `tenure_request` has. A waiter that both records have counts once, and a holder is no waiter.
-fn add_waiters(record: &mut Record, others: &Record) {
-    if others.queue.is_empty() {
+/// Merges the waiters from the table `tenure_request` into `record`, before those of the lock's row. A waiter that both have counts
+/// once, and a request that already holds the lock is left out.
+fn add_waiters(record: &mut Record, from_request_table: &Record) {
+    if from_request_table.queue.is_empty() {
         return;
     }
-    record.limit = known_limit(record, others);
+    // A record with waiters has to say how many permits the lock has.
+    record.limit = known_limit(record, from_request_table);
     let mut seen: HashSet<RequestId> = record.holders.iter().map(|holder| holder.id).collect();
     let mut queue = Vec::new();
-    for waiter in others.queue.iter().chain(&record.queue) {
+    for waiter in from_request_table.queue.iter().chain(&record.queue) {
         let is_new = seen.insert(waiter.id);
         if is_new {
             queue.push(waiter.clone());
@@ -92,53 +103,60 @@ fn add_waiters(record: &mut Record, others: &Record) {
 }
 
 /// Adds the tombstones that only the table `tenure_request` has.
-fn add_tombstones(record: &mut Record, others: &Record) {
+fn add_tombstones(record: &mut Record, from_request_table: &Record) {
     let known: HashSet<RequestId> = record.tombstones.iter().map(|tombstone| tombstone.id).collect();
-    let missing = others.tombstones.iter().filter(|tombstone| !known.contains(&tombstone.id));
+    let missing = from_request_table.tombstones.iter().filter(|tombstone| !known.contains(&tombstone.id));
     record.tombstones.extend(missing.cloned());
 }
 
-/// Shows a transaction as a holder if the hold that it has verified has ended, because the transaction still keeps those permits.
-fn add_verifiers(record: &mut Record, others: &Record, verifiers_text: &str) -> Result<()> {
-    let marks_of_holders: Vec<u32> = record.holders.iter().map(mark).collect();
+/// Adds each verifier whose hold has ended as a holder, because the transaction still keeps the permits of that hold. `verifiers_text`
+/// has one word for each verifier, which names the hold by its [`short_id`].
+fn add_verifiers(record: &mut Record, from_request_table: &Record, verifiers_text: &str) -> Result<()> {
+    let short_ids_of_holders: Vec<u32> = record.holders.iter().map(short_id).collect();
     for word in verifiers_text.split_whitespace() {
         let verifier = Verifier::parse(word).ok_or_else(|| unexpected(word))?;
-        if marks_of_holders.contains(&verifier.holder_mark) {
+        let is_hold_still_shown = short_ids_of_holders.contains(&verifier.short_id_of_holder);
+        if is_hold_still_shown {
             continue;
         }
-        record.limit = known_limit(record, others);
-        let ended_holder = others.holders.iter().find(|holder| mark(holder) == verifier.holder_mark);
+        // A record with a holder has to say how many permits the lock has.
+        record.limit = known_limit(record, from_request_table);
+        let ended_holder =
+            from_request_table.holders.iter().find(|holder| short_id(holder) == verifier.short_id_of_holder);
         let permits = match ended_holder {
             Some(holder) => holder.permits,
+            // The permits of the ended hold are unknown, so the transaction is shown with all permits.
             None => record.limit,
         };
         let meta = verifier.description().into();
+        // A transaction has no expiry.
         record.holders.push(Entry { meta, ..transaction_as_holder(permits, Micros::MAX) });
     }
     Ok(())
 }
 
-/// The number of permits that the lock has. A record with the limit zero does not know it.
-fn known_limit(record: &Record, others: &Record) -> u32 {
+/// The number of permits that the lock has, from the first record that knows it. The limit zero means that a record does not know it.
+/// If neither does, the lock counts as one that is no semaphore.
+fn known_limit(record: &Record, from_request_table: &Record) -> u32 {
     if record.limit > 0 {
         record.limit
-    } else if others.limit > 0 {
-        others.limit
+    } else if from_request_table.limit > 0 {
+        from_request_table.limit
     } else {
         Permits::ALL
     }
 }
 
 /// The part of a request's id that `tenure_verify` puts into its advisory lock: the last 32 bits.
-fn mark(entry: &Entry) -> u32 {
+fn short_id(entry: &Entry) -> u32 {
     u128::from_be_bytes(*entry.id.as_bytes()) as u32
 }
 
 impl Verifier {
-    /// Reads `pid:mark`.
+    /// Reads `pid:short_id`.
     fn parse(word: &str) -> Option<Self> {
-        let (pid, holder_mark) = word.split_once(':')?;
-        Some(Self { pid: pid.parse().ok()?, holder_mark: holder_mark.parse().ok()? })
+        let (pid, short_id_of_holder) = word.split_once(':')?;
+        Some(Self { pid: pid.parse().ok()?, short_id_of_holder: short_id_of_holder.parse().ok()? })
     }
 
     /// Tells an operator what holds the lock, and how to end it.

@@ -1,4 +1,7 @@
 //! A lock's record as a row of the table `tenure_lock`; `sql/tables.sql` describes the columns.
+//!
+//! A *record* is the state of a lock: its holders, its waiters and its last fence. If a lock has one exclusive holder and nothing else,
+//! the row stores only that *lone holder*, and no record.
 
 use bytes::Bytes;
 
@@ -14,11 +17,12 @@ const NULL: &str = "-";
 #[derive(Debug)]
 pub(super) struct Answer {
     pub(super) done: bool,
-    /// The server's clock.
+    /// The server's time.
     pub(crate) now: Micros,
     /// Zero if there is no row.
     pub(crate) version: u64,
     pub(super) fence: u64,
+    /// The lock is free from this time on.
     pub(super) until: Micros,
     /// The request of a lone exclusive holder, or [`NULL`].
     holder: String,
@@ -31,6 +35,7 @@ impl Answer {
         Self::from_words(text).ok_or_else(|| unexpected(text))
     }
 
+    /// Reads the seven words of an answer. Postgres writes a true boolean as `t`.
     fn from_words(text: &str) -> Option<Self> {
         let words: Vec<&str> = text.split(' ').collect();
         let [done, now, version, fence, until, holder, data] = words[..] else { return None };
@@ -48,14 +53,17 @@ impl Answer {
     /// The lock's record, without what has expired.
     pub(crate) fn record(&self, key: &Key) -> Result<Record> {
         if self.until <= self.now {
-            // The lock is free, and only its last fence counts. A record that has expired would lose that fence.
+            // The lock is free, and only its last fence counts. A record that has expired is emptied before its next use, and would lose
+            // that fence. So this one expires just after `now`.
             return Ok(Record { fence: self.fence, expires: self.now + 1, ..Record::default() });
         }
+        // If the column is `NULL`, the data is empty.
         let data = from_hex(&self.data).unwrap_or_default();
-        let record = if self.holder != NULL {
+        let has_lone_holder = self.holder != NULL;
+        let record = if has_lone_holder {
             let id = RequestId::parse(&self.holder).ok_or_else(|| damaged(key))?;
             self.record_of_lone_holder(id, &data)
-        } else if lacks_holders(&data) {
+        } else if has_holders_in_other_table(&data) {
             return Err(holders_elsewhere(key));
         } else {
             Record::from_bytes(&data).ok_or_else(|| damaged(key))?
@@ -63,8 +71,10 @@ impl Answer {
         Ok(record.snapshot_at(self.now))
     }
 
-    /// `data` has the holder's inbox, a line break, and the holder's description.
+    /// Builds the record of a lock whose only holder is the request `id`. `data` has the holder's inbox, which is its channel for
+    /// notifications, then a line break, and then the holder's description.
     fn record_of_lone_holder(&self, id: RequestId, data: &[u8]) -> Record {
+        // Every client writes the line break. If it is missing all the same, the inbox is empty.
         let line_break = data.iter().position(|byte| *byte == b'\n').unwrap_or(0);
         let inbox = String::from_utf8_lossy(&data[..line_break]);
         let meta = data.get(line_break + 1..).unwrap_or_default();
@@ -73,6 +83,7 @@ impl Answer {
             id,
             owner: None,
             permits: Permits::ALL,
+            // The row does not store the time of the grant. The fence stands in for it, because the server takes fences from its clock.
             since: self.fence,
             until,
             fence: self.fence,
@@ -83,17 +94,18 @@ impl Answer {
     }
 }
 
-/// Whether this is the record of a lock with several holders. `tenure_save` in `sql/record.sql` breaks such a record off where the
-/// holders would begin, with a byte that is no MessagePack.
-fn lacks_holders(data: &[u8]) -> bool {
+/// Whether this is the record of a lock with several holders, which only the table `tenure_request` has. `tenure_save` in
+/// `sql/record.sql` breaks such a record off where the holders would begin, with a byte that is not valid in MessagePack.
+fn has_holders_in_other_table(data: &[u8]) -> bool {
+    // These are the version of the record's encoding, and MessagePack's byte for an array.
     const START_OF_RECORD: [u8; 2] = [0x02, 0xdc];
     const OFFSET_OF_HOLDERS: usize = 40;
     const BREAK: u8 = 0xc1;
     data.starts_with(&START_OF_RECORD) && data.get(OFFSET_OF_HOLDERS) == Some(&BREAK)
 }
 
-/// Whether the holder fits into a row without a record, if nobody else is there.
-pub(super) fn is_plain(acquire: &Acquire) -> bool {
+/// Whether the SQL function `tenure_acquire` can serve this request. That function only stores a lone holder, and chooses the fence itself.
+pub(super) fn suits_fast_function(acquire: &Acquire) -> bool {
     acquire.permits == Permits::EXCLUSIVE
         && acquire.owner.is_none()
         && acquire.retention.is_zero()
@@ -105,7 +117,7 @@ pub(super) fn holder_data(inbox: &Inbox, meta: &[u8]) -> String {
     to_hex(&[inbox.as_bytes(), b"\n", meta].concat())
 }
 
-/// The text form of `bytea`.
+/// The text form of `bytea`: `\x`, and then two hex digits for each byte.
 pub(crate) fn to_hex(bytes: &[u8]) -> String {
     const DIGITS: &[u8; 16] = b"0123456789abcdef";
     let mut text = String::with_capacity(2 + 2 * bytes.len());
@@ -124,18 +136,18 @@ pub(crate) fn from_hex(text: &str) -> Option<Vec<u8>> {
     digits.chunks(2).map(byte).collect()
 }
 
-/// The lock's name in the table. Postgres has no text with a zero byte.
-pub(crate) fn encode(key: &Key) -> String {
+/// The lock's name in the table. Postgres allows no zero byte in a text, so that byte is percent-encoded, and so is `%` itself.
+pub(crate) fn name_in_table(key: &Key) -> String {
     key.as_str().replace('%', "%25").replace('\0', "%00")
 }
 
-/// The reverse of [`encode`].
-fn decode(name: &str) -> Result<Key> {
+/// The reverse of [`name_in_table`].
+fn key_of_name(name: &str) -> Result<Key> {
     Key::new(name.replace("%00", "\0").replace("%25", "%"))
 }
 
 pub(crate) fn sorted_keys(names: &[String]) -> Result<Vec<Key>> {
-    let mut keys = names.iter().map(|name| decode(name)).collect::<Result<Vec<Key>>>()?;
+    let mut keys = names.iter().map(|name| key_of_name(name)).collect::<Result<Vec<Key>>>()?;
     keys.sort();
     Ok(keys)
 }

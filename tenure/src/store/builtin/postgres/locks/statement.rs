@@ -5,12 +5,15 @@
 //! fast function begins with `t` if the operation is done.
 //!
 //! A database with an old migration has no rule. There the statement returns the lock's row instead, and `legacy.rs` takes over.
+//!
+//! A row is *kept* while another transaction has locked it. An `@` in a statement stands for the schema of the tables. A *tombstone* is
+//! the id of a released request, which the store refuses for a while.
 
 use std::sync::Arc;
 
 use serde::Serialize;
 
-use super::row::{self, encode, to_hex};
+use super::row::{self, name_in_table, to_hex};
 use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::record::{Acquire, Op, micros};
@@ -23,9 +26,9 @@ pub(super) const KEPT: &str = "kept";
 pub(super) const APPLY: &str = "SELECT @tenure_apply($1::json)";
 /// Reads the row for `legacy.rs`. If a migration has added the rule meanwhile, the function recognizes the text `) fast` in the
 /// statement, and answers `later`.
-const READ: &str = "SELECT fast FROM @tenure_read($1) fast";
+const READ_ROW: &str = "SELECT fast FROM @tenure_read($1) fast";
 /// A release need not wait for the disk: if a crash undoes it, the lock expires.
-const WITHOUT_DISK: &str = "set_config('synchronous_commit', 'off', true)";
+const NO_WAIT_FOR_DISK: &str = "set_config('synchronous_commit', 'off', true)";
 
 /// The highest fence that is sent. Postgres has no unsigned numbers, and needs room to add to a fence.
 const MAX_FENCE: u64 = 1 << 62;
@@ -45,7 +48,7 @@ pub(super) struct Operation {
     pub(super) name: Arc<str>,
     #[serde(skip)]
     pub(super) is_renewal: bool,
-    fast: Fast,
+    fast: FastFunction,
     /// The id of the request.
     pub(super) id: String,
     /// In microseconds. For a release, it is how long the tombstone lasts.
@@ -53,15 +56,15 @@ pub(super) struct Operation {
     fence: u64,
     /// The column `data` of a lone holder.
     data: Option<String>,
-    /// The argument for the rule, without its closing brace.
+    /// The argument for the rule as JSON, without its closing brace, so that the [`RuleFlags`] can follow.
     #[serde(skip)]
-    request: String,
+    unclosed_rule_argument: String,
 }
 
 /// The fast function that can carry out an operation.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-enum Fast {
+enum FastFunction {
     Acquire,
     Renew,
     Release,
@@ -79,19 +82,19 @@ pub(super) struct RuleFlags {
 
 /// The rule's argument, of the SQL type `tenure_operation`, without the [`RuleFlags`].
 #[derive(Serialize)]
-struct Request<'a> {
+struct RuleArgument<'a> {
     verb: &'static str,
     name: &'a str,
     id: &'a str,
     fence: u64,
     ttl: u64,
     #[serde(flatten)]
-    terms: Option<Terms<'a>>,
+    terms: Option<AcquireTerms<'a>>,
 }
 
 /// The fields of the rule's argument that only an acquisition has.
 #[derive(Serialize)]
-struct Terms<'a> {
+struct AcquireTerms<'a> {
     queue_ttl: u64,
     permits: u32,
     capacity: u32,
@@ -104,20 +107,23 @@ struct Terms<'a> {
 
 impl Operation {
     pub(super) fn new(store: &Inner, key: &Key, op: &Op) -> Self {
-        let name = encode(key);
+        let name = name_in_table(key);
         let id = op.id().to_string();
-        let fast = Fast::of(op);
+        let fast = FastFunction::of(op);
+        // The fast function stores `data` in the lock's row: the channel for this client's notifications, and the holder's description.
         let data = match op {
-            Op::Acquire(acquire) if fast == Fast::Acquire => Some(row::holder_data(&store.inbox, &acquire.meta)),
+            Op::Acquire(acquire) if fast == FastFunction::Acquire => {
+                Some(row::holder_data(&store.inbox, &acquire.meta))
+            }
             _ => None,
         };
-        let request = Request::new(&name, &id, op, &store.inbox);
+        let argument = RuleArgument::new(&name, &id, op, &store.inbox);
         Self {
-            ttl: request.ttl,
-            fence: request.fence,
-            request: open_object(&request),
+            ttl: argument.ttl,
+            fence: argument.fence,
+            unclosed_rule_argument: json_without_closing_brace(&argument),
             name: Arc::from(name),
-            is_renewal: fast == Fast::Renew,
+            is_renewal: fast == FastFunction::Renew,
             fast,
             id,
             data,
@@ -125,22 +131,22 @@ impl Operation {
     }
 
     /// The argument for the rule, as JSON.
-    pub(super) fn request(&self, flags: RuleFlags) -> String {
+    pub(super) fn rule_argument(&self, flags: RuleFlags) -> String {
         let RuleFlags { is_alone, may_yield } = flags;
-        format!(r#"{},"is_alone":{is_alone},"may_yield":{may_yield}}}"#, self.request)
+        format!(r#"{},"is_alone":{is_alone},"may_yield":{may_yield}}}"#, self.unclosed_rule_argument)
     }
 
-    /// The JSON object for this operation in the list that a [joined] statement takes.
+    /// The JSON object for this operation in the list that a [joined statement](joined_statement) takes.
     fn as_list_item(&self) -> String {
-        let request = self.request(RuleFlags { is_alone: false, may_yield: true });
-        format!(r#"{},"request":{request}}}"#, open_object(self))
+        let argument = self.rule_argument(RuleFlags { is_alone: false, may_yield: true });
+        format!(r#"{},"request":{argument}}}"#, json_without_closing_brace(self))
     }
 }
 
-impl Fast {
+impl FastFunction {
     fn of(op: &Op) -> Self {
         match op {
-            Op::Acquire(acquire) if row::is_plain(acquire) => Self::Acquire,
+            Op::Acquire(acquire) if row::suits_fast_function(acquire) => Self::Acquire,
             Op::Renew(_) => Self::Renew,
             Op::Release(release) if release.tombstone.is_zero() => Self::Release,
             Op::Acquire(_) | Op::Release(_) => Self::None,
@@ -148,26 +154,27 @@ impl Fast {
     }
 }
 
-impl<'a> Request<'a> {
+impl<'a> RuleArgument<'a> {
     fn new(name: &'a str, id: &'a str, op: &Op, inbox: &'a str) -> Self {
-        let mut request = match op {
+        let mut argument = match op {
             Op::Acquire(acquire) => {
-                let terms = Some(Terms::new(acquire, inbox));
+                let terms = Some(AcquireTerms::new(acquire, inbox));
                 Self { verb: "acquire", name, id, fence: acquire.fence, ttl: micros(acquire.ttl), terms }
             }
             Op::Renew(renew) => {
                 Self { verb: "renew", name, id, fence: renew.fence, ttl: micros(renew.ttl), terms: None }
             }
             Op::Release(release) => {
+                // For a release, the field `ttl` says how long its tombstone lasts.
                 Self { verb: "release", name, id, fence: release.fence, ttl: micros(release.tombstone), terms: None }
             }
         };
-        request.fence = request.fence.min(MAX_FENCE);
-        request
+        argument.fence = argument.fence.min(MAX_FENCE);
+        argument
     }
 }
 
-impl<'a> Terms<'a> {
+impl<'a> AcquireTerms<'a> {
     fn new(acquire: &Acquire, inbox: &'a str) -> Self {
         Self {
             queue_ttl: micros(acquire.queue_ttl),
@@ -182,38 +189,38 @@ impl<'a> Terms<'a> {
     }
 }
 
-/// The parameter of a [joined] statement.
+/// The parameter of a [joined statement](joined_statement).
 fn json_list(operations: &[Operation]) -> String {
     let items: Vec<String> = operations.iter().map(Operation::as_list_item).collect();
     format!("[{}]", items.join(","))
 }
 
 /// A struct as JSON, without the closing brace, so that more fields can follow.
-fn open_object(value: &impl Serialize) -> String {
+fn json_without_closing_brace(value: &impl Serialize) -> String {
     let mut text = serde_json::to_string(value).expect("text and numbers can be encoded");
     text.pop();
     text
 }
 
-/// Carries out operations in one transaction, and returns their answers. Unless it `may_wait`, it skips those whose row
-/// is [kept](KEPT).
+/// Carries out operations in one transaction, and returns their answers. If an operation's row is kept, the statement waits for it with
+/// `may_wait_for_row`. Otherwise it skips that operation, and answers [`KEPT`].
 pub(super) async fn run(
     store: &Inner,
     reservation: Reservation<'_>,
     operations: &[Operation],
-    may_wait: bool,
+    may_wait_for_row: bool,
 ) -> Result<Vec<String>> {
     let has_rule = store.upkeep.has_rule()?;
-    if may_wait && let [operation] = operations {
+    if may_wait_for_row && let [operation] = operations {
         return run_alone(reservation, operation, has_rule).await;
     }
     let list = json_list(operations);
-    let only_releases = operations.iter().all(|operation| operation.fast == Fast::Release);
-    let statement = joined(has_rule, may_wait, only_releases);
-    // In order to skip rows, the statement reads the table itself.
-    let reservation = if may_wait { reservation } else { reservation.reading_table() };
+    let only_releases = operations.iter().all(|operation| operation.fast == FastFunction::Release);
+    let statement = joined_statement(has_rule, may_wait_for_row, only_releases);
+    // A statement that skips kept rows has to read the table itself, and not only through our functions. The reservation must know that.
+    let reservation = if may_wait_for_row { reservation } else { reservation.reading_table() };
     if only_releases {
-        // A release waits neither for the disk nor for the standbys.
+        // Unlike `write`, `query` does not wait for the standbys. A release need not: if a failover undoes it, the lock expires.
         reservation.query(&statement, &[&list]).await
     } else {
         reservation.write(&statement, &[&list]).await
@@ -221,16 +228,24 @@ pub(super) async fn run(
 }
 
 /// Carries out one operation, with a statement that waits for the lock's row.
+///
+/// The statement's parameters are the lock's name (`$1`), the request's id (`$2`), the ttl (`$3`), the holder's data or the fence (`$4`),
+/// and the rule's argument (`$5`) if the database has the rule.
 async fn run_alone(reservation: Reservation<'_>, operation: &Operation, has_rule: bool) -> Result<Vec<String>> {
-    let request = operation.request(RuleFlags { is_alone: true, may_yield: true });
+    let rule_argument = operation.rule_argument(RuleFlags { is_alone: true, may_yield: true });
     let call = match operation.fast {
-        Fast::Acquire => "@tenure_acquire($1, $2, $3::bigint, $4::bytea)",
-        Fast::Renew => "@tenure_renew_or_release($1, $2, $3::bigint, $4::bigint)",
-        // The function releases if its ttl is -1. Here `$3` is zero, because a fast release has no tombstone.
-        Fast::Release => &format!("{WITHOUT_DISK}, @tenure_renew_or_release($1, $2, $3::bigint - 1, $4::bigint)"),
-        Fast::None if has_rule => return reservation.write(APPLY, &[&request]).await,
-        Fast::None => return reservation.query(READ, &[&operation.name]).await,
+        FastFunction::Acquire => "@tenure_acquire($1, $2, $3::bigint, $4::bytea)",
+        FastFunction::Renew => "@tenure_renew_or_release($1, $2, $3::bigint, $4::bigint)",
+        // The function releases if it gets the ttl -1. `$3` is zero here, because a fast release has no tombstone, so `$3 - 1` is -1.
+        FastFunction::Release => {
+            &format!("{NO_WAIT_FOR_DISK}, @tenure_renew_or_release($1, $2, $3::bigint - 1, $4::bigint)")
+        }
+        // No fast function can carry out the operation, so the rule does.
+        FastFunction::None if has_rule => return reservation.write(APPLY, &[&rule_argument]).await,
+        // The database lacks the rule too. The statement only reads the row, and `legacy.rs` does the rest.
+        FastFunction::None => return reservation.query(READ_ROW, &[&operation.name]).await,
     };
+    // In the SQL, `fast` is the answer of the fast function. If it does not begin with `t` for done, the statement calls the rule.
     let answer = if has_rule { "CASE WHEN fast LIKE 't%' THEN fast ELSE @tenure_apply($5::json) END" } else { "fast" };
     let statement = format!("SELECT {answer} FROM {call} fast");
 
@@ -241,12 +256,12 @@ async fn run_alone(reservation: Reservation<'_>, operation: &Operation, has_rule
         None => operation.fence.to_string(),
     };
     let parameters: &[&str] = if has_rule {
-        &[&operation.name, &operation.id, &ttl, &data_or_fence, &request]
+        &[&operation.name, &operation.id, &ttl, &data_or_fence, &rule_argument]
     } else {
         &[&operation.name, &operation.id, &ttl, &data_or_fence]
     };
-    if operation.fast == Fast::Release {
-        // A release waits neither for the disk nor for the standbys.
+    if operation.fast == FastFunction::Release {
+        // Unlike `write`, `query` does not wait for the standbys. A release need not: if a failover undoes it, the lock expires.
         reservation.query(&statement, parameters).await
     } else {
         reservation.write(&statement, parameters).await
@@ -255,16 +270,21 @@ async fn run_alone(reservation: Reservation<'_>, operation: &Operation, has_rule
 
 /// The statement for a list of operations. The server carries them out in their order.
 ///
-/// For each operation, the `LATERAL` part calls the fast function, unless the row is kept. The first `CASE` returns that answer if the
-/// operation is done or skipped, and otherwise uses the fallback.
+/// For each operation `op`, the server takes two steps:
 ///
-/// An acquisition checks for a kept row only after its fast function. `tenure_acquire` skips a locked row by itself, and nothing else
-/// may lock the row before it does: see `tenure_is_verified` in `sql/row.sql`.
-fn joined(has_rule: bool, may_wait: bool, only_releases: bool) -> String {
-    let is_kept = if may_wait { "false" } else { IS_KEPT };
+/// 1. The `LATERAL` part computes `answer`. It calls the fast function, or answers `kept`, or gives `NULL` if the operation has no fast
+///    function. The ttl -1 makes `tenure_renew_or_release` release. `OFFSET 0` keeps Postgres from merging this part into the outer query.
+/// 2. The first `CASE` returns `answer` if the operation is done or skipped. Otherwise it uses the fallback: the rule, or the lock's row
+///    if the database has no rule.
+///
+/// An acquisition checks for a kept row only in the second step. That check locks the row, and nothing may lock the row before
+/// `tenure_acquire` does: see `tenure_is_verified` in `sql/row.sql`. `tenure_acquire` skips a kept row by itself.
+fn joined_statement(has_rule: bool, may_wait_for_row: bool, only_releases: bool) -> String {
+    // A statement that may wait skips no row, so it treats no row as kept.
+    let is_kept = if may_wait_for_row { "false" } else { IS_KEPT };
     let fallback = if has_rule { "@tenure_apply(op.request)" } else { "coalesce(answer, @tenure_read(op.name))" };
-    // This condition is always true. It is there to change the setting.
-    let setting = if only_releases { &format!(" WHERE (SELECT {WITHOUT_DISK}) <> ''") } else { "" };
+    // Releases need not wait for the disk. This condition is always true, and is only there to turn that wait off.
+    let setting = if only_releases { &format!(" WHERE (SELECT {NO_WAIT_FOR_DISK}) <> ''") } else { "" };
     format!(
         "SELECT CASE WHEN answer LIKE 't%' OR answer = '{KEPT}' THEN answer
                      WHEN op.fast = 'acquire' AND {is_kept} THEN '{KEPT}' ELSE {fallback} END

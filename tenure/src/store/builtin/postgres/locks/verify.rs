@@ -1,16 +1,19 @@
 //! Transactions of the program that keep a lock until they end.
+//!
+//! A transaction *verifies* a lock by calling the SQL function `tenure_verify`. Nobody else gets the lock until that transaction ends.
 
 use bytes::Bytes;
 
-use super::row::{Answer, encode};
+use super::row::{Answer, name_in_table};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
 use crate::record::{Entry, Inbox, Micros, RequestId};
 use crate::store::builtin::postgres::PostgresTransaction;
 
-/// Stands for a transaction that has verified the lock.
+/// In a lock's record, this id stands for a transaction that has verified the lock.
 pub(super) const TRANSACTION: RequestId = RequestId::new(0);
 
+/// The entry that shows such a transaction as a holder. A transaction has no grant, so it has no fence and no time of a grant.
 pub(super) fn transaction_as_holder(permits: u32, until: Micros) -> Entry {
     Entry {
         id: TRANSACTION,
@@ -30,11 +33,12 @@ pub(super) fn transaction_as_holder(permits: u32, until: Micros) -> Entry {
 ///
 /// [`ErrorKind::Lost`] if it does not hold the lock.
 pub(crate) async fn verify(transaction: &mut impl PostgresTransaction, key: &Key, id: RequestId) -> Result<()> {
-    let rows = transaction.query("SELECT tenure_verify($1, $2)", &[&encode(key), &id.to_string()]).await;
+    let rows = transaction.query("SELECT tenure_verify($1, $2)", &[&name_in_table(key), &id.to_string()]).await;
     let rows = rows.map_err(|error| error.explain("Postgres"))?;
     if let Some(text) = rows.first() {
         let answer = Answer::parse(text)?;
-        // The function may also succeed for another holder, so the client looks for its own request in the answer.
+        // `done` only says that the function has found the lock held, possibly by another request. So the client also has to find its
+        // own request among the holders in the answer.
         if answer.done {
             let record = answer.record(key)?;
             if record.holders.iter().any(|holder| holder.id == id) {

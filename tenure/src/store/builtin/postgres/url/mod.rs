@@ -1,4 +1,7 @@
 //! Postgres URLs. `parameters.rs` collects the parameters of a connection, and this file says what they mean.
+//!
+//! The parameters are those of libpq, the library behind `psql`. A [`Conninfo`] has their texts by name, from the URL, a service file
+//! and the `PG*` variables. A *location* is a URL without the login and the options, as messages show it.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -27,14 +30,16 @@ pub(super) const TLS: &Conventions = &Conventions {
 };
 
 /// A connection whose server is silent for so long is given up, if the URL has no other limit.
-pub(crate) const SILENCE: Duration = Duration::from_secs(5);
+pub(crate) const SILENCE_LIMIT: Duration = Duration::from_secs(5);
 /// The largest `pool_size`.
 pub(crate) const MAX_POOL_SIZE: usize = 1_000;
+const LONGEST_HOST_NAME: usize = 255;
+const DEFAULT_PORT: &str = "5432";
 const DEFAULT_POOL_SIZE: usize = 8;
 const DEFAULT_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The spellings of an option that is on or off.
-const FLAG: [(&str, bool); 4] = [("true", true), ("false", false), ("1", true), ("0", false)];
+const ON_OR_OFF: [(&str, bool); 4] = [("true", true), ("false", false), ("1", true), ("0", false)];
 
 /// How to reach a database.
 #[derive(Clone)]
@@ -42,14 +47,14 @@ pub(crate) struct Options {
     /// Without host, password and `sslmode`, which each attempt adds.
     pub(super) config: Config,
     pub(super) hosts: Vec<Host>,
-    pub(super) starts_at_random: bool,
+    pub(super) starts_at_random_host: bool,
     /// The kinds of server that will do, the better one first.
     pub(super) targets: &'static [Target],
     /// The second one is tried if the server refuses the first.
     pub(super) ssl_modes: &'static [SslMode],
     pub(super) tls: Tls,
     /// The TLS handshake names the host (SNI).
-    pub(super) sends_name: bool,
+    pub(super) sends_sni: bool,
     pub(super) passfile: Option<PathBuf>,
     pub(crate) password: Option<Password>,
     /// Where the password comes from, for messages.
@@ -100,6 +105,7 @@ struct GivenPassword {
 }
 
 impl Options {
+    /// Reads a URL, and takes what it leaves out from a service file and the `PG*` variables. It may read files.
     pub(crate) fn parse(url: &str) -> Result<Self> {
         let info = Conninfo::read(url)?;
         let hosts = hosts(&info)?;
@@ -109,25 +115,27 @@ impl Options {
         refuse_missing_safeguards(&info, &hosts, &tls)?;
         let given_password = password(&info)?;
         let config = config(&info, policy.ssl_modes)?;
-        let starts_at_random = info.choice("load_balance_hosts", &[("disable", false), ("random", true)])?;
+        // `choice` and `parsed` return `None` for a parameter that is not set. The defaults are at the end of this function.
+        let starts_at_random_host = info.choice("load_balance_hosts", &[("disable", false), ("random", true)])?;
         let targets = targets(&info, hosts.len())?;
-        let sends_name = info.choice("sslsni", &FLAG)?;
-        let passfile = info.file("passfile", libpq::PASSWORDS);
-        let is_pooler = info.choice("pgbouncer", &FLAG)?;
+        let sends_sni = info.choice("sslsni", &ON_OR_OFF)?;
+        let passfile = info.named_or_usual_file("passfile", libpq::PASSWORDS);
+        let is_pooler = info.choice("pgbouncer", &ON_OR_OFF)?;
         let pool_size = info.parsed("pool_size", "a number from 1 to 1000", parse_pool_size)?;
         let idle_timeout = info.parsed("idle_timeout", "a time of at least 100ms", parse_idle_timeout)?;
 
+        // There is always a host. Without the parameter `host`, the location says `localhost`, and not the folder of the default socket.
         let first_host = &hosts[0];
         let shown_name = if info.get("host").is_some() { &first_host.name } else { "localhost" };
         Ok(Self {
             location: location(&info, shown_name, first_host.port),
             config,
             hosts,
-            starts_at_random: starts_at_random.unwrap_or(false),
+            starts_at_random_host: starts_at_random_host.unwrap_or(false),
             targets,
             ssl_modes: policy.ssl_modes,
             tls,
-            sends_name: sends_name.unwrap_or(true),
+            sends_sni: sends_sni.unwrap_or(true),
             passfile,
             password: given_password.password,
             password_source: given_password.source,
@@ -139,8 +147,8 @@ impl Options {
         })
     }
 
-    /// Does without the second choice of server, whose data may be old.
-    pub(crate) fn insist_on_target(&mut self) {
+    /// Keeps only the preferred kind of server. A server of the second choice may have old data.
+    pub(crate) fn drop_fallback_target(&mut self) {
         self.targets = &self.targets[..1];
     }
 
@@ -156,12 +164,14 @@ fn location(info: &Conninfo, host: &str, port: u16) -> String {
     format!("postgres://{host}:{port}/{database}")
 }
 
+/// The password from the option `password_file`, or from the URL, or from the variable `PGPASSWORD`.
 fn password(info: &Conninfo) -> Result<GivenPassword> {
     let text = info.get("password");
+    // The source is the name under which the password was given: "password" in the URL or a service file, or else "PGPASSWORD".
     let source = info.source("password");
-    // The other possible source is the variable `PGPASSWORD`, which `password_file` may override.
     let is_from_url = source == "password";
     if let Some(path) = info.get("password_file") {
+        // The file overrides `PGPASSWORD`, but a URL that has both contradicts itself.
         if text.is_some() && is_from_url {
             return Err(invalid("the store's URL has both a password and password_file: remove one"));
         }
@@ -170,7 +180,7 @@ fn password(info: &Conninfo) -> Result<GivenPassword> {
     Ok(GivenPassword { password: text.map(Password::new), source: if is_from_url { "the URL" } else { source } })
 }
 
-/// See [`Options::targets`].
+/// Reads `target_session_attrs`. Returns the kinds of server that will do, the preferred one first.
 fn targets(info: &Conninfo, host_count: usize) -> Result<&'static [Target]> {
     // After a failover, the first of several hosts may be a standby. So even `any` prefers a host that accepts writes.
     let any: &[Target] = if host_count > 1 { &[Target::ReadWrite, Target::Any] } else { &[Target::Any] };
@@ -203,6 +213,7 @@ fn hosts(info: &Conninfo) -> Result<Vec<Host>> {
     let names = info.list("host");
     let addresses = info.list("hostaddr");
     let ports = info.list("port");
+    // Without any list, there is one host: the default one.
     let count = names.len().max(addresses.len()).max(1);
     let fits = |list: &[&str]| list.is_empty() || list.len() == count;
     let has_common_port = ports.len() == 1;
@@ -242,24 +253,29 @@ struct HostItems<'a> {
 }
 
 impl HostItems<'_> {
+    /// Checks the items, and fills in the defaults for those that are missing.
     fn parse(self, info: &Conninfo, host_count: usize) -> Result<Host> {
-        // The error does not show the value, because that may be a piece of a password.
+        // These errors do not show the wrong value, because in a mistyped URL it may be a piece of the password.
         let wrong = |parameter, expected| {
             let source = info.source(parameter);
             invalid(format!("invalid {source} for host {} of the Postgres URL: expected {expected}", self.number))
         };
         let name = self.name.or(self.address).unwrap_or_else(|| libpq::default_host()).to_owned();
-        if name.len() > 255 || name.contains(char::is_control) {
+        if name.len() > LONGEST_HOST_NAME || name.contains(char::is_control) {
             return Err(wrong("host", "a name, an address or a folder"));
         }
-        if !HAS_UNIX_SOCKETS && self.address.is_none() && Path::new(&name).has_root() {
+        // A name that is an absolute path means the folder of a Unix socket, unless `hostaddr` gives an address.
+        let is_socket_folder = self.address.is_none() && Path::new(&name).has_root();
+        if is_socket_folder && !HAS_UNIX_SOCKETS {
             return Err(no_unix_sockets("postgres://host:port/database"));
         }
         let address = match self.address {
             Some(text) => Some(text.parse().map_err(|_| wrong("hostaddr", "an IP address"))?),
             None => None,
         };
-        let port = self.port.unwrap_or("5432").trim().parse().map_err(|_| wrong("port", "a number up to 65535"))?;
+        let port =
+            self.port.unwrap_or(DEFAULT_PORT).trim().parse().map_err(|_| wrong("port", "a number up to 65535"))?;
+        // Messages call a single host `localhost` if the parameter `host` is missing.
         let shown_name = if info.get("host").is_some() || host_count > 1 { &name } else { "localhost" };
         let location = location(info, shown_name, port);
         Ok(Host { name, address, port, location })
@@ -268,7 +284,7 @@ impl HostItems<'_> {
 
 /// The file that a parameter names, or the file with the usual name in libpq's folder for TLS if it exists.
 fn tls_file(info: &Conninfo, parameter: &str, usual_name: &str) -> Option<PathBuf> {
-    info.file(parameter, Path::new(libpq::TLS_FOLDER).join(usual_name))
+    info.named_or_usual_file(parameter, Path::new(libpq::TLS_FOLDER).join(usual_name))
 }
 
 fn trusts_system(info: &Conninfo) -> bool {
@@ -280,10 +296,10 @@ fn root_file(info: &Conninfo) -> Option<PathBuf> {
     if trusts_system(info) { None } else { tls_file(info, "sslrootcert", "root.crt") }
 }
 
-/// Reads `sslmode`.
+/// Reads `sslmode`. Its value decides which modes a connection tries, in their order, and how it verifies the server's certificate.
 fn tls_policy(info: &Conninfo, has_root_file: bool) -> Result<TlsPolicy> {
     use SslMode::{Disable, Prefer, Require};
-    // In libpq, a root certificate turns the check on in every mode.
+    // As in libpq, a file of root certificates makes even the weaker modes verify who has signed the server's certificate.
     let verify_if_possible = if has_root_file { Verify::Authority } else { Verify::Nothing };
     let prefer = TlsPolicy { ssl_modes: &[Prefer, Disable], verify: verify_if_possible };
     let verify_full = TlsPolicy { ssl_modes: &[Require], verify: Verify::Full };
@@ -296,6 +312,7 @@ fn tls_policy(info: &Conninfo, has_root_file: bool) -> Result<TlsPolicy> {
         ("verify-ca", TlsPolicy { ssl_modes: &[Require], verify: Verify::Authority }),
         ("verify-full", verify_full),
     ];
+    // `sslrootcert=system` trusts all public authorities. Anybody can get a certificate from those, so the host's name must be checked too.
     let default = if trusts_system(info) { verify_full } else { prefer };
     let policy = info.choice("sslmode", &values)?.unwrap_or(default);
     if trusts_system(info) && policy.verify != Verify::Full {
@@ -306,14 +323,15 @@ fn tls_policy(info: &Conninfo, has_root_file: bool) -> Result<TlsPolicy> {
     Ok(policy)
 }
 
-/// Reads the other parameters of TLS. `ca` is the [`root_file`].
+/// Reads the parameters of TLS apart from `sslmode`. `ca` is the file with the authorities to trust.
 fn tls(info: &Conninfo, verify: Verify, ca: Option<PathBuf>) -> Result<Tls> {
     let sends_cert = info.choice("sslcertmode", &[("allow", true), ("disable", false)])?.unwrap_or(true);
     let cert = if sends_cert { tls_file(info, "sslcert", "postgresql.crt") } else { None };
     let key = if cert.is_some() { tls_file(info, "sslkey", "postgresql.key") } else { None };
-    // The usual list of revoked certificates only applies together with a root file.
+    // A CRL is a list of revoked certificates. One that `sslcrl` names is always used, but libpq's default file only together with `ca`.
     let uses_crl = ca.is_some() || info.get("sslcrl").is_some();
     let crl = if uses_crl { tls_file(info, "sslcrl", "root.crl") } else { None };
+    // `None` makes the value an error. Minimums below TLS 1.3 all have the same effect.
     let is_tls13 = |version: &str| match version.to_ascii_lowercase().as_str() {
         "tlsv1" | "tlsv1.1" | "tlsv1.2" => Some(false),
         "tlsv1.3" => Some(true),
@@ -323,14 +341,15 @@ fn tls(info: &Conninfo, verify: Verify, ca: Option<PathBuf>) -> Result<Tls> {
     Ok(Tls { verify, ca, crl, cert, key, needs_tls13, ..Tls::new(TLS) })
 }
 
-/// Fails if the parameters demand a safeguard that this client cannot check.
+/// Fails if the parameters demand a safeguard that this client cannot check. Each error names the parameter, and what to use instead.
 fn refuse_missing_safeguards(info: &Conninfo, hosts: &[Host], tls: &Tls) -> Result<()> {
     let demands_kerberos = info.choice("gssencmode", &[("disable", false), ("prefer", false), ("require", true)])?;
     if demands_kerberos.unwrap_or(false) {
         return Err(info.unsupported("gssencmode", "sslmode=verify-full"));
     }
     if info.get("require_auth").is_some() {
-        // Channel binding is a part of SCRAM. So if it is required, the login can only be by SCRAM.
+        // `require_auth` lists the allowed methods of login, and this client cannot check the method. But there is one case in which the
+        // demand is met anyway: the list has SCRAM, and channel binding is required, which only a login by SCRAM can provide.
         let enforces_scram = info.get("channel_binding") == Some("require");
         let allows_scram = info.list("require_auth").contains(&"scram-sha-256");
         let is_met = enforces_scram && allows_scram;
@@ -338,10 +357,12 @@ fn refuse_missing_safeguards(info: &Conninfo, hosts: &[Host], tls: &Tls) -> Resu
             return Err(info.unsupported("require_auth", "channel_binding=require"));
         }
     }
+    // `requirepeer` demands that the server runs as a certain user. It only applies to a Unix socket, whose host is a folder.
     let has_unix_socket = hosts.iter().any(|host| host.name.starts_with('/'));
     if info.get("requirepeer").is_some() && has_unix_socket {
         return Err(info.unsupported("requirepeer", "a socket in a folder that only the server may write to"));
     }
+    // `sslcrldir` names a folder with lists of revoked certificates. It only matters if the server's certificate is verified.
     if info.get("sslcrldir").is_some() && tls.verify != Verify::Nothing {
         return Err(info.unsupported("sslcrldir", "sslcrl=FILE"));
     }
@@ -372,8 +393,10 @@ fn config(info: &Conninfo, ssl_modes: &[SslMode]) -> Result<Config> {
     }
     config.application_name(info.get("application_name").or(info.get("fallback_application_name")).unwrap_or("tenure"));
 
+    // With `direct`, the connection begins with the TLS handshake, and does not ask the server first whether it has TLS.
     let is_direct = info.choice("sslnegotiation", &[("postgres", false), ("direct", true)])?.unwrap_or(false);
     if is_direct {
+        // Only `allow` and `prefer` have two modes, and one of the two is plain text.
         let has_fallback = ssl_modes.len() > 1;
         if has_fallback {
             return Err(invalid(
@@ -383,54 +406,57 @@ fn config(info: &Conninfo, ssl_modes: &[SslMode]) -> Result<Config> {
         config.ssl_negotiation(SslNegotiation::Direct);
     }
 
-    config.tcp_user_timeout(time(info, "tcp_user_timeout", user_timeout_of)?.unwrap_or(SILENCE));
+    // The last argument of `read_time` says what a number without a unit means.
+    config.tcp_user_timeout(read_time(info, "tcp_user_timeout", user_timeout_of_number)?.unwrap_or(SILENCE_LIMIT));
     let bindings = [
         ("disable", ChannelBinding::Disable),
         ("prefer", ChannelBinding::Prefer),
         ("require", ChannelBinding::Require),
     ];
     config.channel_binding(info.choice("channel_binding", &bindings)?.unwrap_or(ChannelBinding::Prefer));
-    config.connect_timeout(time(info, "connect_timeout", Duration::from_secs)?.unwrap_or(DEFAULT_CONNECT_TIMEOUT));
+    config.connect_timeout(read_time(info, "connect_timeout", Duration::from_secs)?.unwrap_or(DEFAULT_CONNECT_TIMEOUT));
     set_keepalives(&mut config, info)?;
     Ok(config)
 }
 
-/// The parameters can only make keepalives more frequent than the defaults. The connection for notifications is silent for long, and
-/// would otherwise not notice that the server is gone.
+/// Sets the TCP keepalives. The parameters can lower the times and the number of retries, but cannot raise them above the defaults. The
+/// connection for notifications is silent for long, and needs keepalives in order to notice soon that the server is gone.
 fn set_keepalives(config: &mut Config, info: &Conninfo) -> Result<()> {
     const MOST_RETRIES: u32 = 3;
-    // Keepalives are on, unless the parameter is there and has no positive number.
-    let is_on = info.get("keepalives").is_none() || info.number("keepalives")?.is_some();
+    let longest_idle = 4 * SILENCE_LIMIT;
+    let longest_interval = SILENCE_LIMIT / 2;
+    // Keepalives are on by default. `keepalives=0` turns them off, and so does a negative number.
+    let is_on = info.get("keepalives").is_none() || info.positive_number("keepalives")?.is_some();
     config.keepalives(is_on);
-    config.keepalives_idle(keepalive_time(info, "keepalives_idle", 4 * SILENCE)?);
-    config.keepalives_interval(keepalive_time(info, "keepalives_interval", SILENCE / 2)?);
-    let retries = info.number("keepalives_count")?.unwrap_or(MOST_RETRIES);
+    config.keepalives_idle(keepalive_time(info, "keepalives_idle", longest_idle)?);
+    config.keepalives_interval(keepalive_time(info, "keepalives_interval", longest_interval)?);
+    let retries = info.positive_number("keepalives_count")?.unwrap_or(MOST_RETRIES);
     config.keepalives_retries(retries.min(MOST_RETRIES));
     Ok(())
 }
 
-/// `longest` is also the default.
+/// Reads a time for keepalives, and keeps it between one second and `longest`. `longest` is also the default.
 fn keepalive_time(info: &Conninfo, parameter: &'static str, longest: Duration) -> Result<Duration> {
     // The system counts whole seconds for keepalives, and refuses zero.
     let shortest = Duration::from_secs(1);
-    let wanted = time(info, parameter, Duration::from_secs)?.unwrap_or(longest);
+    let wanted = read_time(info, parameter, Duration::from_secs)?.unwrap_or(longest);
     Ok(wanted.clamp(shortest, longest))
 }
 
 /// Reads a time with its unit, or a bare number, which `of_number` turns into a time. Zero means the default, and gives `None`.
-fn time(info: &Conninfo, parameter: &'static str, of_number: fn(u64) -> Duration) -> Result<Option<Duration>> {
+fn read_time(info: &Conninfo, parameter: &'static str, of_number: fn(u64) -> Duration) -> Result<Option<Duration>> {
     if let Some(text) = info.get(parameter)
         && let Ok(time) = duration::parse(text)
     {
         return Ok(if time.is_zero() { None } else { Some(time) });
     }
-    let number = info.number(parameter)?;
+    let number = info.positive_number(parameter)?;
     Ok(number.map(|number| of_number(u64::from(number))))
 }
 
 /// What a bare number means for `tcp_user_timeout`. libpq counts milliseconds, and tokio-postgres seconds. No connection would survive
 /// the small values as milliseconds, so those count as seconds.
-fn user_timeout_of(number: u64) -> Duration {
+fn user_timeout_of_number(number: u64) -> Duration {
     if number <= 300 { Duration::from_secs(number) } else { Duration::from_millis(number) }
 }
 

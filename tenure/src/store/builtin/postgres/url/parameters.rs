@@ -1,4 +1,7 @@
 //! The parameters of a connection, from where libpq takes them: the URL, then a service file, then the `PG*` variables.
+//!
+//! libpq is the library behind `psql`. A *service file* has named sets of parameters, and the parameter `service` selects one. The first
+//! source that sets a parameter wins.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -43,7 +46,7 @@ const VARIABLES: [(&str, &str); 27] = [
 ];
 
 /// The other parameters: of libpq, of frameworks, and our own.
-const OTHERS: &str = "fallback_application_name keepalives keepalives_idle keepalives_interval keepalives_count \
+const PARAMETERS_WITHOUT_VARIABLE: &str = "fallback_application_name keepalives keepalives_idle keepalives_interval keepalives_count \
     tcp_user_timeout load_balance_hosts replication ssl sslaccept schema search_path pgbouncer listen_url password_file pool_size \
     idle_timeout";
 
@@ -85,28 +88,30 @@ impl Conninfo {
     /// Reads a URL, or the form `host=db1 dbname=shop`. A service file and the variables fill in what that leaves out.
     pub(super) fn read(text: &str) -> Result<Self> {
         let mut info = Self::default();
-        // A URL has a colon before its first `=`.
+        // A URL has a colon before its first `=`. The keyword form `host=db1 dbname=shop` has an `=` before any colon.
         let before_colon = text.split(':').next().unwrap_or_default();
         let is_keyword_form = before_colon.contains('=');
+        // The keyword form and a service are both turned into URLs, so that one function reads all parameters.
         if is_keyword_form {
-            info.add_url(&as_url(keywords(text)?))?;
+            info.add_url(&as_url(parse_keyword_form(text)?))?;
         } else {
             info.add_url(text)?;
         }
-        let service_name = info.get("service").map(str::to_owned).or_else(|| variable("PGSERVICE"));
+        let service_name = info.get("service").map(str::to_owned).or_else(|| env_variable("PGSERVICE"));
         if let Some(service_name) = service_name {
-            info.add_url(&as_url(service(&service_name)?))?;
+            info.add_url(&as_url(read_service(&service_name)?))?;
         }
         for (name, variable_name) in VARIABLES {
-            if let Some(value) = variable(variable_name) {
+            if let Some(value) = env_variable(variable_name) {
                 info.set_if_missing(name, value, variable_name);
             }
         }
-        info.read_synonyms()?;
+        info.set_sslmode_from_synonyms()?;
         Ok(info)
     }
 
-    /// Adds the parameters of a URL that are not set yet. An option of the URL wins over its host, port, database, user or password.
+    /// Adds the parameters of a URL that are not set yet. The options behind the `?` are added first, so `?host=a` wins over the host
+    /// before the path. The same holds for the port, the database, the user and the password.
     fn add_url(&mut self, text: &str) -> Result<()> {
         let mut url = parse_url(text)?;
         let hosts = match url.hosts {
@@ -115,6 +120,7 @@ impl Conninfo {
         };
         self.add_options(&mut url)?;
 
+        // A URL may have several hosts, as in `a:1,b:2`. They become the two lists `host=a,b` and `port=1,2`.
         let (names, ports): (Vec<_>, Vec<_>) = hosts.split(',').map(host_and_port).unzip();
         let path_without_slash = url.path.get(1..).unwrap_or_default();
         let parts = [
@@ -128,18 +134,21 @@ impl Conninfo {
             if let Some(value) = value
                 && !value.is_empty()
             {
-                self.set_if_missing(name, value, name);
+                let source = name;
+                self.set_if_missing(name, value, source);
             }
         }
-        self.read_synonyms()
+        self.set_sslmode_from_synonyms()
     }
 
     /// Adds the options behind the URL's `?` that are not set yet, and refuses unknown ones.
     fn add_options(&mut self, url: &mut Url<'_>) -> Result<()> {
+        // In libpq, `ssl=true` overrides an `sslmode` that comes before it in the same URL, but not one from an earlier source. The order
+        // of the options has to be looked at now, because `take_all` below removes them from the URL.
         let demands_tls = self.get("sslmode").is_none() && ends_with_demand_for_tls(&url.options.rest());
 
         let names_with_variable = VARIABLES.iter().map(|(name, _)| *name);
-        for name in names_with_variable.chain(OTHERS.split(' ')) {
+        for name in names_with_variable.chain(PARAMETERS_WITHOUT_VARIABLE.split(' ')) {
             self.add_option(name, url.options.take_all(name), name)?;
         }
         for (alias, name) in ALIASES {
@@ -148,24 +157,28 @@ impl Conninfo {
 
         let allows_plain_text = matches!(self.get("sslmode"), Some("disable" | "allow" | "prefer"));
         if demands_tls && allows_plain_text {
-            self.set("sslmode", "require".to_owned(), "ssl");
+            let source = "ssl";
+            self.set("sslmode", "require".to_owned(), source);
         }
         self.refuse_empty_values()?;
 
+        // This takes the ignored options out of the URL, so that only unknown ones are left.
         for name in IGNORED.split(' ') {
             url.options.take_all(name);
         }
-        // The error for an unknown option does not list all known ones, because there are too many.
+        // This fails if an option is left. The text stands in its error for the list of known options, which would be too long.
         url.options.finish_with("those of psql, and schema, listen_url, password_file, pool_size, idle_timeout")
     }
 
-    /// Adds the parameter `name`. The URL has these `values` for it, under the name `written`.
+    /// Sets the parameter `name`, unless it is set already or has no value. `values` has one value for each time that the option occurs in
+    /// the URL. `written` is the option's spelling there, which may be an alias.
     fn add_option(&mut self, name: &'static str, mut values: Vec<String>, written: &'static str) -> Result<()> {
+        // The schema decides which table has the locks, so two different values are an error.
         let names_schema = matches!(name, "schema" | "search_path");
         if names_schema && values.iter().any(|value| *value != values[0]) {
             return Err(invalid(format!("the postgres URL contains the option {written:?} twice: remove one")));
         }
-        // A repeated option of a host makes a list. Of any other option, the last value counts.
+        // Repeating `host`, `hostaddr` or `port` makes a list of hosts. Of any other option, the last value counts.
         let is_list = matches!(name, "host" | "hostaddr" | "port") && values.len() > 1;
         let value = if is_list { Some(values.join(",")) } else { values.pop() };
         if let Some(value) = value {
@@ -174,8 +187,8 @@ impl Conninfo {
         Ok(())
     }
 
-    /// An empty value comes from an unset variable in a template. For these parameters it would move the locks, or cancel what a
-    /// `PG*` variable demands.
+    /// Refuses an empty value for the parameters below. Such a value usually comes from an unset variable in a template. It would move
+    /// the locks to another schema, or cancel a safeguard that a `PG*` variable demands.
     fn refuse_empty_values(&self) -> Result<()> {
         for name in ["schema", "search_path", "sslmode", "channel_binding", "gssencmode"] {
             if self.parameters.get(name).is_some_and(|parameter| parameter.value.is_empty()) {
@@ -185,8 +198,11 @@ impl Conninfo {
         Ok(())
     }
 
-    /// Reads the other ways to say `sslmode`. Only `sslaccept=strict` replaces a mode that is set.
-    fn read_synonyms(&mut self) -> Result<()> {
+    /// Sets `sslmode` from the parameters `sslaccept`, `ssl` and `requiressl`, which other clients use for it. `sslaccept=strict` replaces
+    /// any mode but `disable`. The other two only count if no mode is set.
+    ///
+    /// The last argument of `set` and `set_if_missing` is the parameter that error messages name as the source.
+    fn set_sslmode_from_synonyms(&mut self) -> Result<()> {
         let is_strict =
             self.choice("sslaccept", &[("strict", true), ("accept_invalid_certs", false)])?.unwrap_or(false);
         if is_strict && self.get("sslmode") != Some("disable") {
@@ -196,6 +212,7 @@ impl Conninfo {
             let mode = match ssl {
                 "true" | "1" => "require",
                 "false" | "0" => "disable",
+                // Any other value is taken as a value of `sslmode`, and is checked as one later.
                 mode => mode,
             };
             self.set_if_missing("sslmode", mode.to_owned(), "ssl");
@@ -256,17 +273,17 @@ impl Conninfo {
     }
 
     /// A positive number. Zero and less mean the default, and give `None`.
-    pub(super) fn number(&self, name: &'static str) -> Result<Option<u32>> {
+    pub(super) fn positive_number(&self, name: &'static str) -> Result<Option<u32>> {
         let number = self.parsed(name, "a whole number", |value| value.trim().parse::<i32>().ok())?;
         Ok(number.filter(|number| *number > 0).map(i32::unsigned_abs))
     }
 
-    /// The file that a parameter names, or that file among the user's files for libpq if it exists.
-    pub(super) fn file(&self, name: &str, at_home: impl AsRef<Path>) -> Option<PathBuf> {
+    /// The file that a parameter names. Without the parameter, it is the file `usual_name` in the user's folder for libpq, if that exists.
+    pub(super) fn named_or_usual_file(&self, name: &str, usual_name: impl AsRef<Path>) -> Option<PathBuf> {
         if let Some(path) = self.get(name) {
             return Some(std::path::absolute(path).unwrap_or_else(|_| PathBuf::from(path)));
         }
-        let usual = libpq::home()?.join(at_home);
+        let usual = libpq::home()?.join(usual_name);
         if usual.exists() { Some(usual) } else { None }
     }
 
@@ -279,14 +296,15 @@ impl Conninfo {
     }
 }
 
-/// In libpq, `ssl=true` and `requiressl=1` are spellings of `sslmode=require`, and the last of them all counts.
+/// Whether the last option about TLS is `ssl=true` or `requiressl=1`. In libpq, those two are spellings of `sslmode=require`, and of
+/// all three options the last one counts.
 fn ends_with_demand_for_tls(options: &str) -> bool {
     let demands = |option: &str| matches!(option, "ssl=true" | "requiressl=1");
     let last_about_tls = options.rsplit('&').find(|option| demands(option) || option.starts_with("sslmode="));
     last_about_tls.is_some_and(demands)
 }
 
-fn variable(name: &str) -> Option<String> {
+fn env_variable(name: &str) -> Option<String> {
     std::env::var_os(name).filter(|value| !value.is_empty()).map(|value| value.to_string_lossy().into_owned())
 }
 
@@ -304,8 +322,8 @@ fn as_url(pairs: Vec<(String, String)>) -> String {
     format!("postgres:///?{}", options.join("&"))
 }
 
-/// Reads `name=value name = 'a value'`.
-fn keywords(mut text: &str) -> Result<Vec<(String, String)>> {
+/// Reads pairs such as `name=value name = 'a value'`. A value ends at the next whitespace, or at its closing quote if it begins with one.
+fn parse_keyword_form(mut text: &str) -> Result<Vec<(String, String)>> {
     let wrong =
         || invalid("invalid Postgres connection string: expected name=value, with a value in '…' if it has spaces");
     let mut pairs = Vec::new();
@@ -315,6 +333,7 @@ fn keywords(mut text: &str) -> Result<Vec<(String, String)>> {
         let field = match after_name.strip_prefix('\'') {
             Some(after_quote) => {
                 let field = first_field(after_quote, |c| c == '\'');
+                // `rest` is `None` if the text has ended before the separator, which is the closing quote here.
                 let has_closing_quote = field.rest.is_some();
                 if !has_closing_quote {
                     return Err(wrong());
@@ -358,8 +377,8 @@ fn read_text(path: &Path) -> std::io::Result<String> {
     read_file(path, MAX_FILE).map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// The parameters of a service, from the user's file or the system's.
-fn service(name: &str) -> Result<Vec<(String, String)>> {
+/// The parameters of a service, from the first file that has a section `[name]`: the user's service file, or else the system's.
+fn read_service(name: &str) -> Result<Vec<(String, String)>> {
     let heading = format!("[{name}]");
     for path in [users_service_file(), systems_service_file()].into_iter().flatten() {
         if !path.exists() {
@@ -389,14 +408,14 @@ fn service(name: &str) -> Result<Vec<(String, String)>> {
 }
 
 fn users_service_file() -> Option<PathBuf> {
-    match variable("PGSERVICEFILE") {
+    match env_variable("PGSERVICEFILE") {
         Some(path) => Some(PathBuf::from(path)),
         None => Some(libpq::home()?.join(".pg_service.conf")),
     }
 }
 
 fn systems_service_file() -> Option<PathBuf> {
-    let folder = variable("PGSYSCONFDIR").or(libpq::SYSTEM_FOLDER.map(str::to_owned))?;
+    let folder = env_variable("PGSYSCONFDIR").or(libpq::SYSTEM_FOLDER.map(str::to_owned))?;
     Some(Path::new(&folder).join("pg_service.conf"))
 }
 
@@ -416,10 +435,11 @@ pub(crate) struct Login {
     pub(crate) user: String,
 }
 
-/// The password for a login in a file like `.pgpass`. The error says why there is none.
+/// The password for a login, from the first matching line of a file like `.pgpass`. The error says why there is none.
 pub(crate) fn saved_password(path: &Path, login: &Login) -> Result<String, String> {
     let unreadable = |error| format!("{} cannot be read: {error}", path.display());
     let metadata = path.metadata().map_err(unreadable)?;
+    // Like libpq, this ignores a file that other users can access.
     if !metadata.is_file() || !system::is_private(&metadata) {
         return Err(format!(
             "{} is ignored unless it is a file that only its owner can use: chmod 600",
@@ -437,6 +457,7 @@ fn password_in(line: &str, wanted: &[&str]) -> Option<String> {
     let is_colon = |c| c == ':';
     let mut rest = line;
     for wanted_value in wanted {
+        // This looks at the raw text, because an escaped `\*` is no wildcard, and `first_field` removes the backslash.
         let is_wildcard = rest.starts_with("*:");
         let field = first_field(rest, is_colon);
         let is_match = is_wildcard || field.value == *wanted_value;

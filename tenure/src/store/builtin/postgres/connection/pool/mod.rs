@@ -2,6 +2,10 @@
 //!
 //! `state.rs` makes all decisions. This file reports the events to it, and carries out its actions. Each connection has a task, each
 //! statement has one, and one more is the timer.
+//!
+//! A *ticket* names a statement, from its request for a connection until its end. A *grant* gives a statement its connection. A *pooler*
+//! is a proxy such as PgBouncer, which shares its sessions on the server with other programs. The pool is *direct* if no pooler is
+//! between it and the server.
 
 use std::collections::BTreeMap;
 use std::error::Error as _;
@@ -16,7 +20,7 @@ use tokio::task::JoinHandle;
 use tokio_postgres::error::SqlState;
 
 use self::state::{Action, Condition, ConnectionId, Limits, Refusal, State, Ticket};
-pub(crate) use self::state::{Class, ROW_WAIT, SUSPECT};
+pub(crate) use self::state::{ROW_WAIT, SUSPECT_AFTER, StatementClass};
 use super::dial::Connector;
 use super::session::Session;
 use super::standby::unconfirmed;
@@ -53,6 +57,7 @@ pub(crate) struct Pool {
     /// SQL that sets the options of a new session. Empty if a connection pooler may be in between: the pooler would pass
     /// the options on to other programs.
     settings: String,
+    /// Measures how long the server takes to answer.
     health: Health,
     shared: Mutex<Shared>,
 }
@@ -114,7 +119,7 @@ impl Pool {
         let state = State::new(Limits {
             size: connector.options.pool_size,
             idle_timeout: connector.options.idle_timeout,
-            stuck_timeout: connector.limit(),
+            stuck_timeout: connector.time_limit(),
         });
         let shared = Shared { state, connections: BTreeMap::new(), waiters: BTreeMap::new(), timer: None };
         Arc::new(Self {
@@ -134,11 +139,11 @@ impl Pool {
         self.shared.lock().state.set_direct();
     }
 
-    /// Without `keeps_idle`, a connection only stays open while a caller needs it.
+    /// Sets whether idle connections stay open. If not, a connection only stays open while a caller needs it.
     pub(crate) fn keep_idle(self: &Arc<Self>, keeps_idle: bool) {
-        self.report(|shared, now| shared.state.keep_idle(keeps_idle, now));
+        self.report_and_act(|shared, now| shared.state.keep_idle(keeps_idle, now));
         if !keeps_idle {
-            // For each host, one attempt to connect may still be going on beyond its time limit.
+            // An attempt to connect that has passed its time limit goes on in the background, as its host's *straggler*. This ends it.
             for host in &self.connector.options.hosts {
                 KnownServer::named(&host.location).straggler.give_up();
             }
@@ -146,38 +151,47 @@ impl Pool {
     }
 
     /// Waits for a connection on which a statement can be sent.
-    pub(crate) async fn reserve(self: &Arc<Self>, class: Class) -> Result<Reserved> {
-        Ok(Reserved(Arc::new(self.wait(class).await?)))
+    pub(crate) async fn reserve(self: &Arc<Self>, class: StatementClass) -> Result<Reserved> {
+        Ok(Reserved(Arc::new(self.wait_for_connection(class).await?)))
     }
 
     /// Waits for a connection that the caller can use as it likes. The pool must not be [direct](Self::set_direct).
     pub(crate) async fn lend(self: &Arc<Self>) -> Result<Lent> {
-        // A pool that lends connections serves no holds. So the caller counts as a renewal, and may take the place that is kept for those.
-        let InUse { grant, guard } = self.wait(Class { is_renewal: true, may_wait: true }).await?;
-        self.report(|shared, _| {
+        // The pool keeps one connection free for renewals. A pool that lends connections renews no locks, so the caller counts as a
+        // renewal, and may use that connection too.
+        let InUse { grant, guard } =
+            self.wait_for_connection(StatementClass { is_renewal: true, may_wait: true }).await?;
+        self.report_and_act(|shared, _| {
             shared.state.lend(guard.ticket);
+            // The pool drops its reference to the session, so that the grant has the only one.
             shared.set_session(grant.id, None);
         });
         let session = Arc::into_inner(grant.session).expect("only a direct pool shares its connections");
         Ok(Lent { session, id: grant.id, guard })
     }
 
-    async fn wait(self: &Arc<Self>, class: Class) -> Result<InUse> {
+    /// Queues a statement, and waits until the state grants it a connection or fails it.
+    async fn wait_for_connection(self: &Arc<Self>, class: StatementClass) -> Result<InUse> {
+        // This fails in the child of a fork, where the connections belong to the parent.
         self.process.check()?;
         let (sender, receiver) = oneshot::channel();
-        let ticket = self.report(|shared, now| {
-            let ticket = shared.state.reserve(class, self.health.slowest(now), now);
+        let ticket = self.report_and_act(|shared, now| {
+            let slowest_answer = self.health.slowest(now);
+            let ticket = shared.state.reserve(class, slowest_answer, now);
             shared.waiters.insert(ticket, sender);
             ticket
         });
+        // If the caller stops waiting, this guard takes the ticket out of the queue.
         let guard = TicketGuard { pool: self.clone(), ticket };
+        // The pool drops the sender if the connection that it wanted to grant has ended meanwhile.
         let Ok(answer) = receiver.await else { return Err(self.unavailable("has lost a connection. Try again")) };
         let grant = answer?;
         Ok(InUse { grant, guard })
     }
 
-    /// Reports an event to the state, and carries out the actions that follow from it.
-    fn report<T>(self: &Arc<Self>, event: impl FnOnce(&mut Shared, Moment) -> T) -> T {
+    /// Runs `event`, which reports to the state, with the mutex locked. Then it carries out the actions that the state has decided on, and
+    /// sets the timer for the state's next deadline.
+    fn report_and_act<T>(self: &Arc<Self>, event: impl FnOnce(&mut Shared, Moment) -> T) -> T {
         let mut shared = self.shared.lock();
         let now = Env::system().now();
         let result = event(&mut shared, now);
@@ -185,7 +199,8 @@ impl Pool {
             self.carry_out(action, &mut shared, now);
         }
         if let Some(due) = shared.state.next_wake(now) {
-            // A timer that is too early does no harm. So most statements leave it as it is.
+            // A timer that fires too early does no harm, because the next one is set then. So a new timer is only needed if there is
+            // none, or if it would fire too late.
             let is_timer_in_time = shared.timer.as_ref().is_some_and(|timer| timer.due <= due);
             if !is_timer_in_time {
                 shared.timer = Some(self.start_timer(due));
@@ -197,10 +212,11 @@ impl Pool {
     fn carry_out(self: &Arc<Self>, action: Action, shared: &mut Shared, now: Moment) {
         match action {
             Action::Connect(id) => {
-                let (cancel, cancelled) = oneshot::channel();
+                let (cancel, order_to_end) = oneshot::channel();
+                // This future has not started yet. The task of the connection runs it.
                 let opening = open(self.connector.clone(), self.settings.clone());
                 let has_started =
-                    Executor::Thread.spawn(attend(Arc::downgrade(self), id, opening, cancelled)).is_some();
+                    Executor::Thread.spawn(run_connection(Arc::downgrade(self), id, opening, order_to_end)).is_some();
                 if has_started {
                     shared.connections.insert(id, Connection { session: None, cancel });
                 } else {
@@ -213,13 +229,15 @@ impl Pool {
                 shared.connections.remove(&id);
             }
             Action::Cancel(id) => {
+                // The task of the connection cancels the statement on the server, and then closes the connection.
                 if let Some(connection) = shared.connections.remove(&id) {
                     let _ = connection.cancel.send(());
                 }
             }
             Action::Grant { ticket, connection: id } => {
                 let session = shared.connections.get(&id).and_then(|connection| connection.session.clone());
-                // Without a session, the waiter is dropped, and its caller learns that the connection is lost.
+                // The waiter is removed in any case. If the connection has ended meanwhile, there is no session. The waiter's sender is
+                // then dropped unused, which tells its caller that the connection is lost.
                 let waiter = shared.waiters.remove(&ticket);
                 if let Some(waiter) = waiter
                     && let Some(session) = session
@@ -228,18 +246,20 @@ impl Pool {
                 }
             }
             Action::Fail { ticket, error } => shared.fail(ticket, error),
-            Action::TimeOut(ticket) => shared.fail(ticket, silent(&self.connector)),
+            Action::TimeOut(ticket) => shared.fail(ticket, no_reply_error(&self.connector)),
         }
     }
 
+    /// Starts a task that lets the state do its due work at the time `due`. Dropping the [`Timer`] stops the task.
     fn start_timer(self: &Arc<Self>, due: Moment) -> Timer {
         let (stop, stopped) = oneshot::channel();
         let pool = Arc::downgrade(self);
         Executor::Thread.spawn(async move {
             let env = Env::system();
+            // `stopped` completes when the `Timer` is dropped. If the timeout comes first, the timer is due.
             let was_stopped = env.timeout(due - env.now(), stopped).await.is_some();
             if !was_stopped {
-                report_to(&pool, |shared, now| {
+                report_if_alive(&pool, |shared, now| {
                     shared.timer = None;
                     shared.state.advance(now);
                 });
@@ -269,7 +289,7 @@ impl Shared {
 
 impl Drop for TicketGuard {
     fn drop(&mut self) {
-        self.pool.report(|shared, now| {
+        self.pool.report_and_act(|shared, now| {
             shared.waiters.remove(&self.ticket);
             shared.state.release(self.ticket, now);
         });
@@ -279,7 +299,7 @@ impl Drop for TicketGuard {
 impl Lent {
     pub(crate) fn give_back(self) {
         let Self { session, id, guard } = self;
-        guard.pool.report(|shared, now| {
+        guard.pool.report_and_act(|shared, now| {
             shared.set_session(id, Some(session));
             shared.state.answered(guard.ticket, Condition::Usable, now);
         });
@@ -289,8 +309,8 @@ impl Lent {
 impl Reserved {
     /// Runs a statement whose parameters and result are text.
     ///
-    /// A task of its own keeps the connection until the reply has come. So statements that hang do not open more and more
-    /// connections.
+    /// The statement runs in a task, which keeps the connection reserved until the reply has come, even if the caller has gone. So the
+    /// pool still counts a connection whose statement hangs, and does not open more and more new ones.
     pub(crate) async fn query(&self, statement: &str, parameters: &[&str], plan: Plan) -> Rows {
         let (mut reply_to, reply) = oneshot::channel();
         let in_use = self.0.clone();
@@ -304,11 +324,12 @@ impl Reserved {
                     let _ = reply_to.send(rows);
                     return;
                 }
+                // The caller has dropped its future.
                 () = reply_to.closed() => {}
             }
-            // The caller has gone, but the statement is still on the connection.
+            // The statement is still on the connection. The pool may cancel it from now on, and this task waits for its end.
             let TicketGuard { pool, ticket } = &in_use.guard;
-            pool.report(|shared, now| shared.state.abandon(*ticket, now));
+            pool.report_and_act(|shared, now| shared.state.abandon(*ticket, now));
             let _ = run.await;
         });
         reply.await.unwrap_or_else(|_| Err(PostgresError::NoReply("the task that sent it has panicked".into())))
@@ -317,11 +338,13 @@ impl Reserved {
 
 impl InUse {
     /// Runs a statement, and reports to the pool how long it took and whether the connection is still usable.
+    ///
+    /// It also fails if the server has committed, but has stopped waiting for its synchronous standby. Such a commit is *unconfirmed*.
     async fn run(&self, statement: &str, parameters: &[String], plan: Plan) -> Rows {
         let Grant { session, is_direct, .. } = &self.grant;
         let TicketGuard { pool, ticket } = &self.guard;
         let parameters: Vec<&str> = parameters.iter().map(String::as_str).collect();
-        let cancelled_waits_before = session.cancelled_waits();
+        let unconfirmed_commits_before = session.unconfirmed_commits();
         let sent_at = Env::system().now();
         let result = if *is_direct {
             match plan {
@@ -329,7 +352,7 @@ impl InUse {
                 Plan::EachTime => session.query_with_lock_timeout(statement, &parameters).await,
             }
         } else {
-            // Behind a pooler, nothing may stay in the session.
+            // Behind a pooler, other programs use the session too. So the statement must leave no prepared statement or setting there.
             session.client.query_typed(statement, &typed(&parameters)).await
         };
         let rows = first_column(result);
@@ -344,11 +367,11 @@ impl InUse {
             // The connection may still be busy with the statement.
             Err(PostgresError::NotSent(_) | PostgresError::NoReply(_)) => Condition::Broken,
         };
-        pool.report(|shared, now| shared.state.answered(*ticket, condition, now));
+        pool.report_and_act(|shared, now| shared.state.answered(*ticket, condition, now));
 
-        // The server warns if a commit has stopped waiting for a standby. The warning does not say which statement it is about, so
-        // it counts for all that were under way.
-        if session.cancelled_waits() != cancelled_waits_before {
+        // The server's warning about an unconfirmed commit does not say which statement it is about. So all statements fail that were
+        // under way on this connection, with the error for an unknown outcome.
+        if session.unconfirmed_commits() != unconfirmed_commits_before {
             return Err(PostgresError::NoReply(unconfirmed(pool.location()).into()));
         }
         rows
@@ -357,7 +380,8 @@ impl InUse {
     /// Removes the cause of a refusal from the session if it can, and returns whether the connection may serve further statements.
     async fn recover_from_refusal(&self, code: &str) -> Condition {
         match code {
-            // On a stricter isolation level, a statement fails where it should wait for its turn.
+            // The session's isolation level is stricter than READ COMMITTED, so a statement fails if another one changes its row, and
+            // does not wait. Only a direct pool may lower the level, because a pooler would pass the setting on to other programs.
             sqlstate::SERIALIZATION_FAILURE if self.grant.is_direct => {
                 let client = &self.grant.session.client;
                 match client.batch_execute("SET default_transaction_isolation = 'read committed'").await {
@@ -369,6 +393,7 @@ impl InUse {
             sqlstate::READ_ONLY_TRANSACTION => Condition::Broken,
             // The session's plans are for a table that was replaced. A new connection makes new plans.
             sqlstate::DATATYPE_MISMATCH => Condition::Broken,
+            // The connection has failed, or the server is shutting down.
             _ if sqlstate::is_away(code) => Condition::Broken,
             _ => Condition::Usable,
         }
@@ -393,36 +418,38 @@ struct Opened {
 
 /// The life of one connection: this opens it, reports it to the pool, waits until it has to end, and reports its end.
 ///
-/// `cancelled` gets a value if the pool wants the connection's statement cancelled. It fails if the pool has dropped the [`Connection`]
-/// in order to close it.
-async fn attend(
+/// The pool ends the connection through `order_to_end`. It sends a value if the connection's statement has to be cancelled first. It
+/// drops the sender if the connection only has to close.
+async fn run_connection(
     pool: Weak<Pool>,
     id: ConnectionId,
     opening: impl Future<Output = Result<Opened>>,
-    mut cancelled: oneshot::Receiver<()>,
+    mut order_to_end: oneshot::Receiver<()>,
 ) {
-    let unless_panicked = tokio::select! {
+    let result_or_panic = tokio::select! {
         biased;
-        _ = &mut cancelled => return,
+        // The pool has given up this attempt to connect.
+        _ = &mut order_to_end => return,
         caught = AssertUnwindSafe(opening).catch_unwind() => caught,
     };
-    let result = match unless_panicked {
+    let result = match result_or_panic {
         Ok(result) => result,
         Err(_panic) => Err(Error::new(ErrorKind::Unavailable, "connecting has panicked. Try again")),
     };
     let Opened { session, mut socket } = match result {
         Ok(opened) => opened,
         Err(error) => {
-            report_to(&pool, |shared, now| {
+            report_if_alive(&pool, |shared, now| {
                 shared.connections.remove(&id);
                 shared.state.failed(id, Refusal { is_full: is_full(&error), error }, now);
             });
             return;
         }
     };
+    // The session moves into the pool, so this task first takes what it needs in order to cancel a statement.
     let cancel_token = session.client.cancel_token();
     let tls = session.tls.clone();
-    report_to(&pool, |shared, now| {
+    report_if_alive(&pool, |shared, now| {
         shared.set_session(id, Some(session));
         shared.state.opened(id, now);
     });
@@ -430,50 +457,57 @@ async fn attend(
     tokio::select! {
         // The connection has ended by itself.
         _ = &mut socket.task => {}
-        order = cancelled => match order {
+        order = order_to_end => match order {
+            // The pool wants the statement cancelled. The request for that goes over a new connection.
             Ok(()) => {
                 let cancelling = Box::pin(cancel_token.cancel_query(tls));
                 let _ = Env::system().timeout(CANCEL_TIMEOUT, cancelling).await;
             }
             // The pool closes the connection. The socket's task gets a moment to say goodbye to the server.
             Err(_) => {
-                let _ = Env::system().timeout(SUSPECT, &mut socket.task).await;
+                let _ = Env::system().timeout(SUSPECT_AFTER, &mut socket.task).await;
             }
         },
     }
+    // This aborts the socket's task, if that still runs.
     drop(socket);
-    report_to(&pool, |shared, now| {
+    report_if_alive(&pool, |shared, now| {
         shared.connections.remove(&id);
         shared.state.ended(id, now);
     });
 }
 
+/// Opens a connection, and runs the SQL in `settings` on it.
 async fn open(connector: Arc<Connector>, settings: String) -> Result<Opened> {
     let mut session = connector.connect().await?;
-    // Nobody reads notifications on this connection, but a pooler may pass on those of other programs.
+    // A pooler may pass on the notifications of other programs. Nobody reads them here, so they would pile up in an open channel.
     session.notifications.close();
+    // The pool takes over the task that reads and writes the socket, so that it can watch the task and abort it.
     let task = session.task.take().expect("this runs on tenure's thread, so the task has started");
     let socket = SocketTask { task };
     if !settings.is_empty() {
-        match Env::system().timeout(connector.limit(), session.client.batch_execute(&settings)).await {
+        match Env::system().timeout(connector.time_limit(), session.client.batch_execute(&settings)).await {
             Some(Ok(())) => {}
             Some(Err(error)) => return Err(explain(&connector.options.location, error)),
-            None => return Err(silent(&connector)),
+            None => return Err(no_reply_error(&connector)),
         }
     }
     Ok(Opened { session, socket })
 }
 
-/// Reports an event from a task, which must not keep the pool alive.
-fn report_to(pool: &Weak<Pool>, event: impl FnOnce(&mut Shared, Moment)) {
+/// Calls [`Pool::report_and_act`] if the pool still exists. The tasks use this, because they must not keep the pool alive.
+fn report_if_alive(pool: &Weak<Pool>, event: impl FnOnce(&mut Shared, Moment)) {
     if let Some(pool) = pool.upgrade() {
-        pool.report(event);
+        pool.report_and_act(event);
     }
 }
 
-fn silent(connector: &Connector) -> Error {
-    let message =
-        format!("{} has not replied on its open connections for {:?}", connector.options.location, connector.limit());
+fn no_reply_error(connector: &Connector) -> Error {
+    let message = format!(
+        "{} has not replied on its open connections for {:?}",
+        connector.options.location,
+        connector.time_limit()
+    );
     Error::new(ErrorKind::Unavailable, message).because(Cause::Silent)
 }
 

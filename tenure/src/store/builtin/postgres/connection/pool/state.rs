@@ -10,7 +10,15 @@
 //! begin. There are never more than twice as many connections and attempts as places.
 //!
 //! A *waiter* is a statement that has no connection yet. No waiter is bound to an attempt: the first waiter gets the next idle
-//! connection, wherever that comes from.
+//! connection, wherever that comes from. A *renewal* is a statement that renews a lock. Renewals are served first, and one place is
+//! kept free for them.
+//!
+//! Quick statements may *share* a connection: each is sent without waiting for the replies to the earlier ones. Any other statement is
+//! *alone*: no further statement is sent behind it.
+//!
+//! A connection is *silent* if it has owed a reply for [`SUSPECT_AFTER`], and *written off* once it has also lost its place. A NAT that has
+//! forgotten one connection has probably forgotten the idle ones too. So an idle connection is *doubtful* if it has not replied since
+//! the latest silence began.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -23,7 +31,7 @@ use crate::base::health::LONGEST_ANSWER;
 mod tests;
 
 /// A connection that has not replied for so long may be dead, and an attempt to connect that is so old may hang.
-pub(crate) const SUSPECT: Duration = Duration::from_millis(500);
+pub(crate) const SUSPECT_AFTER: Duration = Duration::from_millis(500);
 /// How long a statement may wait for a row: the `lock_timeout` of the functions in `sql/`.
 pub(crate) const ROW_WAIT: Duration = Duration::from_secs(3);
 /// How long a statement may go on after its connection is silent and its caller has gone.
@@ -41,14 +49,14 @@ const RARE_COLLISIONS: u32 = 4;
 
 /// How a statement is treated.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Class {
+pub(crate) struct StatementClass {
     /// It renews a hold. One connection is kept for such statements.
     pub(crate) is_renewal: bool,
     /// It may wait for a row, or run for long.
     pub(crate) may_wait: bool,
 }
 
-impl Class {
+impl StatementClass {
     pub(crate) const QUICK: Self = Self { is_renewal: false, may_wait: false };
     pub(crate) const SLOW: Self = Self { may_wait: true, ..Self::QUICK };
 }
@@ -118,7 +126,7 @@ pub(super) struct State {
     /// A client uses the store. Otherwise a connection only stays while a caller needs it.
     keeps_idle: bool,
     /// The time of the slowest recent answer.
-    slowest: Duration,
+    slowest_answer: Duration,
     queue: Queue,
     /// When a waiter last got a connection.
     granted_at: Moment,
@@ -126,8 +134,7 @@ pub(super) struct State {
     attempts: Vec<Attempt>,
     idle: Vec<Idle>,
     busy: Vec<Busy>,
-    /// When the latest silence began. A NAT that has forgotten one connection has forgotten the idle ones too, so those that have
-    /// not replied since then are *doubtful*.
+    /// When the latest silence began. The idle connections that have not replied since then are doubtful. `None` if none is doubtful.
     doubt_since: Option<Moment>,
     /// No attempt begins before this time.
     paused_until: Moment,
@@ -182,7 +189,7 @@ enum Phase {
     Exclusive,
     /// The caller runs a transaction on it, so the pool sees no replies and expects none.
     Lent,
-    /// It has not replied for [`SUSPECT`]. It keeps its place, because its statement may be waiting for a row.
+    /// It has not replied for [`SUSPECT_AFTER`]. It keeps its place, because its statement may be waiting for a row.
     Silent,
     /// It has lost its place, but a late reply still counts.
     WrittenOff,
@@ -205,16 +212,16 @@ struct Collisions {
 
 /// Which connections a waiter accepts.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Choice {
+enum Accept {
     /// Only an idle connection that is not doubtful, or a shared one if the waiter may share it.
-    Good,
+    OnlyGood,
     /// Also a doubtful connection. A waiter that must be alone also accepts a shared one, which then takes no further statement.
     Any,
 }
 
 impl Limits {
     /// The limit for all connections and attempts, with or without a place.
-    fn most_connections(&self) -> usize {
+    fn connection_limit(&self) -> usize {
         2 * self.size
     }
 }
@@ -226,7 +233,7 @@ impl State {
             limits,
             is_direct: false,
             keeps_idle: true,
-            slowest: Duration::ZERO,
+            slowest_answer: Duration::ZERO,
             queue: Queue::default(),
             granted_at: Moment::default(),
             attempts: Vec::new(),
@@ -256,9 +263,12 @@ impl State {
         }
     }
 
-    /// A statement needs a connection. On a slow server it shares none, because slow commits would add up.
-    pub(super) fn reserve(&mut self, class: Class, slowest: Duration, now: Moment) -> Ticket {
-        self.slowest = slowest;
+    /// A statement needs a connection. This queues the statement, and an [`Action`] answers its ticket, now or later. `slowest_answer` is
+    /// how long the server's slowest recent answer took.
+    pub(super) fn reserve(&mut self, class: StatementClass, slowest_answer: Duration, now: Moment) -> Ticket {
+        self.slowest_answer = slowest_answer;
+        // A statement that may wait for a row would hold up those behind it. On a slow server any statement would, because the
+        // times of the commits add up.
         let may_share = self.is_direct && !class.may_wait && !self.is_slow();
         let ticket = Ticket {
             rank: if class.is_renewal { Rank::Renewal } else { Rank::Other },
@@ -266,8 +276,9 @@ impl State {
             is_alone: !may_share,
         };
         let are_all_busy = self.idle.is_empty() && !self.busy.is_empty();
+        // The number of such collisions decides whether a second connection is worth opening.
         if are_all_busy {
-            self.collisions.note(now);
+            self.collisions.count_one(now);
         }
         self.queue.insert(ticket, now);
         self.advance(now);
@@ -276,58 +287,64 @@ impl State {
 
     /// The caller takes the connection for a transaction. It gives the connection back by [`answered`](Self::answered).
     pub(super) fn lend(&mut self, ticket: Ticket) {
-        if let Some(at) = self.position_of(ticket) {
-            self.busy[at].phase = Phase::Lent;
+        if let Some(index) = self.index_of_connection_with(ticket) {
+            self.busy[index].phase = Phase::Lent;
         }
     }
 
-    /// A statement has ended. Its caller keeps the connection, and may send the statement again.
+    /// A statement has ended, with a reply or an error. Its ticket keeps the connection until [`release`](Self::release), so the caller
+    /// may send the statement again.
     pub(super) fn answered(&mut self, ticket: Ticket, condition: Condition, now: Moment) {
-        let Some(at) = self.position_of(ticket) else { return };
-        let busy = &mut self.busy[at];
+        let Some(index) = self.index_of_connection_with(ticket) else { return };
+        let busy = &mut self.busy[index];
         match busy.phase {
+            // The connection is already being closed.
             Phase::Cancelled => return,
             Phase::Shared | Phase::Exclusive => {}
+            // The caller has given the connection back.
             Phase::Lent => busy.phase = Phase::Exclusive,
-            // A late reply shows that the network has not forgotten our connections, so it lifts the doubt.
+            // A late reply shows that the network has not forgotten our connections. So the idle ones are no longer doubtful.
             Phase::Silent => {
                 busy.phase = Phase::Exclusive;
                 self.doubt_since = None;
             }
+            // The same holds here, but the connection does not get its place back while it has a statement.
             Phase::WrittenOff => self.doubt_since = None,
         }
         busy.replied_at = now;
         busy.quiet_since = now;
         if condition == Condition::Broken {
             busy.is_broken = true;
-            self.distrust_all();
+            self.close_idle_and_stop_sharing();
         }
         self.advance(now);
     }
 
     /// The caller of a statement has gone, and the reply is still to come.
     pub(super) fn abandon(&mut self, ticket: Ticket, now: Moment) {
-        let Some(at) = self.position_of(ticket) else { return };
-        self.busy[at].abandon(ticket, now);
+        let Some(index) = self.index_of_connection_with(ticket) else { return };
+        self.busy[index].abandon(ticket, now);
         self.advance(now);
     }
 
-    /// A statement needs no connection any more, whether it has got one or not.
+    /// A statement needs no connection any more, whether it has got one or not. A connection whose last statement this was becomes idle,
+    /// or closes if it is broken.
     pub(super) fn release(&mut self, ticket: Ticket, now: Moment) {
         self.queue.remove(ticket);
-        if let Some(at) = self.position_of(ticket) {
-            let busy = &mut self.busy[at];
+        if let Some(index) = self.index_of_connection_with(ticket) {
+            let busy = &mut self.busy[index];
             if busy.phase == Phase::Lent {
-                // The caller has dropped the connection with its transaction. The connection ends by itself, unless the server
-                // hangs. For that case, the pool watches it like a statement whose caller has gone.
+                // The caller has dropped a lent connection, and has not given it back. Such a connection ends by itself, unless the
+                // server hangs. For that case, the ticket stays on it as an abandoned statement, which the pool cancels after a while.
                 busy.phase = Phase::Exclusive;
                 busy.quiet_since = now;
                 busy.abandon(ticket, now);
             } else {
                 busy.statements.retain(|statement| statement.ticket != ticket);
             }
+            // A cancelled connection stays in `busy` until it has ended.
             if busy.statements.is_empty() && busy.phase != Phase::Cancelled {
-                let Busy { id, replied_at, is_broken, .. } = self.busy.remove(at);
+                let Busy { id, replied_at, is_broken, .. } = self.busy.remove(index);
                 if is_broken {
                     self.actions.push_back(Action::Close(id));
                 } else {
@@ -340,8 +357,9 @@ impl State {
 
     /// An attempt to connect has succeeded.
     pub(super) fn opened(&mut self, id: ConnectionId, now: Moment) {
+        // If the attempt is not in the list, the pool has already given it up.
         let Some(_attempt) = self.take_attempt(id) else { return };
-        // The new connection replaces the doubtful ones.
+        // The new connection replaces the doubtful ones. They close, and so none is doubtful any more.
         if let Some(doubt_since) = self.doubt_since.take() {
             self.close_idle(|idle| idle.replied_at <= doubt_since);
         }
@@ -349,21 +367,25 @@ impl State {
         self.advance(now);
     }
 
-    /// An attempt to connect has failed.
+    /// An attempt to connect has failed. This pauses further attempts, and fails the waiters that have no hope of another connection.
     pub(super) fn failed(&mut self, id: ConnectionId, refusal: Refusal, now: Moment) {
         let Some(attempt) = self.take_attempt(id) else { return };
-        let cancelled = self.busy.iter().filter(|busy| busy.phase == Phase::Cancelled).count();
+        let cancelled_count = self.busy.iter().filter(|busy| busy.phase == Phase::Cancelled).count();
         // Any other connection or attempt may still serve the waiters, unless it is cancelled.
-        let may_come_free = self.connections() > cancelled;
+        let has_other_connection = self.connection_count() > cancelled_count;
         if refusal.is_full {
+            // The server has too many connections, so it gets a whole pause.
             self.paused_until = now + CONNECT_PAUSE;
-        } else if may_come_free {
-            // The pause counts from the start of the attempt, so that one which has hung delays no other.
+        } else if has_other_connection {
+            // The pause counts from the start of the failed attempt. So if that attempt has hung for long, the next one begins at once.
             self.paused_until = self.paused_until.max(attempt.since + CONNECT_PAUSE);
         }
-        self.grant(Choice::Any, now);
-        let longest_wait = if may_come_free { WAIT_FOR_OPEN } else { Duration::ZERO };
-        // A queue that moves needs no further connection, so its waiters do not fail.
+        // No new connection has come, so the waiters now also take doubtful and shared ones.
+        self.grant_all(Accept::Any, now);
+
+        // Without another connection, all remaining waiters fail at once. With one, a waiter only fails if it has waited too long, and
+        // no other waiter has got a connection in that time either.
+        let longest_wait = if has_other_connection { WAIT_FOR_OPEN } else { Duration::ZERO };
         let queue_stands_still = now - self.granted_at >= longest_wait;
         if queue_stands_still {
             for ticket in self.queue.remove_older_than(longest_wait, now) {
@@ -376,12 +398,13 @@ impl State {
     /// An open connection has ended.
     pub(super) fn ended(&mut self, id: ConnectionId, now: Moment) {
         self.idle.retain(|idle| idle.id != id);
-        if let Some(at) = self.busy.iter().position(|busy| busy.id == id) {
-            let busy = self.busy.remove(at);
-            // A connection that was lent, or whose callers have all gone, may have been ended on purpose.
+        if let Some(index) = self.busy.iter().position(|busy| busy.id == id) {
+            let busy = self.busy.remove(index);
+            // A connection that ends while a caller waits for its reply has broken, and the others have probably broken too. But a
+            // connection that was lent, or whose callers have all gone, may have been ended on purpose.
             let has_waiting_caller = busy.abandoned_at().is_none();
             if has_waiting_caller && busy.phase != Phase::Lent {
-                self.distrust_all();
+                self.close_idle_and_stop_sharing();
             }
         }
         self.advance(now);
@@ -391,14 +414,14 @@ impl State {
     pub(super) fn advance(&mut self, now: Moment) {
         let idle_timeout = self.limits.idle_timeout;
         self.close_idle(|idle| now - idle.replied_at >= idle_timeout);
-        self.watch_busy(now);
+        self.advance_phases(now);
         if !self.queue.is_empty() {
             self.serve(now);
-            self.restart_youngest_attempt(now);
+            self.restart_youngest_attempt_if_due(now);
         }
-        self.watch_queue(now);
-        // Only an unused store ends the attempts that nobody waits for. If a store in use did that, callers with a short timeout would
-        // never get a connection.
+        self.time_out_waiters_if_stuck(now);
+        // If no client uses the store and no statement waits, the idle connections and the attempts end. A store in use keeps even the
+        // attempts that nobody waits for, because callers with a short timeout would otherwise never get a connection.
         if !self.keeps_idle && self.queue.is_empty() {
             self.close_all_idle();
             for attempt in self.attempts.drain(..) {
@@ -424,8 +447,9 @@ impl State {
 
 /// The decisions.
 impl State {
-    /// Moves each connection that owes a reply to the phase that is due.
-    fn watch_busy(&mut self, now: Moment) {
+    /// Moves each connection that owes a reply to the phase that is due: silent, then written off, then cancelled. A connection may pass
+    /// several phases in one call.
+    fn advance_phases(&mut self, now: Moment) {
         let cancel_after = self.cancel_after();
         for busy in &mut self.busy {
             while let Some(deadline) = busy.deadline(cancel_after)
@@ -434,7 +458,7 @@ impl State {
                 match busy.phase {
                     Phase::Shared | Phase::Exclusive => {
                         busy.phase = Phase::Silent;
-                        // The later silence counts. `None` is less than any time.
+                        // The idle connections become doubtful. Of two silences, the later one counts, and `None` is less than any time.
                         self.doubt_since = self.doubt_since.max(Some(busy.quiet_since));
                     }
                     Phase::Silent => busy.phase = Phase::WrittenOff,
@@ -442,6 +466,7 @@ impl State {
                         busy.phase = Phase::Cancelled;
                         self.actions.push_back(Action::Cancel(busy.id));
                     }
+                    // These phases have no deadline.
                     Phase::Lent | Phase::Cancelled => break,
                 }
             }
@@ -450,8 +475,8 @@ impl State {
 
     /// Fails the waiters if the pool has been stuck for too long: no attempt is under way, and no connection has a place. Any other
     /// wait ends by itself, because an attempt has its own time limit, and a connection either replies or loses its place.
-    fn watch_queue(&mut self, now: Moment) {
-        let is_stuck = !self.queue.is_empty() && self.attempts.is_empty() && self.in_use() == 0;
+    fn time_out_waiters_if_stuck(&mut self, now: Moment) {
+        let is_stuck = !self.queue.is_empty() && self.attempts.is_empty() && self.places_taken() == 0;
         if !is_stuck {
             self.stuck_since = None;
             return;
@@ -465,30 +490,33 @@ impl State {
         }
     }
 
-    /// Gives the waiters good connections, opens new ones for the rest, and falls back on worse ones if those do not come.
+    /// Gives the waiters [good](Accept::OnlyGood) connections, and begins attempts to connect for the remaining waiters. If no new
+    /// connection is about to come, a waiter gets [any](Accept::Any) connection instead.
     fn serve(&mut self, now: Moment) {
-        self.grant(Choice::Good, now);
+        self.grant_all(Accept::OnlyGood, now);
         while let Some(first) = self.first_waiter() {
             self.connect_for_waiters(first, now);
             if self.waits_for_new_connection(first, now) {
                 return;
             }
-            let was_granted = self.grant_next(Choice::Any, now);
+            let was_granted = self.grant_next(Accept::Any, now);
             if !was_granted {
                 return;
             }
-            self.grant(Choice::Good, now);
+            // That grant may have put a doubtful connection into use, which further waiters can now share.
+            self.grant_all(Accept::OnlyGood, now);
         }
     }
 
     /// Whether the waiter should wait for an attempt to connect, rather than take a worse connection.
     fn waits_for_new_connection(&self, waiter: Waiter, now: Moment) -> bool {
-        // On a slow server, each statement makes the idle connections doubtful, and a new one is slow to come. A renewal still
-        // waits, because a dead connection would cost it a whole attempt.
+        // On a slow server, doubt means little, because every statement takes long enough to cause it. A new connection is also slow to
+        // come. So only a renewal waits there, because it would lose a whole try on a dead connection.
         if self.is_slow() && !waiter.ticket.is_renewal() {
             return false;
         }
         let oldest_attempt = self.attempts_for(waiter).min_by_key(|attempt| attempt.since);
+        // The waiter waits until the oldest attempt seems to hang. Without an attempt, it has nothing to wait for.
         oldest_attempt.is_some_and(|attempt| now < attempt.suspect_at())
     }
 
@@ -501,9 +529,9 @@ impl State {
     }
 
     /// Gives connections to waiters until no further waiter can use one.
-    fn grant(&mut self, choice: Choice, now: Moment) {
+    fn grant_all(&mut self, accept: Accept, now: Moment) {
         loop {
-            let was_granted = self.grant_next(choice, now);
+            let was_granted = self.grant_next(accept, now);
             if !was_granted {
                 return;
             }
@@ -511,10 +539,11 @@ impl State {
     }
 
     /// Gives a connection to the first waiter that can use one. Returns whether there was such a waiter.
-    fn grant_next(&mut self, choice: Choice, now: Moment) -> bool {
-        for Waiter { ticket, .. } in self.heads().into_iter().flatten() {
-            let Some(at) = self.take_connection(ticket, choice, now) else { continue };
-            let busy = &mut self.busy[at];
+    fn grant_next(&mut self, accept: Accept, now: Moment) -> bool {
+        // There are at most two candidates: the first waiter that must be alone, and the first that may share.
+        for Waiter { ticket, .. } in self.first_waiters().into_iter().flatten() {
+            let Some(index) = self.take_connection(ticket, accept, now) else { continue };
+            let busy = &mut self.busy[index];
             busy.statements.push(Statement { ticket, abandoned_at: None });
             if ticket.is_alone {
                 busy.phase = Phase::Exclusive;
@@ -527,66 +556,70 @@ impl State {
         false
     }
 
-    /// Takes the best connection for a statement, and returns its position in `busy`. The best is an idle one that is not doubtful,
-    /// the second best a shared one, and the last a doubtful one.
-    fn take_connection(&mut self, ticket: Ticket, choice: Choice, now: Moment) -> Option<usize> {
-        let has_free_place = self.in_use() < self.limits.size;
-        let idle_at = if has_free_place { self.last_used_idle() } else { None };
-        if let Some(at) = idle_at
-            && !self.is_doubtful(&self.idle[at])
+    /// Takes the best connection for a statement, and returns its index in `busy`. The best is an idle one that is not doubtful, the
+    /// second best a shared one, and the last a doubtful one. Taking a shared one may also begin an attempt to connect.
+    fn take_connection(&mut self, ticket: Ticket, accept: Accept, now: Moment) -> Option<usize> {
+        let has_free_place = self.places_taken() < self.limits.size;
+        // An idle connection needs a free place in order to be used.
+        let idle_index = if has_free_place { self.last_used_idle() } else { None };
+        if let Some(index) = idle_index
+            && !self.is_doubtful(&self.idle[index])
         {
-            return Some(self.begin_use(at, now));
+            return Some(self.begin_use(index, now));
         }
 
-        let accepts_shared = !ticket.is_alone || choice == Choice::Any;
-        if accepts_shared && let Some(at) = self.least_loaded_shared() {
+        // A statement that must be alone only goes behind other statements as a last resort.
+        let accepts_shared = !ticket.is_alone || accept == Accept::Any;
+        if accepts_shared && let Some(index) = self.least_loaded_shared() {
             self.connect_for_later_statements(now);
-            return Some(at);
+            return Some(index);
         }
 
-        if choice == Choice::Any
-            && let Some(doubtful_at) = idle_at
+        // If there is an idle connection at this point, it is doubtful.
+        if accept == Accept::Any
+            && let Some(doubtful_index) = idle_index
         {
-            return Some(self.begin_use(doubtful_at, now));
+            return Some(self.begin_use(doubtful_index, now));
         }
         None
     }
 
-    /// The position in `idle` of the connection that has replied last. The pool prefers it, so that the others can reach their idle
+    /// The index in `idle` of the connection that has replied last. The pool prefers it, so that the others can reach their idle
     /// timeout.
     fn last_used_idle(&self) -> Option<usize> {
-        (0..self.idle.len()).max_by_key(|at| self.idle[*at].replied_at)
+        (0..self.idle.len()).max_by_key(|index| self.idle[*index].replied_at)
     }
 
-    /// The position in `busy` of the shared connection with the fewest statements.
+    /// The index in `busy` of the shared connection with the fewest statements.
     fn least_loaded_shared(&self) -> Option<usize> {
-        let shared = (0..self.busy.len()).filter(|at| self.busy[*at].phase == Phase::Shared);
-        shared.min_by_key(|at| self.busy[*at].statements.len())
+        let shared = (0..self.busy.len()).filter(|index| self.busy[*index].phase == Phase::Shared);
+        shared.min_by_key(|index| self.busy[*index].statements.len())
     }
 
     /// A statement has had to share a connection. This opens one more for later statements, if the limits allow it.
     fn connect_for_later_statements(&mut self, now: Moment) {
         let is_worth_it = self.keeps_idle && !self.is_rarely_busy();
         if is_worth_it && self.attempts.is_empty() && self.may_connect(now) {
-            self.connect(now);
+            self.begin_attempt(now);
         }
     }
 
-    /// Begins an attempt for each waiter that has none, as far as the limits allow.
+    /// Begins attempts to connect until there are as many as the waiters want, as far as the limits allow. `first` is the first waiter.
     fn connect_for_waiters(&mut self, first: Waiter, now: Moment) {
+        // If the pool's only connection is rarely busy, the waiter waits a moment for it, and causes no second connection.
         let waits_for_only_connection = self.is_rarely_busy() && now < first.patience_ends_at();
         if waits_for_only_connection || !self.may_connect(now) {
             return;
         }
-        let begun = self.attempts_for(first).count();
-        let missing = self.wanted_connections().saturating_sub(begun);
-        // Attempts that hang must leave a place to a renewal.
-        let most_attempts = if first.ticket.is_renewal() { self.limits.size } else { self.places_for_others() };
+        let attempts_under_way = self.attempts_for(first).count();
+        let missing = self.wanted_connections().saturating_sub(attempts_under_way);
+        // Attempts may hang. So those for other statements must not take all places, because a later renewal needs one.
+        let most_attempts = if first.ticket.is_renewal() { self.limits.size } else { self.places_for_non_renewals() };
         for _ in 0..missing {
             if self.attempts.len() >= most_attempts || !self.may_connect(now) {
                 return;
             }
-            self.connect(now);
+            self.begin_attempt(now);
         }
     }
 
@@ -595,14 +628,16 @@ impl State {
         // Renewals are at the front of the queue, and the pool cannot serve more of them than it has places.
         let front = self.queue.alone.keys().take(self.limits.size);
         let renewals = front.filter(|ticket| ticket.is_renewal()).count();
-        let most_alone = renewals + self.room_for_alone();
+        let most_alone = renewals + self.places_left_for_alone();
         let alone = self.queue.alone.len().min(most_alone);
         alone + self.queue.sharing.len()
     }
 
-    /// Attempts that hang must not keep all new ones from beginning. So the youngest one starts again, or a second one begins beside
-    /// the only one, even without a place. If the server is only slow, the older ones succeed.
-    fn restart_youngest_attempt(&mut self, now: Moment) {
+    /// Begins a new attempt, even without a free place, if the attempts under way seem to hang. They must not block all new ones.
+    ///
+    /// Of several attempts, the new one replaces the youngest. The older ones go on, and so does a single one, because they succeed
+    /// if the server is only slow.
+    fn restart_youngest_attempt_if_due(&mut self, now: Moment) {
         let Some(restart_at) = self.restart_at() else { return };
         if now < restart_at {
             return;
@@ -611,21 +646,23 @@ impl State {
             let youngest = self.attempts.remove(self.attempts.len() - 1);
             self.actions.push_back(Action::Close(youngest.id));
         }
-        self.connect(now);
+        self.begin_attempt(now);
     }
 
-    /// When [`restart_youngest_attempt`](Self::restart_youngest_attempt) is due. That needs an attempt and a waiter.
+    /// When [`restart_youngest_attempt_if_due`](Self::restart_youngest_attempt_if_due) begins a new attempt.
+    /// `None` if there is no attempt or no waiter.
     fn restart_at(&self) -> Option<Moment> {
         let youngest = self.attempts.last()?;
         let first = self.first_waiter()?;
 
-        // The only attempt is not closed, so the new attempt beside it needs room for one more connection.
+        // A restart replaces the youngest of several attempts, but it adds to a single attempt. So that case needs room for one more.
         let is_only_attempt = self.attempts.len() == 1;
         if is_only_attempt && self.is_at_connection_limit() {
             return None;
         }
 
-        // A renewal cannot wait behind attempts that already seemed to hang when it came. For it, the restart is due at once.
+        // `attempts_for` leaves out the attempts that already seemed to hang when the waiter came. A renewal must not wait for those, so
+        // its restart is due at once.
         let all_seemed_to_hang = self.attempts_for(first).count() == 0;
         let is_urgent = first.ticket.is_renewal() && all_seemed_to_hang;
         let due = if is_urgent { first.since } else { youngest.since + RESTART_AFTER };
@@ -637,12 +674,12 @@ impl State {
     /// Whether an attempt may begin.
     fn may_connect(&self, now: Moment) -> bool {
         let is_paused = now < self.paused_until;
-        let has_free_place = self.attempts.len() + self.in_use() < self.limits.size;
+        let has_free_place = self.attempts.len() + self.places_taken() < self.limits.size;
         if is_paused || !has_free_place {
             return false;
         }
         if self.is_at_connection_limit() {
-            // `connect` can make room by closing an idle connection. It does that for one attempt at a time.
+            // `begin_attempt` can make room by closing an idle connection. That is only allowed while no other attempt is under way.
             return self.attempts.is_empty() && !self.idle.is_empty();
         }
         true
@@ -650,7 +687,7 @@ impl State {
 
     /// Begins an attempt. If the pool has too many connections for that, it closes an idle one, which the waiters have passed over as
     /// doubtful.
-    fn connect(&mut self, now: Moment) {
+    fn begin_attempt(&mut self, now: Moment) {
         if self.is_at_connection_limit() {
             let doubtful = self.idle.remove(0);
             self.actions.push_back(Action::Close(doubtful.id));
@@ -662,7 +699,7 @@ impl State {
 
     /// After one connection has broken, the others have probably met the same fate, also those whose statements have not failed yet.
     /// So the idle ones close, and the busy ones take no further statement.
-    fn distrust_all(&mut self) {
+    fn close_idle_and_stop_sharing(&mut self) {
         self.close_all_idle();
         for busy in &mut self.busy {
             if busy.phase == Phase::Shared {
@@ -681,17 +718,17 @@ impl State {
         }
     }
 
-    /// Moves a connection from `idle` to `busy`, and returns its new position.
-    fn begin_use(&mut self, at: usize, now: Moment) -> usize {
-        let Idle { id, replied_at } = self.idle.remove(at);
+    /// Moves a connection from `idle` to `busy`, and returns its index in `busy`.
+    fn begin_use(&mut self, index: usize, now: Moment) -> usize {
+        let Idle { id, replied_at } = self.idle.remove(index);
         let statements = Vec::new();
         self.busy.push(Busy { id, phase: Phase::Shared, statements, replied_at, quiet_since: now, is_broken: false });
         self.busy.len() - 1
     }
 
     fn take_attempt(&mut self, id: ConnectionId) -> Option<Attempt> {
-        let at = self.attempts.iter().position(|attempt| attempt.id == id)?;
-        Some(self.attempts.remove(at))
+        let index = self.attempts.iter().position(|attempt| attempt.id == id)?;
+        Some(self.attempts.remove(index))
     }
 
     fn next_number(&mut self) -> u64 {
@@ -699,10 +736,10 @@ impl State {
         self.last_number
     }
 
-    /// The first waiter that must be alone and the first that may share, in the order in which they are served. The former is left
-    /// out while no room is left for it.
-    fn heads(&self) -> [Option<Waiter>; 2] {
-        let has_room = |waiter: &Waiter| waiter.ticket.is_renewal() || self.room_for_alone() > 0;
+    /// The first waiter that must be alone and the first that may share, with the lower ticket first. The one that must be alone is left
+    /// out while no place is left for it, unless it is a renewal.
+    fn first_waiters(&self) -> [Option<Waiter>; 2] {
+        let has_room = |waiter: &Waiter| waiter.ticket.is_renewal() || self.places_left_for_alone() > 0;
         let first_alone = Waiter::first_of(&self.queue.alone).filter(has_room);
         let first_sharing = Waiter::first_of(&self.queue.sharing);
         match (first_alone, first_sharing) {
@@ -712,7 +749,7 @@ impl State {
     }
 
     fn first_waiter(&self) -> Option<Waiter> {
-        self.heads().into_iter().flatten().next()
+        self.first_waiters().into_iter().flatten().next()
     }
 
     /// The attempts that a waiter counts on: not those that seemed to hang when it came.
@@ -723,27 +760,29 @@ impl State {
     /// Whether the only connection will do. Two statements that meet now and then are no reason for another server process.
     fn is_rarely_busy(&self) -> bool {
         let is_replying = |busy: &Busy| matches!(busy.phase, Phase::Shared | Phase::Exclusive | Phase::Lent);
-        let has_one_working_connection = self.connections() == 1 && self.busy.iter().any(is_replying);
+        let has_one_working_connection = self.connection_count() == 1 && self.busy.iter().any(is_replying);
         has_one_working_connection && self.collisions.count <= RARE_COLLISIONS
     }
 
-    /// For how long a silent statement goes on without a caller.
+    /// For how long a statement on a silent connection may go on after its caller has gone. After that time, the pool cancels it.
     fn cancel_after(&self) -> Duration {
         if !self.keeps_idle {
+            // No client uses the store, so nobody needs the connection afterwards.
             return Duration::ZERO;
         }
         let open_connections = self.idle.len() + self.busy.len();
-        if open_connections >= self.limits.most_connections() {
-            // A new connection needs the room of this one.
+        if open_connections >= self.limits.connection_limit() {
+            // No new connection can open until this one has closed, so the statement gets no extra time.
             return CANCEL_AFTER;
         }
-        // On a slow server a connection is hard to replace, so the statement gets the time to answer.
-        let time_to_answer = self.slowest * 3 / 2;
+        // Cancelling closes the connection, which is hard to replace on a slow server. So the statement gets one and a half times as long
+        // as the slowest recent answer took.
+        let time_to_answer = self.slowest_answer * 3 / 2;
         time_to_answer.clamp(CANCEL_AFTER, LONGEST_ANSWER)
     }
 
     fn is_slow(&self) -> bool {
-        self.slowest > SLOW_ANSWER
+        self.slowest_answer > SLOW_ANSWER
     }
 
     fn is_doubtful(&self, idle: &Idle) -> bool {
@@ -751,32 +790,32 @@ impl State {
     }
 
     /// How many further statements may have a connection to themselves, apart from renewals.
-    fn room_for_alone(&self) -> usize {
+    fn places_left_for_alone(&self) -> usize {
         let takes_room = |statement: &Statement| statement.ticket.is_alone && !statement.ticket.is_renewal();
         let taken = self.busy.iter().filter(|busy| busy.has_place() && busy.statements.iter().any(takes_room));
-        self.places_for_others().saturating_sub(taken.count())
+        self.places_for_non_renewals().saturating_sub(taken.count())
     }
 
     /// All places but the one for renewals.
-    fn places_for_others(&self) -> usize {
+    fn places_for_non_renewals(&self) -> usize {
         (self.limits.size - 1).max(1)
     }
 
     /// How many connections have a place.
-    fn in_use(&self) -> usize {
+    fn places_taken(&self) -> usize {
         self.busy.iter().filter(|busy| busy.has_place()).count()
     }
 
-    fn connections(&self) -> usize {
+    fn connection_count(&self) -> usize {
         self.attempts.len() + self.idle.len() + self.busy.len()
     }
 
     fn is_at_connection_limit(&self) -> bool {
-        self.connections() >= self.limits.most_connections()
+        self.connection_count() >= self.limits.connection_limit()
     }
 
-    /// The position in `busy` of the connection that has this statement.
-    fn position_of(&self, ticket: Ticket) -> Option<usize> {
+    /// The index in `busy` of the connection that has this statement.
+    fn index_of_connection_with(&self, ticket: Ticket) -> Option<usize> {
         self.busy.iter().position(|busy| busy.statements.iter().any(|statement| statement.ticket == ticket))
     }
 }
@@ -790,18 +829,19 @@ impl Ticket {
 impl Attempt {
     /// From this time on, the attempt seems to hang.
     fn suspect_at(&self) -> Moment {
-        self.since + SUSPECT
+        self.since + SUSPECT_AFTER
     }
 }
 
 impl Busy {
-    /// When it moves to its next phase, unless it replies before.
+    /// When the connection moves to its next phase, unless it replies before. `None` if no next phase is due.
     fn deadline(&self, cancel_after: Duration) -> Option<Moment> {
-        let silent_at = self.quiet_since + SUSPECT;
+        let silent_at = self.quiet_since + SUSPECT_AFTER;
         match self.phase {
             Phase::Shared | Phase::Exclusive => Some(silent_at),
-            // The next attempt of the statement needs this connection's place at once.
+            // The statement may be sent again, and then needs this connection's place. So the connection is written off at once.
             Phase::Silent if self.statements.iter().any(Statement::may_be_retried) => Some(silent_at),
+            // The statement may only be waiting for a row, so the connection keeps its place for as long as that wait can last.
             Phase::Silent => Some(silent_at + ROW_WAIT),
             Phase::WrittenOff => {
                 // Nothing is cancelled while a caller waits for it.
@@ -822,7 +862,7 @@ impl Busy {
         }
     }
 
-    /// When the last caller has gone. `None` while one still waits.
+    /// The time at which the last caller of its statements has gone. `None` while any caller still waits.
     fn abandoned_at(&self) -> Option<Moment> {
         let mut last = Moment::default();
         for statement in &self.statements {
@@ -884,12 +924,12 @@ impl Waiter {
 
     /// Until this time, the waiter waits for a pool's only connection that is [rarely busy](State::is_rarely_busy), and opens no second one.
     fn patience_ends_at(self) -> Moment {
-        self.since + SUSPECT
+        self.since + SUSPECT_AFTER
     }
 }
 
 impl Collisions {
-    fn note(&mut self, now: Moment) {
+    fn count_one(&mut self, now: Moment) {
         if now - self.since > Duration::from_secs(1) {
             *self = Self { count: 0, since: now };
         }

@@ -5,7 +5,7 @@ use crate::base::error::ErrorKind;
 
 mod random;
 
-const RENEWAL: Class = Class { is_renewal: true, may_wait: false };
+const RENEWAL: StatementClass = StatementClass { is_renewal: true, may_wait: false };
 /// The slowest answer of a slow server.
 const SLOW: Duration = Duration::from_secs(8);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -71,7 +71,7 @@ impl Pool {
         self.now = end;
     }
 
-    fn reserve(&mut self, class: Class) -> Ticket {
+    fn reserve(&mut self, class: StatementClass) -> Ticket {
         self.report(|state, now| state.reserve(class, Duration::ZERO, now))
     }
 
@@ -109,7 +109,7 @@ impl Pool {
     /// A pool with three connections, one of which has just become silent, and the statement on that one.
     fn in_doubt() -> (Self, Ticket) {
         let mut pool = Self::new(8, 3);
-        let silent = pool.reserve(Class::QUICK);
+        let silent = pool.reserve(StatementClass::QUICK);
         pool.pass(500);
         (pool, silent)
     }
@@ -118,7 +118,7 @@ impl Pool {
 #[test]
 fn one_connection_serves_all_waiters_and_renewals_first_while_attempts_hang() {
     let mut pool = Pool::new(8, 1);
-    let mut order: Vec<_> = (0..20).map(|_| pool.reserve(Class::QUICK)).collect();
+    let mut order: Vec<_> = (0..20).map(|_| pool.reserve(StatementClass::QUICK)).collect();
     order.insert(1, pool.reserve(RENEWAL));
     assert_eq!(pool.attempts.len(), 7);
     for (served, ticket) in order.into_iter().enumerate() {
@@ -130,10 +130,10 @@ fn one_connection_serves_all_waiters_and_renewals_first_while_attempts_hang() {
 #[test]
 fn a_new_waiter_does_not_count_on_an_attempt_that_hangs() {
     let mut pool = Pool::new(8, 0);
-    let first = pool.reserve(Class::QUICK);
+    let first = pool.reserve(StatementClass::QUICK);
     pool.pass(500);
     pool.report(|state, now| state.release(first, now));
-    pool.reserve(Class::QUICK);
+    pool.reserve(StatementClass::QUICK);
     assert_eq!(pool.attempts.len(), 2);
 }
 
@@ -141,7 +141,7 @@ fn a_new_waiter_does_not_count_on_an_attempt_that_hangs() {
 fn attempts_that_hang_leave_a_place_to_a_renewal() {
     let mut pool = Pool::new(4, 0);
     for _ in 0..10 {
-        let ticket = pool.reserve(Class::QUICK);
+        let ticket = pool.reserve(StatementClass::QUICK);
         pool.pass(500);
         pool.report(|state, now| state.release(ticket, now));
     }
@@ -170,7 +170,7 @@ fn the_youngest_of_several_attempts_that_hang_starts_again() {
 #[test]
 fn on_a_slow_server_a_doubtful_connection_serves_at_once_while_a_new_one_opens() {
     let (mut pool, _) = Pool::in_doubt();
-    let waiter = pool.report(|state, now| state.reserve(Class::QUICK, SLOW, now));
+    let waiter = pool.report(|state, now| state.reserve(StatementClass::QUICK, SLOW, now));
     assert!(pool.has(waiter));
     assert_eq!(pool.attempts.len(), 1);
 }
@@ -187,7 +187,7 @@ fn on_a_slow_server_a_renewal_still_prefers_a_new_connection() {
 fn the_smallest_pools_make_a_second_attempt_beside_one_that_hangs() {
     for size in [1, 2] {
         let mut pool = Pool::new(size, 0);
-        let waiter = pool.reserve(Class::QUICK);
+        let waiter = pool.reserve(StatementClass::QUICK);
         pool.pass(1_999);
         assert_eq!(pool.attempts.len(), 1);
         pool.pass(1);
@@ -200,7 +200,7 @@ fn the_smallest_pools_make_a_second_attempt_beside_one_that_hangs() {
 #[test]
 fn a_renewal_gets_an_attempt_of_its_own_at_once_even_without_a_place() {
     let mut pool = Pool::new(2, 0);
-    pool.reserve(Class::QUICK);
+    pool.reserve(StatementClass::QUICK);
     pool.pass(2_600);
     let renewal = pool.reserve(RENEWAL);
     assert_eq!(pool.closed, [pool.attempts[1]]);
@@ -212,7 +212,7 @@ fn a_renewal_gets_an_attempt_of_its_own_at_once_even_without_a_place() {
 #[test]
 fn a_full_server_fails_no_waiter_of_a_queue_that_moves() {
     let mut pool = Pool::new(8, 1);
-    let tickets: Vec<_> = (0..20).map(|_| pool.reserve(Class::QUICK)).collect();
+    let tickets: Vec<_> = (0..20).map(|_| pool.reserve(StatementClass::QUICK)).collect();
     for ticket in tickets {
         pool.pass(200);
         while !pool.attempts.is_empty() {
@@ -227,7 +227,7 @@ fn a_full_server_fails_no_waiter_of_a_queue_that_moves() {
 fn rare_collisions_open_no_second_connection() {
     let mut pool = Pool::new(8, 1);
     for collisions in 1..=5 {
-        let pair = [pool.reserve(Class::QUICK), pool.reserve(Class::QUICK)];
+        let pair = [pool.reserve(StatementClass::QUICK), pool.reserve(StatementClass::QUICK)];
         let expected_attempts = if collisions == 5 { 1 } else { 0 };
         assert_eq!(pool.attempts.len(), expected_attempts);
         for ticket in pair {
@@ -240,14 +240,15 @@ fn rare_collisions_open_no_second_connection() {
 fn a_direct_connection_is_shared_until_a_statement_may_wait() {
     let mut pool = Pool::new(1, 1);
     pool.state.set_direct();
-    let tickets = [Class::QUICK, RENEWAL, Class::SLOW, Class::QUICK].map(|class| pool.reserve(class));
+    let tickets =
+        [StatementClass::QUICK, RENEWAL, StatementClass::SLOW, StatementClass::QUICK].map(|class| pool.reserve(class));
     assert_eq!(tickets.map(|ticket| pool.has(ticket)), [true, true, true, false]);
 }
 
 #[test]
 fn a_new_connection_replaces_the_doubtful_ones() {
     let (mut pool, _) = Pool::in_doubt();
-    let waiter = pool.reserve(Class::QUICK);
+    let waiter = pool.reserve(StatementClass::QUICK);
     assert!(!pool.has(waiter) && pool.closed.is_empty());
     let new = pool.open();
     assert_eq!(pool.granted[&waiter], new);
@@ -263,7 +264,7 @@ fn a_doubtful_connection_serves_if_the_attempt_hangs_or_fails_or_the_silent_one_
     ];
     for cause in causes {
         let (mut pool, silent) = Pool::in_doubt();
-        let waiter = pool.reserve(Class::QUICK);
+        let waiter = pool.reserve(StatementClass::QUICK);
         pool.pass(499);
         assert!(!pool.has(waiter));
         cause(&mut pool, silent);
@@ -273,7 +274,7 @@ fn a_doubtful_connection_serves_if_the_attempt_hangs_or_fails_or_the_silent_one_
 
 #[test]
 fn a_silent_connection_loses_its_place_also_on_a_slow_server() {
-    for (class, millis) in [(RENEWAL, 500), (Class::SLOW, 3_500)] {
+    for (class, millis) in [(RENEWAL, 500), (StatementClass::SLOW, 3_500)] {
         let mut pool = Pool::new(1, 1);
         pool.report(|state, now| state.reserve(class, SLOW, now));
         pool.report(|state, now| state.reserve(RENEWAL, SLOW, now));
@@ -287,14 +288,14 @@ fn a_silent_connection_loses_its_place_also_on_a_slow_server() {
 #[test]
 fn a_failed_attempt_fails_a_waiter_at_once_only_if_no_connection_can_come_free() {
     let mut pool = Pool::new(8, 0);
-    let waiter = pool.reserve(Class::QUICK);
+    let waiter = pool.reserve(StatementClass::QUICK);
     pool.refuse_as_full();
     assert_eq!(pool.failed, [waiter]);
 
     let mut pool = Pool::new(8, 1);
-    pool.reserve(Class::SLOW);
+    pool.reserve(StatementClass::SLOW);
     pool.pass(500);
-    let waiter = pool.reserve(Class::QUICK);
+    let waiter = pool.reserve(StatementClass::QUICK);
     for _ in 0..2 {
         pool.refuse_as_full();
         pool.pass(499);
@@ -323,7 +324,7 @@ fn a_waiter_fails_if_all_connections_stay_silent() {
 #[test]
 fn a_broken_connection_closes_the_idle_ones() {
     let mut pool = Pool::new(8, 3);
-    let ticket = pool.reserve(Class::QUICK);
+    let ticket = pool.reserve(StatementClass::QUICK);
     pool.finish(ticket, Condition::Broken);
     assert_eq!(pool.closed.len(), 3);
 }

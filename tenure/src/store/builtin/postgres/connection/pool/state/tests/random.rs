@@ -156,7 +156,13 @@ impl World {
     }
 
     fn call_at_random(&mut self) {
-        let class = self.pick(&[Class::QUICK, Class::QUICK, Class::SLOW, RENEWAL, Class { may_wait: true, ..RENEWAL }]);
+        let class = self.pick(&[
+            StatementClass::QUICK,
+            StatementClass::QUICK,
+            StatementClass::SLOW,
+            RENEWAL,
+            StatementClass { may_wait: true, ..RENEWAL },
+        ]);
         let ticket = self.call(class);
         // A program that calls the store directly may have no timeout.
         if self.random.random_bool(0.97) {
@@ -165,7 +171,7 @@ impl World {
         }
     }
 
-    fn call(&mut self, class: Class) -> Ticket {
+    fn call(&mut self, class: StatementClass) -> Ticket {
         let is_slow = self.round_trip > Duration::from_secs(1);
         let ticket = self.state.reserve(class, self.round_trip, self.now);
         let call = Call {
@@ -318,7 +324,7 @@ impl World {
             let renewal_waits = self.waiters().any(|call| call.is_renewal);
             assert!(self.calls[&ticket].is_renewal || !renewal_waits, "it takes an idle connection from a renewal");
         } else {
-            assert!(self.now - socket.active_at < SUSPECT, "it gets a silent connection");
+            assert!(self.now - socket.active_at < SUSPECT_AFTER, "it gets a silent connection");
         }
         let call = self.calls.get_mut(&ticket).unwrap();
         assert!(call.connection.is_none(), "it gets two connections");
@@ -335,7 +341,7 @@ impl World {
     /// What is true after each event.
     fn check(&self) {
         let State { limits, idle, busy, attempts, .. } = &self.state;
-        assert_eq!(self.sockets.len(), self.state.connections(), "it has lost track of a connection");
+        assert_eq!(self.sockets.len(), self.state.connection_count(), "it has lost track of a connection");
         assert!(self.sockets.len() <= 2 * limits.size, "too many connections");
 
         let placed: Vec<_> = busy.iter().filter(|busy| busy.has_place()).map(|busy| busy.id).collect();
@@ -350,7 +356,7 @@ impl World {
             assert!(self.now - call.since < LONGEST_WAIT, "a statement waits for ever");
             let may_begin = placed.len() < limits.size && (has_room || call.is_renewal || !call.is_alone);
             if may_begin && !idle.is_empty() {
-                let expects_better = attempts.iter().any(|attempt| self.now - attempt.since < SUSPECT);
+                let expects_better = attempts.iter().any(|attempt| self.now - attempt.since < SUSPECT_AFTER);
                 let all_doubtful = idle.iter().all(|idle| self.state.is_doubtful(idle));
                 assert!(expects_better && all_doubtful, "a statement waits beside an idle connection");
             }
@@ -371,17 +377,17 @@ impl World {
         self.end_calls();
         self.pass(Duration::from_secs(20));
         for _ in 0..self.state.limits.size {
-            self.call(Class::SLOW);
+            self.call(StatementClass::SLOW);
         }
         self.pass(Duration::from_millis(900));
         for socket in self.sockets.values_mut() {
             socket.is_dead = socket.is_open;
         }
         self.call(RENEWAL);
-        self.pass(SUSPECT);
+        self.pass(SUSPECT_AFTER);
         let failures = self.failures;
         let tickets: Vec<_> = (0..3).map(|_| self.call(RENEWAL)).collect();
-        self.pass(SUSPECT);
+        self.pass(SUSPECT_AFTER);
         assert!(
             self.failures == failures && tickets.iter().all(|ticket| !self.calls.contains_key(ticket)),
             "no recovery"
@@ -392,7 +398,7 @@ impl World {
         self.end_calls();
         self.state.keep_idle(false, self.now);
         self.settle();
-        self.pass(SUSPECT + CANCELLING);
+        self.pass(SUSPECT_AFTER + CANCELLING);
         assert!(self.sockets.is_empty(), "a connection outlasts the close");
         assert_eq!(self.state.next_wake(self.now), None);
     }
