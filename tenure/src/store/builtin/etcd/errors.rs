@@ -34,34 +34,37 @@ pub(super) fn says(error: &etcd_client::Error, text: &str) -> bool {
     matches!(error, etcd_client::Error::GRpcStatus(status) if status.message().contains(text))
 }
 
-pub(super) fn silent(who: &str, limit: Duration) -> Error {
+/// The error for a server or a password provider that has not answered in time.
+pub(super) fn timeout_error(who: &str, limit: Duration) -> Error {
     Error::new(ErrorKind::Unavailable, format!("{who} did not answer within {limit:?} (connect_timeout)"))
         .because(Cause::Silent)
 }
 
-/// Gives an error of etcd a kind, a cause and advice.
+/// Turns an error of etcd into one of tenure, with a kind, a cause and advice. `server` and the keys' `prefix` go into the message.
 ///
-/// `unclear` is the kind of an error after which nobody knows whether etcd has carried out the request.
-pub(super) fn explain(server: &str, prefix: &str, error: etcd_client::Error, unclear: ErrorKind) -> Error {
+/// After some errors, nobody knows whether etcd has carried out the request. These get the kind `kind_if_unsure`.
+pub(super) fn explain(server: &str, prefix: &str, error: etcd_client::Error, kind_if_unsure: ErrorKind) -> Error {
     let etcd_client::Error::GRpcStatus(status) = &error else {
-        return Error::with_source(unclear, format!("{server}: {error}"), error);
+        // The error comes from the client library or the network, so it has no status to look at.
+        return Error::with_source(kind_if_unsure, format!("{server}: {error}"), error);
     };
     let grant_rights = format!(
         "Grant this user's role the keys: etcdctl role grant-permission ROLE --prefix=true readwrite {prefix}/"
     );
-    // One code stands for many causes, so the known messages are tested before the codes.
+    // One code stands for many causes. So the first arms ignore the code, and look for messages that we know.
     let (kind, advice) = match status.code() {
         _ if needs_login(&error) => (ErrorKind::Unavailable, "Try again, which logs in again"),
         _ if says(&error, "user name is empty") => {
             (ErrorKind::Denied, "It wants a login: add user:password@ to the URL")
         }
         _ if says(&error, "authentication failed") => (ErrorKind::Denied, "Correct the user or the password"),
-        _ if says(&error, "space exceeded") => (unclear, MAKE_ROOM),
+        // A full etcd may carry out a write and still report this error.
+        _ if says(&error, "space exceeded") => (kind_if_unsure, MAKE_ROOM),
         _ if says(&error, "for learner") => (
             ErrorKind::Unavailable,
             "It is a learner, which serves no clients. Run `etcdctl member promote`, or name the voting members in the URL",
         ),
-        _ if says(&error, "corrupt cluster") => (unclear, "Replace the member that `etcdctl alarm list` names"),
+        _ if says(&error, "corrupt cluster") => (kind_if_unsure, "Replace the member that `etcdctl alarm list` names"),
         _ if says(&error, "too many operations") => (ErrorKind::Unsupported, "Set its --max-txn-ops to 128 or more"),
         _ if says(&error, "request is too large") => {
             (ErrorKind::Invalid, "Use less metadata, or raise its --max-request-bytes")
@@ -69,14 +72,17 @@ pub(super) fn explain(server: &str, prefix: &str, error: etcd_client::Error, unc
         Code::PermissionDenied | Code::Unauthenticated => (ErrorKind::Denied, grant_rights.as_str()),
         Code::InvalidArgument | Code::OutOfRange => (ErrorKind::Invalid, "Check the lock's options"),
         Code::Unimplemented => (ErrorKind::Unsupported, "Use the client port of etcd 3.4 or later"),
-        // A lease has expired.
+        // The request has named a lease that has expired.
         Code::NotFound => (ErrorKind::Unavailable, "Try again"),
-        // etcd itself has answered, and not a proxy or the network.
-        _ if says(&error, "etcdserver:") => (unclear, "Check that a majority of its members is up and not overloaded"),
-        _ => (unclear, "Check that it is up, and that the URL has etcds:// if it uses TLS"),
+        // This word shows that the error comes from etcd itself, and not from a proxy or the network.
+        _ if says(&error, "etcdserver:") => {
+            (kind_if_unsure, "Check that a majority of its members is up and not overloaded")
+        }
+        _ => (kind_if_unsure, "Check that it is up, and that the URL has etcds:// if it uses TLS"),
     };
+    // The kind and the advice are for the user. The cause tells tenure's own code whether another attempt may help.
     let cause = match status.code() {
-        // The next request logs in again, so the client can send this one once more.
+        // As after a closed connection, the client can send the request once more, because the next request logs in again.
         _ if needs_login(&error) => Cause::HungUp,
         _ if says(&error, "authentication failed") => Cause::WrongLogin,
         _ if says(&error, "request timed out") => Cause::Silent,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use etcd_client::{AlarmAction, AlarmType};
 
 use super::connection::dial;
-use super::errors::{MAKE_ROOM, explain, says, silent};
+use super::errors::{MAKE_ROOM, explain, says, timeout_error};
 use super::url;
 use crate::base::env::Env;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -23,7 +23,10 @@ pub struct EtcdHealth {
 }
 
 impl EtcdHealth {
-    /// Connects as a client does. With `waits_for_all`, it compares all addresses that answer within the `connect_timeout`.
+    /// Connects to the cluster as a client does, and lists its alarms.
+    ///
+    /// With `waits_for_all`, it waits up to the `connect_timeout` for each further address of the URL, so that it notices those that
+    /// fail or belong to another cluster. Otherwise it stops as soon as it has found a cluster that may grant locks.
     ///
     /// # Errors
     ///
@@ -35,6 +38,7 @@ impl EtcdHealth {
     pub async fn of(url: &str, waits_for_all: bool) -> Result<Self> {
         let config = url::parse(url)?;
         let wait_for_others = if waits_for_all { config.connect_timeout } else { Duration::ZERO };
+        // This is a first connection, so there is no earlier cluster to recognise.
         let cluster_before = None;
         let dial::Chosen { member, failures, .. } = dial::connect(&config, cluster_before, wait_for_others).await?;
         let name = member.name;
@@ -47,8 +51,9 @@ impl EtcdHealth {
                 return Ok(Self { failures, alarm: None, sees_alarms: false });
             }
             Some(Err(error)) => return Err(explain(&name, &config.prefix, error, ErrorKind::Unavailable)),
-            None => return Err(silent(&name, config.connect_timeout)),
+            None => return Err(timeout_error(&name, config.connect_timeout)),
         };
+        // Only the first alarm is reported.
         let message = listed.alarms().iter().find_map(|alarm| match alarm.alarm() {
             AlarmType::None => None,
             AlarmType::Nospace => Some(format!("{name} has the alarm NOSPACE. {MAKE_ROOM}")),

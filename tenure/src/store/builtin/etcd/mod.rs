@@ -7,6 +7,9 @@
 //!   tenure/note/<name>                   a note
 //! ```
 //!
+//! A *clock* is a key that has the time of a lock's last change. An *inbox* is the folder of keys in which a client receives its
+//! notifications, and the *hub* passes them on to the tasks of this process.
+//!
 //! etcd alone decides what has expired: a request holds the lock, or waits for it, for as long as its key exists.
 //! `locks/` carries out the operations over `connection/`. An operation takes several round trips, so all of it runs
 //! on tenure's own thread.
@@ -23,7 +26,7 @@ pub use self::builder::EtcdBuilder;
 use self::connection::Connection;
 use self::locks::operation::Operation;
 use self::locks::plan::put_into_inbox;
-use self::locks::stored::{Keys, Lock, found, lock_name};
+use self::locks::stored::{Keys, Lock, lock_name, results_of_reads};
 use crate::base::env::Env;
 #[cfg(doc)]
 use crate::base::error::ErrorKind;
@@ -86,7 +89,7 @@ struct Inner {
     delivery: Mutex<Option<JoinHandle<()>>>,
 }
 
-/// How many locks a transaction reads. Each takes two of its 128 requests.
+/// How many locks one transaction reads. etcd allows 128 requests in a transaction, and each lock takes two.
 const LOCKS_PER_READ: usize = 64;
 /// How long a notification of [`Store::notify`] stays in its inbox.
 const NOTIFICATION_TTL: Micros = 10_000_000;
@@ -120,6 +123,7 @@ impl Etcd {
         Self::new(Connection::over(client, "etcd".to_owned(), prefix.into()))
     }
 
+    /// Creates the store with a random name for its inbox, and starts the task that delivers its notifications.
     fn new(connection: Connection) -> Self {
         let store = Self(Arc::new(Inner {
             connection: Arc::new(connection),
@@ -127,27 +131,29 @@ impl Etcd {
             hub: Hub::new(),
             delivery: Mutex::default(),
         }));
-        store.keep_delivering();
+        store.ensure_delivery_task();
         store
     }
 
     /// The connection, for an operation. This also makes sure that notifications are delivered.
     fn connection(&self) -> &Arc<Connection> {
-        self.keep_delivering();
+        self.ensure_delivery_task();
         &self.0.connection
     }
 
-    /// Starts the task that delivers notifications, unless it runs. It may have ended with the runtime of the program's client.
-    fn keep_delivering(&self) {
+    /// Starts the task that watches our inbox and passes its notifications to the hub, unless that task is running already.
+    /// An earlier task may have ended with the runtime of the program's client, or `flush` may have stopped it.
+    fn ensure_delivery_task(&self) {
         let Inner { connection, inbox, hub, delivery } = &*self.0;
         let mut delivery = delivery.lock();
         let is_running = delivery.as_ref().is_some_and(|task| !task.is_finished());
         if is_running {
             return;
         }
-        let folder = format!("{}/inbox/{inbox}/", connection.prefix);
+        let inbox_folder = format!("{}/inbox/{inbox}/", connection.prefix);
         let connection_of_task = connection.clone();
-        let listen = move |listener| connection_of_task.clone().listen(folder.clone(), listener);
+        // `keep_listening` calls this again each time that the watch ends.
+        let listen = move |listener| connection_of_task.clone().listen(inbox_folder.clone(), listener);
         *delivery = connection.executor.spawn(keep_listening(Env::system(), hub.clone(), listen));
     }
 }
@@ -172,11 +178,13 @@ impl fmt::Debug for Etcd {
 #[async_trait]
 impl Store for Etcd {
     async fn apply(&self, key: &Key, op: &Op) -> Result<Reply> {
+        // This fails in the child of a fork, which must not use its parent's connection.
         self.0.connection.process.check()?;
         let connection = self.connection().clone();
         let inbox = self.0.inbox.clone();
         let key = key.clone();
         let op = op.clone();
+        // An operation takes several round trips, so all of it runs on the connection's executor.
         let work = async move {
             let operation = Operation::new(&connection, &inbox, &key).await?;
             operation.apply(&op).boxed().await
@@ -188,6 +196,7 @@ impl Store for Etcd {
         self.read_many(std::slice::from_ref(key)).await.swap_remove(0)
     }
 
+    /// Reads the locks in chunks, with one transaction for each chunk.
     async fn read_many(&self, keys: &[Key]) -> Vec<Result<Snapshot>> {
         let connection = self.connection();
         let mut snapshots = Vec::with_capacity(keys.len());
@@ -201,12 +210,13 @@ impl Store for Etcd {
                     break;
                 }
             };
-            let mut replies = found(&reply);
+            let mut replies = results_of_reads(&reply);
             for _key in chunk {
-                // Each lock has two replies in a row.
+                // `read_whole` has made two reads for each lock: one for its clock, and one for the keys of its requests.
                 let clock = replies.next();
-                let folder = replies.next();
-                let lock = Lock::new([clock, folder].into_iter().flatten(), Env::system().wall());
+                let requests = replies.next();
+                let replies_of_lock = [clock, requests].into_iter().flatten();
+                let lock = Lock::new(replies_of_lock, Env::system().wall());
                 snapshots.push(lock.map(|lock| Snapshot { record: lock.record, now: lock.now }));
             }
         }
@@ -221,6 +231,7 @@ impl Store for Etcd {
         self.connection().ping().await.map(drop)
     }
 
+    /// Stops the notifications and closes the connection, but only if all clients of this store are closed and hold nothing.
     async fn flush(&self) {
         if self.0.hub.is_done() {
             if let Some(task) = self.0.delivery.lock().take() {
@@ -256,7 +267,14 @@ impl Store for Etcd {
     }
 
     fn capabilities(&self) -> Capabilities {
-        // A lease lasts for two seconds at least, and etcd looks twice a second for those that are over.
-        Capabilities { expiry_delay: 3_000_000, durable: true, kept_since: Micros::MAX, ..Capabilities::new("etcd") }
+        Capabilities {
+            // A lock may outlast its ttl by three seconds: a lease lasts two seconds at least, and etcd looks for expired ones
+            // only twice a second.
+            expiry_delay: 3_000_000,
+            durable: true,
+            // This value says that nobody knows since when the store has kept all its data.
+            kept_since: Micros::MAX,
+            ..Capabilities::new("etcd")
+        }
     }
 }

@@ -4,7 +4,7 @@ use async_trait::async_trait;
 use etcd_client::{Compare, CompareOp, Txn, TxnOp, TxnResponse};
 
 use super::Etcd;
-use super::locks::stored::{Found, found, unreadable};
+use super::locks::stored::{Found, results_of_reads, unreadable};
 use crate::base::error::{ErrorKind, Result};
 use crate::base::key::Key;
 use crate::store::shared::{Note, NoteStore};
@@ -16,8 +16,9 @@ impl NoteStore for Etcd {
         note_in(&reply)
     }
 
+    /// Stores the note, unless the stored one has the same or a later version. Returns the note that is stored afterwards.
     async fn raise(&self, key: &Key, note: &Note) -> Result<Note> {
-        // This read fails if the key has something that is no note, so that is never replaced.
+        // Reading first also protects a value that is not a note: `get` then fails, so we never overwrite that value.
         if let Some(stored) = self.get(key).await?
             && stored.version >= note.version
         {
@@ -26,7 +27,8 @@ impl NoteStore for Etcd {
         let path = path(self, key);
         let version = format!("{:032x}", note.version);
         let value = [version.as_bytes(), b" ", &note.value].concat();
-        // etcd compares text. A stored value with the same version is longer than the version alone, and so greater too.
+        // Another client may have written since our read, so etcd checks the version again. It compares the whole stored value with
+        // our version, as text. A value with the same version is longer than the version alone, so it counts as greater too.
         // If the key is missing, the condition is false.
         let has_same_or_later_version = Compare::value(&*path, CompareOp::Greater, &*version);
         let raise = Txn::new()
@@ -34,7 +36,7 @@ impl NoteStore for Etcd {
             .and_then([TxnOp::get(&*path, None)])
             .or_else([TxnOp::put(&*path, value, None)]);
         let reply = self.connection().write(raise).await?;
-        // The reply has a note only if the stored one has stayed.
+        // The transaction has read a note only if it kept the stored one. Otherwise it has written ours.
         Ok(note_in(&reply)?.unwrap_or_else(|| note.clone()))
     }
 
@@ -53,7 +55,7 @@ fn path(store: &Etcd, key: &Key) -> String {
 
 /// The note that a transaction has read, if any.
 fn note_in(reply: &TxnResponse) -> Result<Option<Note>> {
-    let Some(key) = found(reply).next().and_then(Found::into_key) else { return Ok(None) };
+    let Some(key) = results_of_reads(reply).next().and_then(Found::into_key) else { return Ok(None) };
     let note = decode(key.value()).ok_or_else(|| unreadable(ErrorKind::Corrupt, &key))?;
     Ok(Some(note))
 }

@@ -8,7 +8,7 @@ use crate::store::shared::Password;
 use crate::store::shared::net::tls::{Conventions, GIVE_SERVER_NAME, Tls, Verify};
 use crate::store::shared::url::Address;
 
-const TLS: &Conventions = &Conventions {
+const TLS_CONVENTIONS: &Conventions = &Conventions {
     alpn: Some(b"h2"),
     file_options: ["ca", "cert", "key"],
     // The tools of etcd refuse a certificate that has the host only as its common name, as all programs in Go do.
@@ -32,6 +32,7 @@ pub(crate) struct Config {
     pub(super) connect_timeout: Duration,
 }
 
+/// Parses and checks a URL. It connects to nothing.
 pub(crate) fn parse(text: &str) -> Result<Config> {
     let mut url = parse_url(text)?;
     let has_path = !matches!(url.path, "" | "/");
@@ -49,15 +50,18 @@ pub(crate) fn parse(text: &str) -> Result<Config> {
     };
     let options = &mut url.options;
     let unless_empty = |text: &str| if text.is_empty() { None } else { Some(text.to_owned()) };
+    // Each of these calls removes the options that it reads, and `finish` refuses any that are left.
     let prefix = options.read("prefix", "a word such as tenure", unless_empty)?;
     let connect_timeout = options.duration("connect_timeout", CONNECT_TIMEOUT_RANGE)?;
     let password = Password::of_url(password_in_url, options)?;
-    let tls = Tls::of_url(TLS, options)?;
+    let tls = Tls::of_url(TLS_CONVENTIONS, options)?;
     options.finish()?;
-    let has_tls_options = tls != Tls::new(TLS);
+    let default_tls = Tls::new(TLS_CONVENTIONS);
+    let has_tls_options = tls != default_tls;
     if has_tls_options && !url.scheme.is_tls {
         return Err(invalid("the options ca, cert, key and server_name need TLS: use etcds://"));
     }
+    // A URL that ends with `#insecure` accepts any certificate.
     let verify = if url.is_insecure { Verify::Nothing } else { Verify::Full };
     Ok(Config {
         members,

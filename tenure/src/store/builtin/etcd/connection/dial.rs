@@ -1,7 +1,8 @@
 //! Chooses a member of the URL.
 //!
-//! Separate clusters would each grant the same lock, and an address that does not answer may be such a cluster. So a client only uses
-//! a cluster that accounts for more than half of the URL's addresses: by those that it advertises, or by those that answer.
+//! Separate clusters would each grant the same lock, and an address that does not answer may be such a cluster. So a cluster *may
+//! grant* locks only if it accounts for more than half of the URL's addresses: either so many answer as its members, or it
+//! *advertises* so many, which means that its list of members has them. A *group* is the members of one cluster that have answered.
 //!
 //! A client that connects again has to pass the same test, unless it recognises its cluster. An address or an id alone proves nothing:
 //! a member may come back as a separate, empty cluster, and the first member of a cluster then even has the cluster's id.
@@ -17,7 +18,7 @@ use futures_util::stream::FuturesUnordered;
 use super::member::{Identity, Login, Member, login, name_of};
 use crate::base::env::Env;
 use crate::base::error::{Cause, Error, ErrorKind, Result, invalid};
-use crate::store::builtin::etcd::errors::{explain, says, silent};
+use crate::store::builtin::etcd::errors::{explain, says, timeout_error};
 use crate::store::builtin::etcd::url::Config;
 use crate::store::shared::net::server::KnownServer;
 use crate::store::shared::url::Address;
@@ -48,23 +49,25 @@ struct Group {
     others: Vec<Member>,
 }
 
-/// Asks all members at once, and chooses the first one of a cluster that may grant locks.
-///
-/// Once it has such a cluster, it waits up to `wait_for_others` for each further answer. All members that answer must be of one
-/// cluster. But a client that connects again takes the cluster that it had `before` as soon as it recognises it.
+/// Connects to all addresses at once, and chooses a member of a cluster that may grant locks. See [`choose`].
 pub(crate) fn connect<'a>(
     config: &'a Config,
-    before: Option<&'a Cluster>,
+    cluster_before: Option<&'a Cluster>,
     wait_for_others: Duration,
 ) -> BoxFuture<'a, Result<Chosen>> {
-    Box::pin(choose(config, before, wait_for_others))
+    Box::pin(choose(config, cluster_before, wait_for_others))
 }
 
-async fn choose(config: &Config, before: Option<&Cluster>, wait_for_others: Duration) -> Result<Chosen> {
+/// Connects to all addresses at once, and sorts the members into groups as they answer. It returns the first member of one group.
+///
+/// A client that connects again passes its `cluster_before`, and takes a group as soon as it recognises that cluster in it.
+/// Otherwise there must be exactly one group in the end, and that group must be one that may grant locks. Once there is such a group,
+/// this waits only up to `wait_for_others` for each further answer.
+async fn choose(config: &Config, cluster_before: Option<&Cluster>, wait_for_others: Duration) -> Result<Chosen> {
     let env = Env::system();
     let login = match env.timeout(config.connect_timeout, login(config)).await {
         Some(login) => login?,
-        None => return Err(silent("the password provider", config.connect_timeout)),
+        None => return Err(timeout_error("the password provider", config.connect_timeout)),
     };
     let mut attempts = FuturesUnordered::new();
     for address in &config.members {
@@ -73,21 +76,24 @@ async fn choose(config: &Config, before: Option<&Cluster>, wait_for_others: Dura
     let mut groups: Vec<Group> = Vec::new();
     let mut failures = Vec::new();
     loop {
-        if let Some(before) = before
-            && let Some(index) = groups.iter().position(|group| before.recognises(config, group))
+        // A client that connects again needs no further answers once it has found its cluster.
+        if let Some(cluster_before) = cluster_before
+            && let Some(index) = groups.iter().position(|group| cluster_before.recognises(config, group))
         {
-            let known_addresses = before.addresses.clone();
+            let known_addresses = cluster_before.addresses.clone();
             return Ok(groups.swap_remove(index).into_chosen(known_addresses, failures));
         }
-        let has_usable_group = groups.iter().any(|group| group.may_grant(config, before));
-        let next_answer = if !has_usable_group {
-            attempts.next().await
-        } else if wait_for_others.is_zero() {
+        let has_usable_group = groups.iter().any(|group| group.may_grant(config, cluster_before));
+        if has_usable_group && wait_for_others.is_zero() {
             break;
-        } else {
+        }
+        let next_answer = if has_usable_group {
+            // Further answers could still show a second cluster, so we wait a little for them.
             env.timeout(wait_for_others, attempts.next()).await.flatten()
+        } else {
+            attempts.next().await
         };
-        // There is none if all attempts have ended, or if the wait is over.
+        // There is no answer if all attempts have ended, or if the wait is over.
         let Some(answer) = next_answer else { break };
         let added = match answer {
             Ok(member) => add_to_its_group(config, &mut groups, member).await,
@@ -97,29 +103,31 @@ async fn choose(config: &Config, before: Option<&Cluster>, wait_for_others: Dura
             failures.push(error);
         }
         // At the first connection, a second cluster means that the URL is wrong.
-        if before.is_none()
+        if cluster_before.is_none()
             && let [one, other, ..] = &groups[..]
         {
             return Err(invalid(message_on_separate_clusters(one, other)));
         }
     }
-    if groups.len() == 1 && groups[0].may_grant(config, before) {
+    if groups.len() == 1 && groups[0].may_grant(config, cluster_before) {
+        // We have not recognised this cluster, so no addresses of an earlier connection count for it.
         let known_addresses = HashSet::new();
         return Ok(groups.swap_remove(0).into_chosen(known_addresses, failures));
     }
     Err(why_none_was_chosen(config, &groups, failures))
 }
 
-/// Connects to the member at one address, within the time that this server is allowed.
+/// Connects to the member at one address, within the `connect_timeout`. `KnownServer` extends that limit for a server that it
+/// knows to be slow.
 async fn attempt(config: Config, address: Address, login: Option<Login>) -> Result<Member> {
     let name = name_of(&address);
     let limit = config.connect_timeout;
     let connecting = Box::pin(async move { Member::connect(&config, &address, login).await });
     let connected_in_time = KnownServer::named(&name).connect(limit, connecting).await;
-    connected_in_time.unwrap_or_else(|| Err(silent(&name, limit)))
+    connected_in_time.unwrap_or_else(|| Err(timeout_error(&name, limit)))
 }
 
-/// Ends the attempts that only go on to learn how slow a member is.
+/// Ends the attempts that have passed their time limit. They go on in the background, only to measure how slow a member is.
 pub(super) fn end_overdue_attempts(config: &Config) {
     for address in &config.members {
         KnownServer::named(&name_of(address)).straggler.give_up();
@@ -127,7 +135,8 @@ pub(super) fn end_overdue_attempts(config: &Config) {
 }
 
 impl Cluster {
-    /// Whether the group is of this cluster: it has its id, and either most addresses of the URL or its list of members.
+    /// Whether the group belongs to this cluster, which the client has used before. The group must have the cluster's id. But separate
+    /// clusters can have the same id, so that is not enough.
     fn recognises(&self, config: &Config, group: &Group) -> bool {
         let ours = &self.identity;
         let theirs = &group.first.identity;
@@ -137,6 +146,8 @@ impl Cluster {
         if is_majority(config, group.len()) {
             return true;
         }
+        // Too few addresses have answered. The group then needs our list of members, and one more sign that the URL means this cluster.
+        // Two missing lists do not count as the same list.
         let has_same_members = ours.members.is_some() && ours.members == theirs.members;
         let advertises_majority = is_majority(config, theirs.advertised);
         let has_known_address = group.members().any(|member| self.addresses.contains(&member.address));
@@ -153,14 +164,16 @@ impl Group {
         std::iter::once(&self.first).chain(&self.others)
     }
 
-    /// Whether this cluster accounts for most addresses of the URL. Then no other cluster can, and so grant the same locks.
+    /// Whether this cluster accounts for most addresses of the URL. Then no other cluster can do so too, and grant the same locks.
     ///
-    /// A cluster that was restored from a snapshot has a new id, and passes when most of its addresses answer.
-    fn may_grant(&self, config: &Config, before: Option<&Cluster>) -> bool {
+    /// If the cluster has another id than the one that the client used before, as after a restore from a snapshot, it is not enough
+    /// that it advertises the addresses. Most of them must answer.
+    fn may_grant(&self, config: &Config, cluster_before: Option<&Cluster>) -> bool {
         let identity = &self.first.identity;
         let majority_has_answered = is_majority(config, self.len());
         let advertises_majority = is_majority(config, identity.advertised);
-        let has_new_id = before.is_some_and(|before| before.identity.cluster_id != identity.cluster_id);
+        let has_new_id =
+            cluster_before.is_some_and(|cluster_before| cluster_before.identity.cluster_id != identity.cluster_id);
         majority_has_answered || (advertises_majority && !has_new_id)
     }
 
@@ -185,12 +198,15 @@ fn message_on_separate_clusters(one: &Group, other: &Group) -> String {
     )
 }
 
+/// The error for a call of [`choose`] that has found several clusters, only a cluster that may not grant locks, or none.
 fn why_none_was_chosen(config: &Config, groups: &[Group], failures: Vec<Error>) -> Error {
-    // Only a client that connects again gets here with several clusters. It keeps trying, because somebody may stop the wrong one.
+    // Only a client that connects again gets here with several clusters. Its error is transient, because an operator may stop the
+    // wrong cluster.
     if let [one, other, ..] = groups {
         return Error::new(ErrorKind::Unavailable, message_on_separate_clusters(one, other));
     }
     let mut reasons = Vec::new();
+    // There is one group at most.
     for group in groups {
         reasons.push(format!(
             "{} is not used: its cluster has {} of the {} members that the URL names, and another address may be a separate etcd, \
@@ -211,12 +227,13 @@ fn why_none_was_chosen(config: &Config, groups: &[Group], failures: Vec<Error>) 
 
 /// Adds a member to the group of its cluster, or begins a new group with it.
 async fn add_to_its_group(config: &Config, groups: &mut Vec<Group>, member: Member) -> Result<()> {
+    // This is the `connect_timeout`, or more for a server that is known to be slow.
     let limit = KnownServer::named(&member.name).limit(config.connect_timeout);
     for group in groups.iter_mut() {
         let compared_in_time = Env::system().timeout(limit, is_one_cluster(config, &group.first, &member)).await;
         let is_same_cluster = match compared_in_time {
             Some(compared) => compared?,
-            None => return Err(silent(&format!("{} or {}", group.first.name, member.name), limit)),
+            None => return Err(timeout_error(&format!("{} or {}", group.first.name, member.name), limit)),
         };
         if is_same_cluster {
             group.others.push(member);
@@ -227,11 +244,13 @@ async fn add_to_its_group(config: &Config, groups: &mut Vec<Group>, member: Memb
     Ok(())
 }
 
+/// Whether two members belong to the same cluster. If their identities leave that open, this tests it with a lease.
 async fn is_one_cluster(config: &Config, one: &Member, other: &Member) -> Result<bool> {
     if one.identity.cluster_id != other.identity.cluster_id {
         return Ok(false);
     }
-    // Separate clusters can have the same id. It is only enough if two different members each advertise all addresses of the URL.
+    // The ids are equal, but separate clusters can have the same id. We need no test only if these are two different members, and the
+    // cluster of each advertises all addresses of the URL.
     let are_different_members = one.identity.member_id != other.identity.member_id;
     let advertises_all = |member: &Member| member.identity.advertised >= config.members.len();
     if are_different_members && advertises_all(one) && advertises_all(other) {
@@ -240,17 +259,19 @@ async fn is_one_cluster(config: &Config, one: &Member, other: &Member) -> Result
     share_their_leases(config, one, other).await
 }
 
-/// Whether the `other` member can revoke a lease that `one` has granted. This test takes no right and changes no key.
+/// Tests whether two members are of one cluster: `one` grants a lease, and `other` tries to revoke it, which only works within a
+/// cluster. The test needs no permission and changes no key.
 async fn share_their_leases(config: &Config, one: &Member, other: &Member) -> Result<bool> {
     let failed = |member: &Member, error| explain(&member.name, &config.prefix, error, ErrorKind::Unavailable);
     // The id is random, because an id that etcd chooses could also be that of a lease in the other cluster.
     let random = Env::system().bits() as i64;
-    // Without its sign bit and with its lowest bit set, it is above zero.
+    // The id must be above zero. So this clears the sign bit, and sets the lowest bit.
     let lease = (random & i64::MAX) | 1;
     let ttl = config.connect_timeout.as_secs() as i64 + TEST_LEASE_MARGIN;
     match one.client.lease_client().grant(ttl, Some(LeaseGrantOptions::new().with_id(lease))).await {
         Ok(_) => {}
-        // Two full members count as one cluster. Neither grants a lock, but holders must still be able to renew and release.
+        // `one` has reached its quota and grants no lease, so the test cannot run. If `other` is full too, we count them as one cluster:
+        // neither grants a lock, and holders must still be able to connect, to renew and release.
         Err(error) if says(&error, "space exceeded") => {
             let granted_by_other = other.client.lease_client().grant(ttl, None).await;
             return Ok(granted_by_other.is_err_and(|error| says(&error, "space exceeded")));

@@ -1,4 +1,5 @@
 //! Connects to one address of the URL, logs in, and asks the member there who it is.
+//! To *greet* a member is to log in and read a key there.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -68,19 +69,21 @@ pub(super) fn name_of(address: &Address) -> String {
 }
 
 impl Member {
+    /// Connects to the member at `address`, and greets it. After an error that may soon pass, it greets again while there is time.
     pub(super) async fn connect(config: &Config, address: &Address, login: Option<Login>) -> Result<Self> {
         let env = Env::system();
         let name = name_of(address);
         let deadline = env.now() + config.connect_timeout;
         let channel = open_channel(config, address).await?;
-        let error = loop {
+        // A success returns from the function. The loop only ends with the error at which we give up.
+        let last_error = loop {
             let error = match greet(channel.clone(), login.clone(), config).await {
                 Ok((client, identity)) => return Ok(Self { client, name, address: address.clone(), identity }),
                 Err(error) => error,
             };
-            // The loop ends well before the caller's timeout, because the server's reason says more than a timeout does.
+            // We leave time for one pause and as much again. The caller should get the server's error, which says more than a timeout.
             let has_time = env.now() + 2 * GREET_AGAIN <= deadline;
-            // An election takes about a second.
+            // An error about the leader passes with the election, which takes about a second. Each greeting also logs in again.
             let may_pass_soon = says(&error, "leader") || needs_login(&error);
             if has_time && may_pass_soon {
                 env.sleep(GREET_AGAIN).await;
@@ -88,9 +91,10 @@ impl Member {
                 break error;
             }
         };
-        // A server refuses a client's certificate after the handshake, and HTTP/2 loses the reason. A bare stream shows it.
+        // The cause may be that the server has refused our certificate. It does so after the TLS handshake, and HTTP/2 then loses the
+        // reason. So we open a stream without HTTP/2, on which the first read fails with that reason.
         if let Some(tls) = &config.tls
-            && needs_connection(&error)
+            && needs_connection(&last_error)
         {
             let mut stream = open_stream(config, address).await?;
             let first_byte = env.timeout(TLS_REASON_WAIT, stream.read_u8()).await;
@@ -100,44 +104,51 @@ impl Member {
                 return Err(refusal);
             }
         }
-        Err(explain(&name, &config.prefix, error, ErrorKind::Unavailable))
+        Err(explain(&name, &config.prefix, last_error, ErrorKind::Unavailable))
     }
 }
 
-/// A gRPC channel that never connects again by itself. When its stream ends, we choose a member and read the password again.
+/// Opens a gRPC channel that never connects again by itself. When its stream ends, our own code has to connect again, so that it
+/// can choose a member and read the password again.
 async fn open_channel(config: &Config, address: &Address) -> Result<Channel> {
     let scheme = if config.tls.is_some() { "https" } else { "http" };
     let wrong_host = |_| invalid("a host of the etcd URL is invalid: expected host:port,host:port");
     let origin: Uri = format!("{scheme}://{address}").parse().map_err(wrong_host)?;
     let mut only_stream = Some(TokioIo::new(open_stream(config, address).await?));
-    // tonic calls this for each connection. Only the first call gets a stream.
+    // tonic calls the connector each time that it wants a connection. The first call takes our stream, and all later ones fail.
     let connector = tower::service_fn(move |_: Uri| {
         let stream = only_stream.take();
         std::future::ready(stream.ok_or_else(|| io::Error::other("the connection was closed")))
     });
-    // The connector ignores this URI. With `https` in it, tonic would add TLS of its own if the program has that feature.
+    // This URI is a placeholder, because the connector has its stream already. It must not say `https`, or tonic might add a second
+    // layer of TLS. The requests name the real server, which is `origin`.
     let endpoint = Endpoint::from_static("http://etcd")
         .origin(origin)
         .http2_keep_alive_interval(Duration::from_secs(6))
-        // This timeout ends all requests, so it must outlast a slow member. The system notices a dead machine sooner.
+        // A ping that is unanswered for so long ends all requests, so this has to outlast a slow member. The operating system
+        // notices a dead machine sooner.
         .keep_alive_timeout(Duration::from_secs(20));
     Ok(endpoint.connect_with_connector_lazy(connector))
 }
 
-/// Logs in, and reads a key. The reply says which member of which cluster this is.
+/// Logs in, and reads a key. The reply says which member of which cluster this is. If the URL has several addresses, this also
+/// asks for the cluster's list of members.
 async fn greet(
     channel: Channel,
     login: Option<Login>,
     config: &Config,
 ) -> Result<(Client, Identity), etcd_client::Error> {
+    // With these options, a member without a leader refuses requests, and the client does not log in again by itself.
     let options = ConnectOptions::new().with_require_leader(true).with_auto_token_refresh(false);
     let mut client = Client::from_channel(etcd_client::Channel::Tonic(channel), Some(options)).await?;
+    // `update_user` logs in.
     match client.update_user(login).await {
         Ok(()) => {}
-        // etcdctl ignores this too, so that clients can get their passwords before the server asks for them.
+        // The server wants no login. Like etcdctl, we go on, so that an operator can give clients passwords before switching logins on.
         Err(error) if says(&error, "authentication is not enabled") => {}
         Err(error) => return Err(error),
     }
+    // The key does not exist. We only need the header of the reply.
     let reply = client.get(format!("{}/", config.prefix), None).await?;
     let mut identity = Identity {
         cluster_id: reply.header().map_or(0, |header| header.cluster_id()),
@@ -145,7 +156,8 @@ async fn greet(
         members: None,
         advertised: 0,
     };
-    // A URL with one address needs no list of members. If etcd refuses the list, only the addresses that answer count.
+    // The list helps to prove that the URL's addresses belong to one cluster, so a URL with one address does not need it.
+    // If etcd refuses the list, `advertised` stays zero, and the proof rests on the addresses that answer.
     if config.members.len() > 1 {
         let listed = client.member_list().await;
         if let Ok(list) = listed {
@@ -171,6 +183,7 @@ async fn open_stream(config: &Config, address: &Address) -> Result<Box<dyn Strea
     };
     let connected = tcp(&Env::system(), &address.host, address.port).await;
     let stream = connected.map_err(|error| unreachable(error, "Start it, or correct the host and port"))?;
+    // TCP keep-alive lets the operating system notice that the other machine is gone.
     system::keep_alive(&stream, config.connect_timeout);
     let Some(tls) = &config.tls else { return Ok(Box::new(stream)) };
     let connector = TlsConnector::from(Arc::new(tls.config().await?));

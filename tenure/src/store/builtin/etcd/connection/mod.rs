@@ -1,6 +1,10 @@
 //! The connection to one member, which is replaced when it fails or falls silent. Only reads are ever sent twice.
 //! `session.rs` is one such connection, and `target.rs` replaces it. `dial.rs` chooses the member, and `member.rs` logs in there.
 //! `raft_terms.rs` remembers under which leader each lease was granted.
+//!
+//! A *session* is one connection to one member. It is *silent* while that member has owed a reply for too long, and *abandoned*
+//! after an error that a new connection may mend. The *program's client* is an `etcd_client::Client` that the user of this library
+//! has handed to us. We never replace it. etcd begins a new raft *term* with each election of its leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +21,7 @@ use self::target::Target;
 use super::errors::{explain, needs_connection, needs_login, says};
 use super::locks::crowd::Crowd;
 use super::locks::recent::Recent;
-use super::locks::stored::{LeaseTime, found, seconds};
+use super::locks::stored::{LeaseTime, lease_seconds, results_of_reads};
 use super::url::Config;
 use crate::base::env::Executor;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -35,35 +39,41 @@ mod session;
 mod target;
 
 /// How many keys a listing reads at once.
-const PAGE: i64 = 2_000;
+const PAGE_SIZE: i64 = 2_000;
 
 pub(super) struct Connection {
     pub(super) prefix: String,
     pub(super) executor: Executor,
     pub(super) process: Process,
-    /// `None` for a client of the program, which connects again by itself.
+    /// Where to connect again. `None` for the program's client, which connects again by itself.
     target: Option<Arc<Target>>,
     /// The session that requests use, or the attempt to open it.
     current: Mutex<Connecting>,
-    /// They outlast a session, because a new connection is no election.
+    /// The terms of our leases. They outlast a session, because a new connection does not mean a new leader.
     raft_terms: Mutex<RaftTerms>,
 }
 
+/// A session that is open or is being opened. All callers await the same future.
 type Connecting = Shared<BoxFuture<'static, Result<Arc<Session>>>>;
 
 impl Connection {
+    /// Connects to a member of the URL, on tenure's own thread.
     pub(super) async fn open(config: Config) -> Result<Self> {
         let executor = Executor::Thread;
         let connect = async move {
+            // This is the first connection, so there is no earlier cluster to recognise.
             let cluster_before = None;
-            let chosen = dial::connect(&config, cluster_before, HEAD_START).await?;
+            let wait_for_others = HEAD_START;
+            let chosen = dial::connect(&config, cluster_before, wait_for_others).await?;
             Ok((chosen, config))
         };
         let (Chosen { member, cluster, .. }, config) = executor.run(connect.boxed()).await?;
         let connection = Self::over(member.client, member.name, config.prefix.clone());
+        // Unlike a connection over the program's client, this one has our executor and can connect again.
         Ok(Self { executor, target: Some(Arc::new(Target::new(config, cluster))), ..connection })
     }
 
+    /// A connection over a client that is connected already. `name` is what error messages call the server.
     pub(super) fn over(client: Client, name: String, prefix: String) -> Self {
         let current = std::future::ready(Ok(Session::new(client, name))).boxed().shared();
         Self {
@@ -78,8 +88,9 @@ impl Connection {
 
     /// The session for the next request. If the current one has failed or is silent, this begins to connect again.
     fn session(&self) -> Connecting {
-        if let Err(inherited) = self.process.check() {
-            return std::future::ready(Err(inherited)).boxed().shared();
+        // The child of a fork must not use its parent's connection.
+        if let Err(fork_error) = self.process.check() {
+            return std::future::ready(Err(fork_error)).boxed().shared();
         }
         let mut current = self.current.lock();
         let Some(target) = &self.target else {
@@ -91,22 +102,25 @@ impl Connection {
             return current.clone();
         };
         if let Ok(session) = connected {
-            session.check_for_silence();
-            if session.is_used() {
+            session.mark_if_silent();
+            if session.is_usable() {
                 return current.clone();
             }
+            // The attempt to connect goes back to this session if its member answers after all.
             *target.last_session.lock() = Some(session);
         }
+        // The session is not usable, or there is none: the last attempt to connect has failed, or the connection was closed.
         *current = self.connect_again(target.clone());
         current.clone()
     }
 
-    /// Connects in a task, because that may take longer than any one caller waits. The task ends early if nobody has the returned
-    /// future any more, which can happen after [`disconnect`](Self::disconnect).
+    /// Starts a task that connects, and returns a future for its result. It needs a task, because connecting may take longer than
+    /// any one caller waits.
     fn connect_again(&self, target: Arc<Target>) -> Connecting {
         let (mut sender, receiver) = oneshot::channel();
         self.executor.spawn(async move {
             tokio::select! {
+                // Nobody has the returned future any more, which can happen after `disconnect`. The attempt then ends.
                 () = sender.closed() => {}
                 connected = target.connect() => {
                     let _ = sender.send(connected);
@@ -137,12 +151,15 @@ impl Connection {
         dial::end_overdue_attempts(&target.config);
     }
 
-    /// Sends a request. `unclear` is the kind of an error after which nobody knows whether etcd has carried it out.
+    /// Awaits a request, and records in the session whether its member answers. After some errors, this also prepares for the next
+    /// request: it abandons our own session, or logs the program's client in again.
+    ///
+    /// After some errors, nobody knows whether etcd has carried out the request. These get the kind `kind_if_unsure`.
     async fn ask<T>(
         &self,
         session: &Session,
         request: impl Future<Output = Result<T, etcd_client::Error>>,
-        unclear: ErrorKind,
+        kind_if_unsure: ErrorKind,
     ) -> Result<T> {
         session.request_begins();
         let answer = request.await;
@@ -156,21 +173,22 @@ impl Connection {
         };
         let is_our_client = self.target.is_some();
         if is_our_client {
-            // The server may have begun to ask for passwords. A new session logs in.
+            // etcd gives this error if its logins were switched on after we connected. A new session logs in.
             let wants_login = says(&error, "user name is empty");
             if needs_connection(&error) || wants_login {
-                session.leave();
+                session.abandon();
             }
         } else if needs_login(&error) {
-            // If this fails, the next request fails in the same way, and tries again.
+            // We cannot replace the program's client, so it logs in again. If that fails, the next request gets here and tries again.
             let _ = session.client.refresh_token().await;
         }
-        Err(explain(&session.name, &self.prefix, error, unclear))
+        Err(explain(&session.name, &self.prefix, error, kind_if_unsure))
     }
 
-    async fn transact(&self, session: &Session, transaction: Txn, unclear: ErrorKind) -> Result<TxnResponse> {
+    /// Sends a transaction, and remembers the term in its reply.
+    async fn transact(&self, session: &Session, transaction: Txn, kind_if_unsure: ErrorKind) -> Result<TxnResponse> {
         let mut client = session.client.kv_client().max_decoding_message_size(usize::MAX);
-        let reply = self.ask(session, client.txn(transaction).boxed(), unclear).await?;
+        let reply = self.ask(session, client.txn(transaction).boxed(), kind_if_unsure).await?;
         self.raft_terms.lock().last_seen = raft_term(&reply);
         Ok(reply)
     }
@@ -180,25 +198,27 @@ impl Connection {
         self.transact(&session, transaction, ErrorKind::NoReply).await
     }
 
-    /// If the session is given up during the read, this reads once more over a new one. After a pause, each operation begins
-    /// with a read. So a connection that has ended while it was idle makes no operation fail.
+    /// Sends the reads in one transaction. If that fails and the session is no longer usable, this reads once more over a new one.
+    ///
+    /// After an idle time, each operation on a lock begins with a read. So none fails because the connection has ended meanwhile.
     pub(super) async fn read(&self, requests: Vec<TxnOp>) -> Result<TxnResponse> {
         let session = self.session().await?;
         let transaction = Txn::new().and_then(requests);
         let reply = self.transact(&session, transaction.clone(), ErrorKind::Unavailable).await;
-        if reply.is_ok() || session.is_used() {
+        if reply.is_ok() || session.is_usable() {
             return reply;
         }
         let new_session = self.session().await?;
         self.transact(&new_session, transaction, ErrorKind::Unavailable).await
     }
 
-    /// A read that finds nothing. Like each read, it takes a majority.
+    /// Reads a key that does not exist. Like each read, this only succeeds if a majority of the members answers.
     pub(super) async fn ping(&self) -> Result<TxnResponse> {
         self.read(vec![TxnOp::get(format!("{}/", self.prefix), None)]).await
     }
 
-    /// The names in a folder below the prefix, sorted and each once. `name_in` gets each key without the folder.
+    /// Lists the keys that begin with `<prefix>/<folder>/`, page by page. `name_in` gets the rest of each key and returns the name in
+    /// it, or `None` to skip the key. The names come back sorted, and each of them once.
     pub(super) async fn list<T: Ord>(&self, folder: &str, name_in: fn(&str) -> Option<T>) -> Result<Vec<T>> {
         let start = format!("{}/{folder}/", self.prefix);
         // `0` is the character after `/`, so this is the first key behind the folder.
@@ -206,59 +226,64 @@ impl Connection {
         let mut page_start = start.clone().into_bytes();
         let mut names = Vec::new();
         loop {
-            let page = GetOptions::new().with_range(&*end).with_keys_only().with_limit(PAGE);
+            let page = GetOptions::new().with_range(&*end).with_keys_only().with_limit(PAGE_SIZE);
             let reply = self.read(vec![TxnOp::get(page_start, Some(page))]).await?;
-            let keys = found(&reply).next().unwrap_or_default().keys;
+            // The transaction has only one read.
+            let keys = results_of_reads(&reply).next().unwrap_or_default().keys;
             let keys_in_folder = keys.iter().filter_map(|key| key.key_str().ok()?.strip_prefix(&start));
             names.extend(keys_in_folder.filter_map(name_in));
             // A page that is not full is the last one.
-            let Some(last_of_full_page) = keys.get(PAGE as usize - 1) else { break };
-            // With a zero byte added, it is the next possible key.
-            page_start = [last_of_full_page.key(), b"\0"].concat();
+            let last_index_of_full_page = PAGE_SIZE as usize - 1;
+            let Some(last_key) = keys.get(last_index_of_full_page) else { break };
+            // The next page begins with the first possible key after this one, which is this key with a zero byte added.
+            page_start = [last_key.key(), b"\0"].concat();
         }
         names.sort();
         names.dedup();
         Ok(names)
     }
 
-    /// A new lease, which a majority grants. Old ones are only [kept alive](Self::keep_alive) if there is no other way.
+    /// Asks etcd for a new lease, and remembers the term of its grant for [`keep_alive`](Self::keep_alive).
+    ///
+    /// A majority of the members stores a new lease, so we prefer that to keeping an old one alive.
     pub(super) async fn new_lease(&self, ttl: Micros) -> Result<i64> {
         let session = self.session().await?;
         let mut client = session.client.lease_client();
-        // The reply has the member's term at the time of the reply, which may be later than that of the grant.
+        // We note the term before the grant. The term in the reply could hide an election between the grant and that reply.
         let term_before = self.raft_terms.lock().last_seen;
-        let grant = client.grant(seconds(ttl) as i64, None).boxed();
+        let grant = client.grant(lease_seconds(ttl) as i64, None).boxed();
         let lease = self.ask(&session, grant, ErrorKind::Unavailable).await?.id();
-        self.raft_terms.lock().remember(lease, term_before, Duration::from_secs(seconds(ttl)));
+        self.raft_terms.lock().remember(lease, term_before, Duration::from_secs(lease_seconds(ttl)));
         Ok(lease)
     }
 
-    /// Begins the `ttl` of a lease again, and returns whether a hold may rely on that. This writes nothing, so it also works
+    /// Lets a lease last for its `ttl` again, and returns whether a hold may rely on that. This writes nothing, so it also works
     /// while etcd is full.
     ///
-    /// Only the present leader learns of it. A former leader that has stalled still has its own timer for the lease, and may
-    /// revoke the lease when it wakes up (etcd issue 15247). So it only counts if there was no election since the grant.
+    /// Only the present leader learns that the lease was kept alive. A former leader that has stalled still has its own timer for the
+    /// lease, and may revoke the lease when it wakes up (etcd issue 15247). So this returns `false` if there was an election since the
+    /// lease was granted, or if this client does not know the term of the grant.
     pub(super) async fn keep_alive(&self, lease: i64, ttl: Micros) -> Result<bool> {
         let Some(term_of_grant) = self.raft_terms.lock().of(lease) else { return Ok(false) };
         let session = self.session().await?;
         let mut client = session.client.lease_client();
         self.ask(&session, client.keep_alive(lease).boxed(), ErrorKind::NoReply).await?;
-        // The member writes the term into that reply before it asks the leader. Only a later read shows each election.
+        // The term in that reply may be stale, because the member fills it in before it asks the leader. A later read has the true one.
         let later_read = self.ping().await?;
         if raft_term(&later_read) != term_of_grant {
             return Ok(false);
         }
-        self.raft_terms.lock().remember(lease, term_of_grant, Duration::from_secs(seconds(ttl)));
+        self.raft_terms.lock().remember(lease, term_of_grant, Duration::from_secs(lease_seconds(ttl)));
         Ok(true)
     }
 
-    /// `None` if the lease has ended, or if a new leader has not started its timers yet.
+    /// Asks etcd how much of a lease is left. `None` if the lease has ended, or if a new leader has not started its timers yet.
     pub(super) async fn lease_time(&self, lease: i64) -> Result<Option<LeaseTime>> {
         let session = self.session().await?;
         let mut client = session.client.lease_client();
         let time = self.ask(&session, client.time_to_live(lease, None).boxed(), ErrorKind::Unavailable).await?;
         let has_ended = time.granted_ttl() <= 0;
-        // Without timers, etcd answers with centuries.
+        // A leader that has not started its timers says that centuries are left.
         let has_no_timer = time.ttl() >= i64::from(i32::MAX);
         if has_ended || has_no_timer {
             return Ok(None);
@@ -279,7 +304,8 @@ impl Connection {
         });
     }
 
-    /// Delivers what is put into the folder `inbox`, until the member is left or ends the watch.
+    /// Watches the keys that begin with `inbox`, and hands their values to the listener as notifications. It returns when the watch
+    /// ends or the session is no longer usable.
     pub(super) async fn listen(self: Arc<Self>, inbox: String, listener: Listener) -> Result<()> {
         let session = self.session().await?;
         let mut client = session.client.watch_client();
@@ -290,7 +316,8 @@ impl Connection {
                 if message.canceled() {
                     break;
                 }
-                // The first message confirms that etcd has created the watch.
+                // The first message confirms that etcd has created the watch. The listener then wakes all waiters, because they may
+                // have missed a notification before it.
                 if message.created() {
                     listener.began();
                 }
@@ -302,7 +329,8 @@ impl Connection {
         };
         tokio::select! {
             biased;
-            () = session.until_unused() => Ok(()),
+            // The session is silent or abandoned. The caller then listens again, over the next session.
+            () = session.until_unusable() => Ok(()),
             ended = deliver => ended,
         }
     }

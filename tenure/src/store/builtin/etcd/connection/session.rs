@@ -11,7 +11,7 @@ use crate::base::sync::Mutex;
 use crate::store::builtin::etcd::locks::crowd::Crowds;
 use crate::store::builtin::etcd::locks::recent::Recent;
 
-/// A member that has answered no request for so long is left. The requests that it has go on. If it answers
+/// A member that has answered no request for so long gets no new requests. Those that it has already go on. If it answers
 /// one of them before another connection is open, it was only slow, and is used again.
 const SILENCE: Duration = Duration::from_secs(1);
 
@@ -21,19 +21,21 @@ pub(super) struct Session {
     pub(super) name: String,
     /// When the first request since the last reply was sent.
     unanswered_since: Mutex<Option<Moment>>,
-    standing: watch::Sender<Standing>,
+    state: watch::Sender<State>,
+    /// For each lock, the state that the operations on it share.
     pub(super) crowds: Crowds,
+    /// The free locks that this session has just taken.
     pub(super) recent: Arc<Recent>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Standing {
+enum State {
     /// New requests go to this member.
-    Used,
+    Usable,
     /// The member owes a reply. It is used again if it answers.
     Silent,
     /// The session is never used again.
-    Left,
+    Abandoned,
 }
 
 impl Session {
@@ -42,22 +44,22 @@ impl Session {
             client,
             name,
             unanswered_since: Mutex::default(),
-            standing: watch::Sender::new(Standing::Used),
+            state: watch::Sender::new(State::Usable),
             crowds: Crowds::default(),
             recent: Arc::default(),
         })
     }
 
-    pub(super) fn is_used(&self) -> bool {
-        *self.standing.borrow() == Standing::Used
+    pub(super) fn is_usable(&self) -> bool {
+        *self.state.borrow() == State::Usable
     }
 
-    pub(super) async fn until_used(&self) {
-        let _ = self.standing.subscribe().wait_for(|standing| *standing == Standing::Used).await;
+    pub(super) async fn until_usable(&self) {
+        let _ = self.state.subscribe().wait_for(|state| *state == State::Usable).await;
     }
 
-    pub(super) async fn until_unused(&self) {
-        let _ = self.standing.subscribe().wait_for(|standing| *standing != Standing::Used).await;
+    pub(super) async fn until_unusable(&self) {
+        let _ = self.state.subscribe().wait_for(|state| *state != State::Usable).await;
     }
 
     pub(super) fn request_begins(&self) {
@@ -70,30 +72,30 @@ impl Session {
     }
 
     /// Stops using the member if it has owed a reply for too long.
-    pub(super) fn check_for_silence(&self) {
+    pub(super) fn mark_if_silent(&self) {
         let is_silent = self.unanswered_since.lock().is_some_and(|since| Env::system().now() - since > SILENCE);
         if is_silent {
-            self.change(Standing::Used, Standing::Silent);
+            self.change(State::Usable, State::Silent);
         }
     }
 
-    /// Uses a silent member again, unless it was left meanwhile.
+    /// Uses a silent member again, unless its session was abandoned meanwhile.
     pub(super) fn end_silence(&self) {
-        self.change(Standing::Silent, Standing::Used);
+        self.change(State::Silent, State::Usable);
     }
 
-    pub(super) fn leave(&self) {
-        self.standing.send_replace(Standing::Left);
+    pub(super) fn abandon(&self) {
+        self.state.send_replace(State::Abandoned);
     }
 
-    /// Changes the standing only if it is `from`.
-    fn change(&self, from: Standing, to: Standing) {
-        self.standing.send_if_modified(|standing| {
-            let applies = *standing == from;
-            if applies {
-                *standing = to;
+    /// Changes the state to `to` and wakes the tasks that wait for a change, but only if the state is `from`.
+    fn change(&self, from: State, to: State) {
+        self.state.send_if_modified(|state| {
+            let is_modified = *state == from;
+            if is_modified {
+                *state = to;
             }
-            applies
+            is_modified
         });
     }
 }

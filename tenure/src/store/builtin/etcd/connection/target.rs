@@ -1,4 +1,5 @@
 //! Connects again to the cluster of a URL, after a session has failed or has fallen silent.
+//! A *session* is one connection to one member of the cluster. It is *silent* while that member has owed a reply for too long.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use crate::base::sync::Mutex;
 use crate::store::builtin::etcd::url::Config;
 use crate::store::shared::net::dial::HEAD_START;
 
-/// An attempt to connect may hang, however long its limit is. After this time another one begins beside it, and gets as long.
+/// An attempt to connect may hang for long. So after this time, a further attempt begins beside it, with this time as its limit.
 const CONNECT_AGAIN: Duration = Duration::from_secs(5);
 
 /// Where to connect again.
@@ -28,29 +29,35 @@ impl Target {
         Self { config, cluster: Mutex::new(cluster), last_session: Mutex::default() }
     }
 
-    /// Returns a new session, or the last one if its member answers before a new one is open.
+    /// Opens a new session and abandons the last one. But if the last session was only silent, and its member answers before the
+    /// new one is open, this returns the last session.
     pub(super) async fn connect(&self) -> Result<Arc<Session>> {
         let cluster_before = self.cluster.lock().clone();
         let last_session = self.last_session.lock().clone();
+        // This future returns `None` at once if there is no last session. `select!` then goes on with its other arms.
         let last_answers_again = async {
             let session = last_session.as_ref()?;
-            session.until_used().await;
+            session.until_usable().await;
             Some(session.clone())
         };
         let Chosen { member, cluster, .. } = tokio::select! {
             biased;
             Some(session) = last_answers_again => return Ok(session),
+            // This is the first attempt to connect, and only its error ends the call. Once it has found a usable cluster, it waits
+            // up to `HEAD_START` for each further member.
             chosen = dial::connect(&self.config, Some(&cluster_before), HEAD_START) => chosen?,
+            // These attempts begin only if the first one takes long.
             chosen = self.make_further_attempts(&cluster_before) => chosen,
         };
         if let Some(replaced) = self.last_session.lock().take() {
-            replaced.leave();
+            replaced.abandon();
         }
         *self.cluster.lock() = cluster;
         Ok(Session::new(member.client, member.name))
     }
 
-    /// Makes further attempts while the first one goes on. If the cluster is only slow, the first one succeeds first.
+    /// Tries to connect once in each [`CONNECT_AGAIN`], until an attempt succeeds. It begins with a pause, because the caller makes
+    /// the first attempt itself. If the cluster is only slow, that first attempt wins.
     async fn make_further_attempts(&self, cluster_before: &Cluster) -> Chosen {
         let env = Env::system();
         let mut next_at = env.now() + CONNECT_AGAIN;

@@ -1,4 +1,5 @@
 //! A read of a whole lock costs as much as the lock has requests. So the operations on one lock share the costly steps.
+//! The state that they share for this is the lock's *crowd*.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -10,7 +11,7 @@ use crate::base::env::{Env, Moment};
 use crate::base::error::Result;
 use crate::base::key::Key;
 
-/// Each connection has its own, so that an operation on a dead one holds up no others.
+/// The crowds of one connection, by lock. Each connection has its own, so that an operation on a dead one delays no others.
 #[derive(Default)]
 pub(crate) struct Crowds(crate::base::sync::Mutex<HashMap<Key, Weak<Crowd>>>);
 
@@ -19,6 +20,7 @@ pub(crate) struct Crowds(crate::base::sync::Mutex<HashMap<Key, Weak<Crowd>>>);
 pub(crate) struct Crowd {
     /// An operation keeps this locked while it reads the whole lock, so the others wait for its result.
     latest: Mutex<Option<WholeRead>>,
+    /// An operation keeps this locked while it writes grants.
     granting: Mutex<()>,
 }
 
@@ -35,6 +37,7 @@ impl Crowds {
             return crowd;
         }
         let crowd = Arc::default();
+        // Forget the crowds that no operation uses any more.
         crowds.retain(|_, other| other.strong_count() > 0);
         crowds.insert(key.clone(), Arc::downgrade(&crowd));
         crowd
@@ -42,11 +45,14 @@ impl Crowds {
 }
 
 impl Crowd {
-    /// Returns the whole lock, from `read` or from the read of another operation. That read must have begun after this call,
-    /// because an earlier one could lack a write that the caller knows of.
+    /// Returns the lock with all its requests. If another operation has begun to read it since this call, this returns that result.
+    /// Otherwise it awaits `read`, and keeps the result for the operations that wait meanwhile.
+    ///
+    /// A read that began before this call is never used, because it could lack a write that the caller knows of.
     pub(crate) async fn share_read(&self, read: impl Future<Output = Result<Lock>>) -> Result<Arc<Lock>> {
         let env = Env::system();
         let called_at = env.now();
+        // This waits for the reads of the operations that came earlier.
         let mut latest = self.latest.lock().await;
         if let Some(other_read) = &*latest
             && other_read.begun > called_at
@@ -60,7 +66,7 @@ impl Crowd {
     }
 
     /// Returns the right to write grants, or `None` while another operation has it. A second write of them would only conflict.
-    pub(super) fn begin_granting(&self) -> Option<MutexGuard<'_, ()>> {
+    pub(super) fn try_take_right_to_grant(&self) -> Option<MutexGuard<'_, ()>> {
         self.granting.try_lock().ok()
     }
 }

@@ -1,20 +1,27 @@
 //! One operation on a lock, from the first read to the reply.
 //!
-//! It reads the lock, applies the rule, and writes if nobody has changed the holders meanwhile. A slow client would
-//! lose that race for ever. So after one conflict it writes only its own key, which cannot conflict: it renews, leaves,
-//! or joins the queue. The winner of the next race grants the lock to the waiters in their order, and so works for the
-//! slow client too.
+//! Each request has a key of its own in etcd, on a lease of its own. The *rule* is `Record::apply`, which decides who holds the lock
+//! and who waits. A *plan* is the rule's result on the lock as it was read, with the changes that have to be written.
 //!
-//! Each write has a [`Basis`]: the condition under which etcd accepts it. A write on `Basis::Nothing` grants nothing. It changes the
-//! request's own key, and may write the lock's clock and a notification.
+//! An operation reads the lock, makes a plan, and writes it if nobody has changed the holders meanwhile. Otherwise it has a *conflict*.
+//! A slow client would lose that race for ever. So after one conflict it writes only its own key, which others do not race for: it
+//! renews, leaves, or joins the queue. The winner of the next race grants the lock to the waiters in their order, and so works for
+//! the slow client too.
 //!
-//! Of a lock with many requests, most operations read only a *sample*. If it shows a waiter ahead, that waiter looks after the
-//! grants. A renewal never reads more than a sample.
+//! Each write has a [`Basis`]: the condition under which etcd accepts it.
+//!
+//! * `ClockUnchanged`: nobody has written the lock's *clock*, a key that each change of the holders writes.
+//! * `KeysUnchanged`: nobody has written the key of any request of the lock.
+//! * `LockIsFree`: the lock has no requests.
+//! * `OwnKeyOnly`: the request's own key is unchanged. Such a write grants nothing, but may write the clock and a notification.
+//!
+//! Of a lock with many requests, most operations read only a *sample*: a few of the requests, and their own. If it shows a waiter
+//! ahead, that waiter writes the grants. A renewal never reads more than a sample.
 //!
 //! A client that has just used a free lock *guesses* what it would read. The conditions of its write check that guess.
 //!
 //! A proxy may send a transaction twice. So after a refusal, another copy may have been written, or may still be. For that reason
-//! each lease goes into one transaction only, and a refusal reads the request's key: see [`Operation::settle`].
+//! each lease goes into one transaction only, and a refusal reads the request's key: see [`Operation::conclude_write`].
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -23,11 +30,11 @@ use std::time::Duration;
 use etcd_client::{Compare, CompareOp, Txn, TxnOp, TxnResponse};
 
 use super::crowd::Crowd;
-use super::plan::{Basis, NOBODY, Plan};
+use super::plan::{Basis, NO_REQUEST, Plan};
 use super::recent::Recent;
 use super::room::check_room;
 use super::steps::{FirstStep, NextStep, basis_of_grants, first_step, next_step};
-use super::stored::{Keys, Lock, found, own_key, seconds};
+use super::stored::{Keys, Lock, lease_seconds, own_key, results_of_reads};
 use crate::base::backoff::Backoff;
 use crate::base::env::{Env, Moment};
 use crate::base::error::{Error, ErrorKind, Result};
@@ -37,16 +44,16 @@ use crate::store::builtin::etcd::connection::Connection;
 use crate::store::builtin::etcd::errors::is_full;
 
 /// How long a request that only tries stays in the queue, if its client dies there. No lease of etcd is shorter.
-const TRY_TTL: Duration = Duration::from_secs(2);
+const QUEUE_TTL_OF_TRY: Duration = Duration::from_secs(2);
 /// How long a reply waits for grants to others. The process may end as soon as it has the reply.
 const GRANTS_WAIT: Duration = Duration::from_millis(100);
 /// How long the read for these grants may take. No caller limits it, and other operations wait behind it if its member hangs.
-const GRANTS_READ: Duration = Duration::from_secs(2);
+const GRANTS_READ_LIMIT: Duration = Duration::from_secs(2);
 /// After this time without the reply to a guess, the operation reads. If etcd's leader has died, a read ends with the election,
 /// but a write only after 7 s.
 const GUESS_WAIT: Duration = Duration::from_millis(500);
 /// After so many conflicts, an operation stops writing grants to others.
-const GRANTS_CONFLICTS: u32 = 2;
+const MAX_GRANT_CONFLICTS: u32 = 2;
 /// The pause between two attempts is the usual backoff divided by this.
 const BACKOFF_DIVISOR: u32 = 8;
 
@@ -57,7 +64,7 @@ pub(crate) struct Operation<'a> {
     key: &'a Key,
     keys: Keys,
     /// What the operations of this session on this lock share.
-    crowd: Arc<Crowd>,
+    shared: Arc<Crowd>,
     /// The free locks that this connection has just taken.
     recent: Arc<Recent>,
     /// This operation has put its request into the queue, after a conflict.
@@ -91,18 +98,21 @@ enum Write {
 impl<'a> Operation<'a> {
     pub(crate) async fn new(connection: &'a Arc<Connection>, inbox: &'a Inbox, key: &'a Key) -> Result<Self> {
         let keys = Keys::new(&connection.prefix, key);
-        let (crowd, recent) = connection.shared_state(key).await?;
-        Ok(Self { connection, inbox, key, keys, crowd, recent, has_joined: false, begun: Env::system().now() })
+        let (shared, recent) = connection.shared_state(key).await?;
+        Ok(Self { connection, inbox, key, keys, shared, recent, has_joined: false, begun: Env::system().now() })
     }
 
-    /// Begins with a guess if there is a reason for one. If that is wrong, fails or is slow, it reads the lock and then writes.
+    /// Carries out the operation, and returns its reply.
+    ///
+    /// It begins with a guess if there is a reason for one. If there is none, or if the guess is wrong, it reads the lock and then
+    /// writes. It does the same if the guess fails or is slow, but must then allow for the guess being written after all.
     pub(crate) async fn apply(mut self, op: &Op) -> Result<Reply> {
-        // A slow guess is kept while the later attempts change `self`. So it runs on a copy.
+        // The future of a slow guess stays alive while `read_and_write` borrows `self` mutably. So the guess runs on a copy.
         let guesser = self.clone();
-        let wants_whole_lock = matches!(op, Op::Acquire(acquire) if acquire.permits == Permits::EXCLUSIVE);
-        let expects_free = wants_whole_lock && self.recent.expects_free();
+        let wants_all_permits = matches!(op, Op::Acquire(acquire) if acquire.permits == Permits::EXCLUSIVE);
+        let expects_free = wants_all_permits && self.recent.expects_free();
         // Only one operation at a time guesses that this lock is free, because all others would conflict with it.
-        let right_to_grant = if expects_free { guesser.crowd.begin_granting() } else { None };
+        let right_to_grant = if expects_free { guesser.shared.try_take_right_to_grant() } else { None };
         let may_guess_free = right_to_grant.is_some();
         let mut guess = pin!(guesser.guess(op, may_guess_free));
         let guessed_in_time = Env::system().timeout(GUESS_WAIT, &mut guess).await;
@@ -117,25 +127,29 @@ impl<'a> Operation<'a> {
             None => None,
         };
 
-        // The guess may have been written, or may still be. That can make the next reply false.
+        // The guess has failed or is slow, so it may have been written, or may still be. The next reply could then be false: for example,
+        // a release would not find the hold that its own guess has ended.
         let reply = self.read_and_write(op, None).await;
         if is_true_despite_guess(&reply) {
             return reply;
         }
+        // Only the result of the guess can tell whether `reply` is true.
         let guessed = match error_of_guess {
             Some(error) => Err(error),
             None => guess.await,
         };
         match guessed {
             Ok(Guess::Right(reply_to_guess)) => Ok(reply_to_guess),
-            // A full etcd may write a grant and still report an error. But it does not write later, so a read removes the doubt.
+            // An etcd that has reached its quota may write the guessed grant and still report an error. But it does not write it later,
+            // so a read shows whether it did.
             Err(error) if is_full(&error) && expects_free => {
                 let sample = self.read_sample(op).await;
                 let nothing_was_written = sample.is_ok_and(|lock| lock.entry(op.id()).is_none());
                 if nothing_was_written { reply } else { Err(error) }
             }
+            // Nobody knows whether the guess was written, and this error tells the caller so.
             Err(error) if error.is_ambiguous() => Err(error),
-            // The guess has written nothing.
+            // The guess has written nothing, so `reply` is true.
             _ => reply,
         }
     }
@@ -143,37 +157,41 @@ impl<'a> Operation<'a> {
     /// Takes a lock that is probably free, or releases one that probably nobody else wants, without reading it first.
     async fn guess(&self, op: &Op, may_guess_free: bool) -> Result<Guess> {
         let env = Env::system();
-        // The lock as this request has left it, if it has just taken the lock while it was free.
+        // If this request has just taken the lock while it was free, we still know the state that its grant left behind.
         let remembered = self.recent.take(op.id(), self.key);
         match (op, remembered) {
+            // We guess that nobody has come since. Only a release without a tombstone guesses, and it needs no new lease.
             (Op::Release(release), Some(held_lock)) if release.tombstone.is_zero() => {
-                let held_lock = held_lock.later(env.wall());
+                let held_lock = held_lock.at_later_time(env.wall());
                 let new_lease = None;
-                self.write_guess(op, &held_lock, Basis::Folder, new_lease).await
+                self.write_guess(op, &held_lock, Basis::KeysUnchanged, new_lease).await
             }
+            // We guess that the lock has no requests at all.
             (Op::Acquire(acquire), None) if may_guess_free => {
                 let new_lease = self.connection.new_lease(micros(acquire.ttl)).await?;
                 let no_keys = std::iter::empty();
                 let free_lock = Lock::new(no_keys, env.wall())?;
-                self.write_guess(op, &free_lock, Basis::Free, Some(new_lease)).await
+                self.write_guess(op, &free_lock, Basis::LockIsFree, Some(new_lease)).await
             }
             _ => Ok(Guess::NotMade),
         }
     }
 
-    /// Writes the operation if the lock is as `guessed`. Otherwise the same transaction reads a sample.
+    /// Writes the operation if the lock is as `guessed`. Otherwise the same transaction reads a sample. The result also decides
+    /// whether the next operations guess.
     async fn write_guess(&self, op: &Op, guessed: &Lock, basis: Basis, new_lease: Option<i64>) -> Result<Guess> {
         let plan = self.plan(guessed, op, basis);
         let Some(transaction) = plan.transaction(&self.connection.prefix, &self.keys, new_lease) else {
+            // The plan has nothing to write, so etcd would not check the guess.
             return Ok(Guess::NotMade);
         };
         let reply = self.connection.write(transaction.or_else(self.keys.read_sample(op))).await;
         let was_right = reply.as_ref().is_ok_and(TxnResponse::succeeded);
-        self.recent.guessed(was_right, self.begun);
+        self.recent.record_guess(was_right, self.begun);
         let reply = reply?;
-        match self.settle(&plan, new_lease, &reply) {
+        match self.conclude_write(&plan, new_lease, &reply) {
             Write::Done => Ok(Guess::Right(plan.reply)),
-            Write::Conflict => Ok(Guess::Wrong(Lock::new(found(&reply), Env::system().wall())?)),
+            Write::Conflict => Ok(Guess::Wrong(Lock::new(results_of_reads(&reply), Env::system().wall())?)),
         }
     }
 
@@ -185,6 +203,7 @@ impl<'a> Operation<'a> {
         }
     }
 
+    /// Makes attempts until one of them has no conflict. From the second conflict on, it pauses between them.
     async fn attempt_until_done(&mut self, op: &Op, sample: Option<Lock>) -> Result<Reply> {
         if let Attempt::Done(reply) = self.first_attempt(op, sample).await? {
             return Ok(reply);
@@ -198,7 +217,7 @@ impl<'a> Operation<'a> {
                     let pause = backoff.failed(&env) / BACKOFF_DIVISOR;
                     env.sleep(pause).await;
                 }
-                // The request may still be in the queue. The kind `NoReply` makes the client release it.
+                // We have put the request into the queue, and it may still be there. The kind `NoReply` makes the client release it.
                 Err(error) if self.has_joined => {
                     return Err(Error::with_source(ErrorKind::NoReply, error.to_string(), error));
                 }
@@ -207,6 +226,7 @@ impl<'a> Operation<'a> {
         }
     }
 
+    /// Reads as much of the lock as the operation needs, and tries once to write it. A `sample` saves the first read.
     async fn first_attempt(&self, op: &Op, sample: Option<Lock>) -> Result<Attempt> {
         let mut lock = match sample {
             Some(sample) => Arc::new(sample),
@@ -214,19 +234,20 @@ impl<'a> Operation<'a> {
         };
         let basis = match first_step(&lock, op) {
             FirstStep::Write(basis) => basis,
-            FirstStep::LeaveThenGrant => return self.write_then_grant(&lock, op, Basis::Nothing).await,
+            FirstStep::LeaveThenGrant => return self.write_then_grant(&lock, op, Basis::OwnKeyOnly).await,
             FirstStep::ReadWholeLock => {
                 lock = self.read_whole().await?;
-                Basis::Clock
+                Basis::ClockUnchanged
             }
         };
         check_room(self.key, &lock, op)?;
         let mut plan = self.plan(&lock, op, basis);
 
-        // If this process wrote several grants of the lock at once, all but one would conflict. So only one operation tries.
+        // If several operations of this process wrote their grants at once, all but one would conflict. So only the one that gets the
+        // right to grant tries, and keeps that right until this function returns. The others go on as after a conflict.
         let is_new_request = lock.entry(op.id()).is_none();
         let is_grant = is_new_request && matches!(plan.reply.outcome, Outcome::Held { .. });
-        let right_to_grant = if is_grant { self.crowd.begin_granting() } else { None };
+        let right_to_grant = if is_grant { self.shared.try_take_right_to_grant() } else { None };
         if is_grant && right_to_grant.is_none() {
             return Ok(Attempt::TryAgain);
         }
@@ -235,33 +256,34 @@ impl<'a> Operation<'a> {
         if written == Write::Conflict {
             return Ok(Attempt::TryAgain);
         }
+        // One transaction takes only so many grants. If ours was full, more waiters may fit.
         if plan.may_leave_out_grants() {
             self.grant_waiters().await;
         }
         Ok(Attempt::Done(with_estimated_waiters(plan.reply, &lock)))
     }
 
-    /// `round` counts the calls of this function, from zero.
-    async fn attempt_after_conflict(&mut self, op: &Op, round: u32) -> Result<Attempt> {
+    /// Reads the lock again after a conflict, and takes the next step. `earlier_calls` is how often the operation has called this before.
+    async fn attempt_after_conflict(&mut self, op: &Op, earlier_calls: u32) -> Result<Attempt> {
         let lock = match op {
             Op::Renew(_) => self.read_sample(op).await?,
             Op::Acquire(_) | Op::Release(_) => self.read_whole().await?,
         };
         let Op::Acquire(acquire) = op else {
             // A renewal or a release only has to write its own key.
-            return self.write_then_grant(&lock, op, Basis::Nothing).await;
+            return self.write_then_grant(&lock, op, Basis::OwnKeyOnly).await;
         };
         check_room(self.key, &lock, op)?;
         // The rule's answer if the operation were free to grant the lock. This plan is not written.
-        let by_rule = self.plan(&lock, op, Basis::Clock).reply;
+        let by_rule = self.plan(&lock, op, Basis::ClockUnchanged).reply;
         match next_step(&lock, acquire, by_rule.outcome, self.has_joined) {
             NextStep::Write(basis) => self.write_then_grant(&lock, op, basis).await,
             NextStep::GrantToWaiters => {
-                let Some(_right_to_grant) = self.crowd.begin_granting() else {
+                let Some(_right_to_grant) = self.shared.try_take_right_to_grant() else {
                     // Another operation of this process is writing the grants.
                     return Ok(Attempt::TryAgain);
                 };
-                self.write_then_grant(&lock, op, basis_of_grants(&lock, round)).await
+                self.write_then_grant(&lock, op, basis_of_grants(&lock, earlier_calls)).await
             }
             NextStep::KeepWaiting => Ok(Attempt::Done(by_rule)),
             NextStep::JoinQueue => self.join_queue(&lock, acquire).await,
@@ -269,12 +291,14 @@ impl<'a> Operation<'a> {
         }
     }
 
-    /// Puts the request into the queue, even if the lock has room for it. The next attempt looks whether it is granted.
+    /// Puts the request into the queue, even if the lock has room for it. Unless the rule refuses the request, this returns `TryAgain`,
+    /// and the next attempt finds out whether the request is granted.
     async fn join_queue(&mut self, lock: &Lock, acquire: &Acquire) -> Result<Attempt> {
+        // A request that does not want to wait joins too, but only for a short time.
         let only_tries = acquire.queue_ttl.is_zero();
-        let queue_ttl = if only_tries { TRY_TTL.min(acquire.ttl) } else { acquire.queue_ttl };
+        let queue_ttl = if only_tries { QUEUE_TTL_OF_TRY.min(acquire.ttl) } else { acquire.queue_ttl };
         let join = Op::Acquire(Acquire { queue_ttl, ..acquire.clone() });
-        let mut plan = self.plan(lock, &join, Basis::Nothing);
+        let mut plan = self.plan(lock, &join, Basis::OwnKeyOnly);
         if let Outcome::Refused(_) = plan.reply.outcome {
             return Ok(Attempt::Done(plan.reply));
         }
@@ -288,7 +312,7 @@ impl<'a> Operation<'a> {
     /// Takes the request out of the lock again, and refuses it.
     async fn leave_over_owner_limit(&self, lock: &Lock, id: RequestId) -> Result<Attempt> {
         let release = Op::Release(Release::new(id));
-        let mut attempt = self.write_then_grant(lock, &release, Basis::Nothing).await?;
+        let mut attempt = self.write_then_grant(lock, &release, Basis::OwnKeyOnly).await?;
         if let Attempt::Done(reply) = &mut attempt {
             reply.outcome = Outcome::Refused(Refusal::OwnerLimit);
         }
@@ -302,8 +326,10 @@ impl<'a> Operation<'a> {
         if written == Write::Conflict {
             return Ok(Attempt::TryAgain);
         }
-        // Only the operation that has made room writes the grants. If all waiters helped, they would only conflict.
+        // If this request has left the lock, it may have made room for waiters. Only then, or if the transaction could not take all
+        // grants, does this operation write grants. If all waiters helped, they would only conflict.
         let was_in_lock = lock.entry(op.id()).is_some();
+        // `plan.ttl` is how long the request's key has to stay.
         let needs_no_key = plan.ttl == 0;
         let has_left = was_in_lock && (needs_no_key || matches!(op, Op::Release(_)));
         if has_left || plan.may_leave_out_grants() {
@@ -312,14 +338,16 @@ impl<'a> Operation<'a> {
         Ok(Attempt::Done(with_estimated_waiters(plan.reply, lock)))
     }
 
-    /// Renews or releases while etcd is full. It then refuses new leases and values, but still keeps leases alive and deletes keys.
+    /// Renews or releases while etcd has reached its quota. etcd then refuses new leases and values, but still keeps leases alive and
+    /// deletes keys.
     ///
     /// `None` if that is not enough for the operation, or if it fails.
     async fn apply_while_full(&self, op: &Op) -> Option<Reply> {
         let lock = self.read_sample(op).await.ok()?;
         let own = lock.requests.get(&op.id())?;
-        let plan = self.plan(&lock, op, Basis::Nothing);
-        let lease_has_right_length = seconds(plan.ttl) == seconds(own.ttl);
+        let plan = self.plan(&lock, op, Basis::OwnKeyOnly);
+        // A lease that is kept alive lasts as long as it did at first. So this only serves a renewal that asks for the same length.
+        let lease_has_right_length = lease_seconds(plan.ttl) == lease_seconds(own.ttl);
         match op {
             Op::Renew(_) if lease_has_right_length => {
                 let is_renewed = self.connection.keep_alive(own.lease, own.ttl).await.ok()?;
@@ -327,7 +355,7 @@ impl<'a> Operation<'a> {
                     return None;
                 }
             }
-            // It only deletes the key. To other clients, this looks like the end of the lease.
+            // A release without a tombstone only has to delete the key. To other clients, this looks like the end of the lease.
             Op::Release(release) if release.tombstone.is_zero() => {
                 let key = self.keys.request(release.id);
                 let unchanged = Compare::mod_revision(&*key, CompareOp::Equal, own.mod_revision);
@@ -343,7 +371,8 @@ impl<'a> Operation<'a> {
         Some(with_estimated_waiters(plan.reply, &lock))
     }
 
-    /// Grants the lock to all waiters that fit, in a task that may outlast this operation. Best effort: they also ask for themselves.
+    /// Starts a task that grants the lock to all waiters that fit, and waits a short time for it. The task may outlast this operation.
+    /// Its errors are ignored, because each waiter also asks for the lock itself.
     async fn grant_waiters(&self) {
         let connection = self.connection.clone();
         let inbox = self.inbox.clone();
@@ -361,17 +390,19 @@ impl<'a> Operation<'a> {
     /// Writes grants until no more waiters fit. It gives up after an error, a slow read, or too many conflicts.
     async fn write_grants(&self) {
         let mut conflicts = 0;
-        while conflicts < GRANTS_CONFLICTS {
-            let read_in_time = Env::system().timeout(GRANTS_READ, self.read_whole()).await;
+        while conflicts < MAX_GRANT_CONFLICTS {
+            let read_in_time = Env::system().timeout(GRANTS_READ_LIMIT, self.read_whole()).await;
             let Some(Ok(lock)) = read_in_time else { return };
             if lock.record.queue.is_empty() {
                 return;
             }
-            // The rule grants with each operation, and the release of no request does nothing else.
-            let only_grant = Op::Release(Release::new(NOBODY));
+            // With each operation, the rule also grants the lock to the waiters that fit. So we release a request that does not exist,
+            // which changes nothing else.
+            let only_grant = Op::Release(Release::new(NO_REQUEST));
             let mut plan = self.plan(&lock, &only_grant, basis_of_grants(&lock, conflicts));
             match self.write(&mut plan).await {
                 Ok(Write::Conflict) => conflicts += 1,
+                // The transaction had as many grants as it can take, so more waiters may fit.
                 Ok(Write::Done) if plan.may_leave_out_grants() => continue,
                 Ok(Write::Done) | Err(_) => return,
             }
@@ -384,18 +415,18 @@ impl<'a> Operation<'a> {
 
     /// Reads all requests of the lock. Other operations of this process may share that read.
     async fn read_whole(&self) -> Result<Arc<Lock>> {
-        self.crowd.share_read(self.load(self.keys.read_whole())).await
+        self.shared.share_read(self.load(self.keys.read_whole())).await
     }
 
     async fn load(&self, reads: Vec<TxnOp>) -> Result<Lock> {
         let reply = self.connection.read(reads).await?;
-        Lock::new(found(&reply), Env::system().wall())
+        Lock::new(results_of_reads(&reply), Env::system().wall())
     }
 
     /// Applies the rule to the lock as it was read. This writes nothing.
     fn plan<'l>(&self, lock: &'l Lock, op: &Op, basis: Basis) -> Plan<'l> {
         let mut plan = Plan::new(lock, op, basis, self.inbox);
-        // A waiter that only asks again does not notify the holder, which knows already that somebody wants the lock.
+        // `plan.wanted` tells the holder that somebody wants its lock. A waiter that only asks again has told it so before.
         let has_asked_before = lock.requests.contains_key(&op.id()) && !self.has_joined;
         if has_asked_before {
             plan.wanted = None;
@@ -403,8 +434,10 @@ impl<'a> Operation<'a> {
         plan
     }
 
-    /// Gets a new lease if the plan needs one, and sends the plan's transaction.
+    /// Sends the plan's transaction. Before that, it gets a new lease if the plan needs one. Afterwards, it revokes the lease that the
+    /// request does not need.
     async fn write(&self, plan: &mut Plan<'_>) -> Result<Write> {
+        // The request's present lease may last long enough, but only etcd knows how much of it is left.
         if let Some(lease) = plan.lease_that_may_last() {
             let Some(time) = self.connection.lease_time(lease).await? else {
                 // The lease has ended since the read, or etcd has a new leader.
@@ -414,27 +447,32 @@ impl<'a> Operation<'a> {
         }
         let new_lease = if plan.needs_new_lease() { Some(self.connection.new_lease(plan.ttl).await?) } else { None };
         let Some(transaction) = plan.transaction(&self.connection.prefix, &self.keys, new_lease) else {
+            // The plan changes nothing.
             return Ok(Write::Done);
         };
+        // If etcd refuses the write, it reads the request's key instead.
         let reply = self.connection.write(transaction.or_else([self.keys.read_own(plan.id)])).await?;
 
         let key_was_already_deleted = !reply.succeeded() && plan.deletes_key() && own_key(&reply).is_none();
         if key_was_already_deleted {
-            // The key was there when this operation read it, so a release is in time, whoever has deleted the key since. Its lease is
-            // left to expire: if a client of version 0.1.4 has deleted the key, that client uses the lease for another lock.
+            // The key existed when this operation read it, so the release has come in time, whoever has deleted the key since. We do not
+            // revoke its lease: if a client of tenure 0.1.4 has deleted the key, that client now uses the lease for another lock.
             return Ok(Write::Done);
         }
-        Ok(self.settle(plan, new_lease, &reply))
+        Ok(self.conclude_write(plan, new_lease, &reply))
     }
 
-    /// Learns from the reply whether the plan was written with its `new_lease`, and revokes the lease that the request does not need.
-    fn settle(&self, plan: &Plan<'_>, new_lease: Option<i64>, reply: &TxnResponse) -> Write {
+    /// Finds out from etcd's reply whether the plan was written, and cleans up.
+    ///
+    /// If it was written, this revokes the request's old lease, and remembers a free lock that the plan has taken. If not, this revokes
+    /// the `new_lease`, unless a late copy of the transaction could still put a hold on that lease.
+    fn conclude_write(&self, plan: &Plan<'_>, new_lease: Option<i64>, reply: &TxnResponse) -> Write {
         if reply.succeeded() {
             self.remember_free_lock(plan, new_lease, reply);
             self.revoke_old_lease(plan);
             return Write::Done;
         }
-        // etcd has refused this transaction, but a proxy may have sent a copy of it.
+        // etcd has refused this transaction, but a proxy may have sent a second copy of it. Only a new lease lets us recognise that copy.
         let Some(new_lease) = new_lease else { return Write::Conflict };
         let own = own_key(reply);
         // Only a copy of this transaction can have put the key on the new lease.
@@ -462,7 +500,7 @@ impl<'a> Operation<'a> {
     fn remember_free_lock(&self, plan: &Plan<'_>, new_lease: Option<i64>, reply: &TxnResponse) {
         if let Some(lease) = new_lease
             && let Some(header) = reply.header()
-            && let Some(lock) = plan.taken_alone(header.revision(), lease)
+            && let Some(lock) = plan.lock_if_taken_free(header.revision(), lease)
         {
             self.recent.remember(plan.id, self.key.clone(), lock, self.begun);
         }
@@ -479,8 +517,10 @@ fn is_true_despite_guess(reply: &Result<Reply>) -> bool {
     }
 }
 
-/// A hold counts from the beginning of its operation. If conflicts have used up much of the ttl, it could end before its first
-/// renewal. So this answers `Busy` instead. The waiter asks again at once, and its hold counts from that request.
+/// Turns a grant into `Busy` if the operation `took` more than a third of the ttl, and if the request will ask again.
+///
+/// The client counts a hold's ttl from the beginning of the operation, so such a hold could end before its first renewal. After
+/// `Busy`, the waiter asks again at once, finds its grant, and counts the ttl from that later request.
 fn busy_if_granted_late(reply: Reply, op: &Op, took: Duration) -> Reply {
     let Op::Acquire(acquire) = op else { return reply };
     let is_granted = matches!(reply.outcome, Outcome::Held { .. });
@@ -494,6 +534,7 @@ fn busy_if_granted_late(reply: Reply, op: &Op, took: Duration) -> Reply {
 
 /// The reply with its number of waiters scaled from the sample to the whole lock.
 fn with_estimated_waiters(mut reply: Reply, lock: &Lock) -> Reply {
+    // `lock.count` is the number of all requests in etcd. The `max` avoids a division by zero.
     let requests_read = lock.requests.len().max(1);
     let scale = |waiters: u32| (waiters as usize * lock.count / requests_read) as u32;
     match &mut reply.outcome {

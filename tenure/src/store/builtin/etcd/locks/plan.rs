@@ -1,9 +1,16 @@
 //! What an operation changes in a lock, and the transaction that writes this if what it relied on is still true.
+//!
+//! The *rule* is `Record::apply`, which decides who holds a lock and who waits. A *plan* is the rule's result on a lock as it was
+//! read. Its *basis* is the condition under which etcd accepts the write. The *own* request is the one that the operation is about.
+//!
+//! Each request has a key in the lock's *folder*, on an etcd lease of its own. The lock's *clock* is one more key, with the time of the
+//! last change of the holders. Several locks share one clock. A *tombstone* keeps a released request from being granted late.
+//! Requests with the same *owner* do not exclude each other.
 
 use bytes::Bytes;
 use etcd_client::{Compare, CompareOp, KeyValue, PutOptions, Txn, TxnOp};
 
-use super::stored::{Keys, LeaseTime, Lock, STEP, seconds, value_of_key};
+use super::stored::{Keys, LeaseTime, Lock, MIN_TIME_STEP, lease_seconds, value_of_key};
 use crate::record::{
     Entry, Inbox, Micros, Notification, NotificationKind, Op, Outcome, Record, Reply, RequestId, micros,
 };
@@ -11,9 +18,9 @@ use crate::record::{
 /// How many waiters a transaction grants the lock to. It must have less than 128 changes.
 const MAX_GRANTS: usize = 50;
 /// The id of no request.
-pub(super) const NOBODY: RequestId = RequestId::new(u128::MAX);
+pub(super) const NO_REQUEST: RequestId = RequestId::new(u128::MAX);
 
-/// Whether the operation only asks how a hold stands. `resume` does that with the shortest renewal.
+/// Whether the operation only asks how a hold stands. A client that resumes a hold asks that by a renewal for one microsecond.
 pub(super) fn only_reads(op: &Op) -> bool {
     matches!(op, Op::Renew(op) if micros(op.ttl) <= 1)
 }
@@ -22,16 +29,16 @@ pub(super) fn only_reads(op: &Op) -> bool {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Basis {
     /// The lock's clock is unchanged. Each change of the holders writes it, also in other locks with the same clock.
-    Clock,
+    ClockUnchanged,
     /// None of the lock's keys was written. This does not show a holder that came and went. So it is only enough for grants to
     /// waiters that nobody can overtake.
-    Folder,
+    KeysUnchanged,
     /// The lock was not read. It has no keys, and its clock is early enough.
-    Free,
+    LockIsFree,
     /// This waiter is still in the lock. The operation grants nothing.
-    Behind(RequestId),
-    /// Nothing, so that no other client can make it fail. The operation grants nothing.
-    Nothing,
+    BehindWaiter(RequestId),
+    /// The write relies on nothing but the request's own key, so the other requests cannot make it fail. The operation grants nothing.
+    OwnKeyOnly,
 }
 
 /// The role of a request in a lock.
@@ -70,7 +77,7 @@ pub(super) struct Plan<'a> {
     only_reads: bool,
     /// The lease that the key has lasts long enough.
     keeps_lease: bool,
-    /// The request holds the lock, or its new lease is so long that a later hold would stay on it.
+    /// A hold may come to depend on the new lease: the request holds the lock, or the lease is so long that a later hold stays on it.
     may_carry_hold: bool,
     /// The notifications for the other waiters that this plan grants the lock to.
     grants: Vec<Notification>,
@@ -79,24 +86,28 @@ pub(super) struct Plan<'a> {
 }
 
 impl<'a> Plan<'a> {
-    /// Applies the rule to a copy of the lock's record.
+    /// Applies the rule to a copy of the lock's record. This writes nothing. `inbox` is where this client receives notifications.
     pub(crate) fn new(lock: &'a Lock, op: &Op, basis: Basis, inbox: &Inbox) -> Self {
         let id = op.id();
         let mut record = lock.record.clone();
-        if matches!(basis, Basis::Behind(_) | Basis::Nothing) {
+        // These bases do not check that the holders are unchanged, so a grant on them would be unsafe.
+        if matches!(basis, Basis::BehindWaiter(_) | Basis::OwnKeyOnly) {
             prevent_grants(&mut record, op, lock.now);
         }
         let (reply, mut notifications) = record.apply(op, lock.now, inbox);
 
-        // The rule lists the grants first. It may add a notification for the holder, who may be the one from `prevent_grants`.
+        // The rule's notifications are grants. Only the last one may instead tell a holder that somebody wants its lock.
         let for_holder = notifications.pop_if(|last| last.kind == NotificationKind::Wanted);
-        let wanted = for_holder.filter(|notification| notification.id != NOBODY);
+        // The made-up holder of `prevent_grants` needs no notification.
+        let wanted = for_holder.filter(|notification| notification.id != NO_REQUEST);
         let mut grants = notifications;
+        // Only the grants in this list are written. The remaining ones are left to a later transaction.
         grants.truncate(MAX_GRANTS);
 
         let ttl = ttl_of_key(lock, op, reply.outcome);
-        // When a waiter confirms its grant, it stays on its lease if that is longer than the hold's ttl.
-        let outlasts_hold = matches!(op, Op::Acquire(acquire) if seconds(ttl) > seconds(micros(acquire.ttl)));
+        // A waiter's lease may be longer than the ttl that it wants for its hold. After the grant, the hold then stays on that lease.
+        let outlasts_hold =
+            matches!(op, Op::Acquire(acquire) if lease_seconds(ttl) > lease_seconds(micros(acquire.ttl)));
         Self {
             lock,
             id,
@@ -117,18 +128,21 @@ impl<'a> Plan<'a> {
         self.grants.len() == MAX_GRANTS
     }
 
-    /// The request's lease, if it might outlast a new one. Only etcd knows how much of it is left: pass its answer to
-    /// [`keep_or_replace_lease`](Self::keep_or_replace_lease).
+    /// The request's present lease, if it may last long enough that the plan needs no new one. Only etcd knows how much of it is left.
+    /// So the caller asks etcd, and passes the answer to [`keep_or_replace_lease`](Self::keep_or_replace_lease).
     pub(super) fn lease_that_may_last(&self) -> Option<i64> {
         let own = self.lock.requests.get(&self.id)?;
+        // etcd gives zero as the lease of a key that has none.
         let has_lease = own.lease != 0;
         let needs_key = self.ttl > 0;
-        let may_last = self.only_reads || seconds(self.ttl) < seconds(own.ttl);
+        let may_last = self.only_reads || lease_seconds(self.ttl) < lease_seconds(own.ttl);
         (has_lease && needs_key && may_last).then_some(own.lease)
     }
 
-    /// Keeps the request's lease if that lasts for the ttl. Otherwise a new one ends no sooner, because both count whole seconds.
-    /// The reply promises only what etcd is certain to keep, even if the clients' clocks are wrong.
+    /// Decides whether the request keeps its present lease, of which etcd has said how much is left. The request keeps it if that is
+    /// enough for the plan's ttl. Otherwise it gets a new lease, which ends no sooner than the old one, because both count whole seconds.
+    ///
+    /// This also corrects the expiry in the reply, so that it promises only what etcd will keep even if the clients' clocks are wrong.
     pub(super) fn keep_or_replace_lease(&mut self, lease: LeaseTime) {
         let Some(own) = self.lock.requests.get(&self.id) else { return };
         let mut entries = self.record.holders.iter_mut().chain(&mut self.record.queue);
@@ -136,15 +150,17 @@ impl<'a> Plan<'a> {
         let now = self.lock.now;
         self.keeps_lease = self.only_reads || self.ttl <= lease.left;
         let promised = if self.keeps_lease {
-            // etcd has rounded the earlier ttl up. So the entry may end before its lease, but only by so much.
+            // The lease is longer than the ttl that it was granted for (`own.ttl`), because etcd rounds up. So the entry may end before
+            // its lease, but only by that difference.
             let rounded_up_by = lease.whole.saturating_sub(own.ttl);
             let least_left = lease.left.saturating_sub(rounded_up_by);
-            // The clients' clocks may be wrong, so they only decide within these bounds.
+            // The entry's expiry is more exact, but comes from the clients' clocks. So it only counts within the bounds from etcd.
             let left_by_clocks = entry.until - now;
             let left = left_by_clocks.clamp(least_left, lease.left);
-            // The reply promises no more than the earlier ttl, but at least the ttl of this operation.
+            // The reply promises no more than the ttl of the old lease, but at least the ttl of this operation.
             now + left.min(own.ttl).max(self.ttl)
         } else {
+            // The entry will be written with a new lease, which lasts for the ttl from now on.
             entry.until = now + self.ttl;
             entry.until
         };
@@ -174,8 +190,8 @@ impl<'a> Plan<'a> {
         has_key && value_of_key(&self.record, self.id, self.ttl).is_none()
     }
 
-    /// Whether a late copy of the refused transaction could still put a hold on the new lease, which must then be left to expire.
-    /// `own` is the request's key at the refusal. No copy is written over a key that has changed.
+    /// Whether a late copy of the refused transaction, which a proxy may have sent, could still put a hold on the new lease. That lease
+    /// must then be left to expire. `own` is the request's key at the refusal. If that key has changed, etcd refuses each copy too.
     pub(super) fn late_copy_may_move_hold(&self, own: Option<&KeyValue>) -> bool {
         let revision_at_read = self.lock.requests.get(&self.id).map(|request| request.mod_revision);
         let revision_at_refusal = own.map(KeyValue::mod_revision);
@@ -183,9 +199,9 @@ impl<'a> Plan<'a> {
     }
 
     /// The lock after the plan was written at that revision, if it has granted a lock without any keys.
-    pub(super) fn taken_alone(&self, revision: i64, lease: i64) -> Option<Lock> {
-        let is_alone = self.lock.count == 0 && matches!(self.reply.outcome, Outcome::Held { .. });
-        is_alone.then(|| Lock::alone(self.record.clone(), self.lock.now, revision, lease, self.ttl))
+    pub(super) fn lock_if_taken_free(&self, revision: i64, lease: i64) -> Option<Lock> {
+        let took_free_lock = self.lock.count == 0 && matches!(self.reply.outcome, Outcome::Held { .. });
+        took_free_lock.then(|| Lock::with_only_holder(self.record.clone(), self.lock.now, revision, lease, self.ttl))
     }
 
     fn entry_before(&self) -> Option<&Entry> {
@@ -196,7 +212,10 @@ impl<'a> Plan<'a> {
         self.record.holders.iter().chain(&self.record.queue).find(|entry| entry.id == self.id)
     }
 
-    /// `None` if there is nothing to write. `new_lease` lasts for [`ttl`](Self::ttl).
+    /// Builds the transaction that writes the plan: the own key, the grants to waiters, the notifications, and the clock if needed.
+    /// `None` if there is nothing to write.
+    ///
+    /// `new_lease` is given if the plan [needs one](Self::needs_new_lease), and lasts for [`ttl`](Self::ttl).
     pub(crate) fn transaction(&self, prefix: &str, keys: &Keys, new_lease: Option<i64>) -> Option<Txn> {
         let mut conditions = vec![self.key_is_unchanged(keys, self.id)];
         let mut changes = Vec::new();
@@ -204,12 +223,13 @@ impl<'a> Plan<'a> {
             changes.push(change);
         }
 
-        // A notification needs a lease. The receiver's lease ends each time that it asks or renews, and a write to an ended lease
-        // would make the whole transaction fail.
+        // A notification is a key too, and needs a lease so that it goes away. We prefer the lease of our own request. The receiver
+        // replaces its lease each time that it asks or renews, and a write to an ended lease would make the whole transaction fail.
         let own_lease = new_lease.or(self.lease_before());
         let notify = |notification: &Notification, lease_of_receiver: i64| match own_lease {
             Some(own_lease) => put_into_inbox(prefix, notification, own_lease),
             None => {
+                // We have to use the receiver's lease. A nested transaction skips the notification if that lease may have been replaced.
                 let has_same_lease = self.key_is_unchanged(keys, notification.id);
                 let put = put_into_inbox(prefix, notification, lease_of_receiver);
                 TxnOp::txn(Txn::new().when([has_same_lease]).and_then([put]))
@@ -221,7 +241,7 @@ impl<'a> Plan<'a> {
                 changes.push(put_on_same_lease(keys.request(grant.id), value));
             }
             changes.push(notify(grant, waiter.lease));
-            // The waiter may have asked again since the read, but it must not have left.
+            // The waiter's key must be the one that we have read. It may have been rewritten since, but not deleted.
             conditions.push(Compare::create_revision(keys.request(grant.id), CompareOp::Equal, waiter.create_revision));
         }
         if let Some(wanted) = &self.wanted
@@ -233,9 +253,10 @@ impl<'a> Plan<'a> {
             return None;
         }
 
-        // A holder or a waiter that only stays in the lock relies on nothing else, and must not make others try again.
-        let only_stays = self.grants.is_empty() && Role::of(self.entry_before()) == Role::of(self.entry_after());
-        if !only_stays {
+        // A plan that grants nothing, and leaves the own request in its role, needs no further conditions. It does not write the clock
+        // either, because that would make other operations try again.
+        let keeps_all_roles = self.grants.is_empty() && Role::of(self.entry_before()) == Role::of(self.entry_after());
+        if !keeps_all_roles {
             self.add_conditions_of_basis(keys, &mut conditions);
             if self.must_write_clock() {
                 changes.push(self.write_of_clock(keys));
@@ -253,17 +274,19 @@ impl<'a> Plan<'a> {
     /// Writes or deletes the key of the operation's request. `None` if that key stays as it is.
     fn change_of_own_key(&self, keys: &Keys, new_lease: Option<i64>) -> Option<TxnOp> {
         let own = self.lock.requests.get(&self.id);
+        // The key's value has the ttl of the lease that the key will be on.
         let ttl_of_lease = match own {
             Some(own) if self.keeps_lease => own.ttl,
             _ => self.ttl,
         };
         let Some(value) = value_of_key(&self.record, self.id, ttl_of_lease) else {
-            // The request needs no key.
+            // The request is no holder, waiter or tombstone any more, so it needs no key.
             return if own.is_some() { Some(TxnOp::delete(keys.request(self.id), None)) } else { None };
         };
         if let Some(new_lease) = new_lease {
             return Some(TxnOp::put(keys.request(self.id), value, Some(PutOptions::new().with_lease(new_lease))));
         }
+        // On its old lease, the key is only written if the entry has changed.
         if self.keeps_lease && self.entry_after() != self.entry_before() {
             return Some(put_on_same_lease(keys.request(self.id), value));
         }
@@ -273,18 +296,22 @@ impl<'a> Plan<'a> {
     /// Adds the conditions by which etcd checks the plan's [`Basis`]. A condition `with_prefix` must hold for all keys of the lock.
     fn add_conditions_of_basis(&self, keys: &Keys, conditions: &mut Vec<Compare>) {
         let folder = &*keys.folder;
+        // etcd has no comparison "less or equal". So "not later than the read" is written as "less than `after_read`".
         let after_read = self.lock.revision + 1;
         match self.basis {
-            Basis::Clock => {
+            Basis::ClockUnchanged => {
                 conditions.push(Compare::mod_revision(&*keys.clock, CompareOp::Equal, self.lock.clock_revision));
                 if self.depends_on_new_waiters() {
                     let no_new_key = Compare::create_revision(folder, CompareOp::Less, after_read).with_prefix();
                     conditions.push(no_new_key);
                 }
             }
-            Basis::Free => {
-                let latest_allowed_change = self.lock.now - STEP;
-                // etcd compares text, so the time needs all 16 digits, even if this client's clock is far behind.
+            Basis::LockIsFree => {
+                // The time of this plan becomes the new fence. So the clock, which has the time of the last change, must be at
+                // least one `MIN_TIME_STEP` earlier.
+                let latest_allowed_change = self.lock.now - MIN_TIME_STEP;
+                // etcd compares text, so the time needs all 16 digits, even if this client's clock is far behind. The `+ 1` makes
+                // "less" include the latest allowed time.
                 let too_late = format!("{:016}", latest_allowed_change + 1);
                 // This condition also fails if the clock has no key yet.
                 conditions.push(Compare::value(&*keys.clock, CompareOp::Less, too_late));
@@ -292,15 +319,16 @@ impl<'a> Plan<'a> {
                 let has_no_keys = Compare::create_revision(folder, CompareOp::Equal, 0).with_prefix();
                 conditions.push(has_no_keys);
             }
-            Basis::Folder => {
+            Basis::KeysUnchanged => {
                 let no_key_was_written = Compare::mod_revision(folder, CompareOp::Less, after_read).with_prefix();
                 conditions.push(no_key_was_written);
             }
-            Basis::Behind(waiter) => {
+            Basis::BehindWaiter(waiter) => {
+                // Only a key that exists has a revision above zero.
                 let waiter_has_key = Compare::create_revision(keys.request(waiter), CompareOp::Greater, 0);
                 conditions.push(waiter_has_key);
             }
-            Basis::Nothing => {}
+            Basis::OwnKeyOnly => {}
         }
     }
 
@@ -314,15 +342,17 @@ impl<'a> Plan<'a> {
         would_be_first || (is_new_request && has_owner)
     }
 
-    /// Whether other operations have to notice this change. A write of the clock makes those on [`Basis::Clock`] read again.
+    /// Whether the plan has to write the clock, so that other operations notice its change. Those that rely on
+    /// [`Basis::ClockUnchanged`] then have a conflict, and read again.
     fn must_write_clock(&self) -> bool {
         let before = Role::of(self.entry_before());
         let after = Role::of(self.entry_after());
         let changes_own_hold = before != after && (before.is_holder() || after.is_holder());
         let changes_holders = changes_own_hold || !self.grants.is_empty();
-        // A tombstone stays in the waiter's key. A grant that is under way would still find that key, and overwrite the tombstone.
+        // A waiter's tombstone replaces its entry in the same key. Unless we write the clock, another client that is about to grant the
+        // lock to this waiter would still find that key, and overwrite the tombstone.
         let leaves_tombstone = after == Role::Absent && self.ttl > 0;
-        // If the last waiter leaves, another request may be about to join the queue only because it has seen that waiter.
+        // Another request may be about to join the queue only because it has seen a waiter there. It has to notice if the last one leaves.
         let leaves_queue_empty = self.record.queue.is_empty();
         changes_holders || leaves_tombstone || leaves_queue_empty
     }
@@ -331,11 +361,12 @@ impl<'a> Plan<'a> {
     fn write_of_clock(&self, keys: &Keys) -> TxnOp {
         let clock = &*keys.clock;
         let time = self.record.fence.max(self.lock.now).to_string();
-        // The conditions of these bases show that the clock is earlier.
-        if matches!(self.basis, Basis::Clock | Basis::Free) {
+        // On these bases, the transaction has checked the clock already, so we know that it is earlier than `time`.
+        if matches!(self.basis, Basis::ClockUnchanged | Basis::LockIsFree) {
             return TxnOp::put(clock, time, None);
         }
-        // etcd compares text, but all times have the same number of digits.
+        // Otherwise a nested transaction compares the two. A later clock keeps its time, but still gets a new revision, which others
+        // notice. etcd compares text, but all times have the same number of digits.
         let clock_is_later = Compare::value(clock, CompareOp::Greater, &*time);
         let only_give_new_revision = TxnOp::put(clock, "", Some(PutOptions::new().with_ignore_value()));
         let set_time = TxnOp::put(clock, time, None);
@@ -343,15 +374,15 @@ impl<'a> Plan<'a> {
     }
 }
 
-/// How long the request's key has to stay after an operation with that outcome.
+/// How long the request's key has to stay after an operation with that outcome. Zero if the key needs no new lease.
 fn ttl_of_key(lock: &Lock, op: &Op, outcome: Outcome) -> Micros {
     match (op, outcome) {
         (Op::Acquire(acquire), Outcome::Held { .. }) => micros(acquire.ttl),
         (Op::Acquire(acquire), Outcome::Busy { .. }) => micros(acquire.queue_ttl),
         (Op::Renew(renew), Outcome::Held { .. }) => micros(renew.ttl),
         (Op::Release(release), _) if !release.tombstone.is_zero() => {
-            // With a ttl below that of the old lease, the operation would have to ask etcd how much of that lease is left.
-            // A tombstone that lasts too long harms nobody, and saves that round trip.
+            // The tombstone gets at least the ttl of the old lease. For a shorter ttl, we would first ask etcd whether the old lease
+            // lasts long enough. A tombstone that lasts too long harms nobody, and saves that round trip.
             let old_ttl = lock.requests.get(&release.id).map_or(0, |own| own.ttl);
             micros(release.tombstone).max(old_ttl)
         }
@@ -359,20 +390,22 @@ fn ttl_of_key(lock: &Lock, op: &Op, outcome: Outcome) -> Micros {
     }
 }
 
-/// Adds a holder of all permits, which is never stored. So the rule grants nothing.
+/// Adds a made-up holder that takes all permits, so that the rule grants nothing. This holder is never stored.
 fn prevent_grants(record: &mut Record, op: &Op, now: Micros) {
     const MINUTE: Micros = 60_000_000;
-    // The rule would refuse a request whose limit differs from that of the added holder.
+    // An empty record has no valid number of permits (`limit`) yet. Once it has a holder, the rule refuses each request that names
+    // another limit. So the record takes the limit of this request.
     if record.is_empty()
         && let Op::Acquire(acquire) = op
     {
         record.limit = acquire.permits.limit();
     }
     record.holders.push(Entry {
-        id: NOBODY,
+        id: NO_REQUEST,
         owner: None,
         permits: record.limit,
         since: now,
+        // Any time in the future will do.
         until: now + MINUTE,
         fence: 0,
         inbox: Inbox::from(""),

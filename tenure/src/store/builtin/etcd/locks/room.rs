@@ -10,7 +10,7 @@ const MAX_HOLDERS: usize = 1_000;
 
 /// Refuses a new request that could become one holder too many. Waiters count, because all of them may be granted at once.
 ///
-/// The rule itself refuses at [`Record::MAX_REQUESTS`].
+/// All other requests have only the limit [`Record::MAX_REQUESTS`], which `Record::apply` checks.
 pub(super) fn check_room(key: &Key, lock: &Lock, op: &Op) -> Result<()> {
     let Op::Acquire(acquire) = op else { return Ok(()) };
     let is_new = !lock.requests.contains_key(&acquire.id);
@@ -24,6 +24,8 @@ pub(super) fn check_room(key: &Key, lock: &Lock, op: &Op) -> Result<()> {
 }
 
 /// The number of holders and waiters at which this request is refused, if it is new.
+///
+/// Only a request that could become one holder too many gets the lower limit.
 pub(super) fn max_requests(acquire: &Acquire) -> usize {
     if allows_too_many_holders(acquire) { MAX_HOLDERS } else { Record::MAX_REQUESTS }
 }

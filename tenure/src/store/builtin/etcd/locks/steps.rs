@@ -1,8 +1,14 @@
 //! Chooses the next step of an operation from the lock that it has read. These functions send nothing.
 //!
-//! Each write has a [`Basis`]: the condition under which etcd accepts it. A write on `Basis::Clock` or `Basis::Folder` may grant the
-//! lock, but another client can make it fail. A write on `Basis::Behind` or `Basis::Nothing` grants nothing. It changes the
-//! request's own key, and may write the lock's clock and a notification.
+//! The *rule* is `Record::apply`, which decides who holds a lock and who waits. Each request has a key of its own in etcd. A *sample*
+//! is a read of only some of these keys. The lock's *clock* is one more key, which each change of the holders writes. Several locks
+//! share one clock. Requests with the same *owner* do not exclude each other.
+//!
+//! Each write has a [`Basis`]: the condition under which etcd accepts it. If the condition fails, that is a *conflict*.
+//!
+//! * `ClockUnchanged` and `KeysUnchanged`: the write may grant the lock, but another client can cause a conflict.
+//! * `BehindWaiter` and `OwnKeyOnly`: the write grants nothing. It changes the request's own key, and may write the lock's clock and
+//!   a notification.
 
 use super::plan::{Basis, only_reads};
 use super::room::max_requests;
@@ -31,45 +37,55 @@ pub(super) enum NextStep {
     LeaveOverOwnerLimit,
 }
 
+/// Chooses what an operation does after its first read. If that read is only a sample, it avoids reading the whole lock where it can.
 pub(super) fn first_step(lock: &Lock, op: &Op) -> FirstStep {
+    // Such an operation only asks how its hold stands.
     if only_reads(op) {
-        return FirstStep::Write(Basis::Nothing);
+        return FirstStep::Write(Basis::OwnKeyOnly);
     }
+    // The read has all requests, so the operation knows enough to grant the lock.
     if lock.is_whole {
-        return FirstStep::Write(Basis::Clock);
+        return FirstStep::Write(Basis::ClockUnchanged);
     }
-    // A renewal never reads more than a sample.
+    // From here on, `lock` is only a sample. That is always enough for a renewal.
     if matches!(op, Op::Renew(_)) {
-        return FirstStep::Write(Basis::Nothing);
+        return FirstStep::Write(Basis::OwnKeyOnly);
     }
-    let takes_some_permits = lock.entry(op.id()).is_some_and(|own| own.permits < lock.record.limit);
-    let is_reader = lock.is_held_by(op.id()) && takes_some_permits;
-    // Many readers confirm their grants at once, and would conflict.
+    // A reader is a holder that leaves permits for others.
+    let leaves_permits = lock.entry(op.id()).is_some_and(|own| own.permits < lock.record.limit);
+    let is_reader = lock.is_held_by(op.id()) && leaves_permits;
+    // A waiter that was granted the lock confirms this with another `Acquire`. Many readers do so at once, and would conflict on any
+    // other basis.
     if is_reader && matches!(op, Op::Acquire(_)) {
-        return FirstStep::Write(Basis::Nothing);
+        return FirstStep::Write(Basis::OwnKeyOnly);
     }
-    // A waiter that is ahead looks after the grants.
+    // If another waiter is ahead of this request, that waiter writes any grants that are due. So this operation need not.
     if may_rely_on_waiter(lock, op)
         && let Some(waiter) = waiter_ahead(lock, op.id())
     {
-        return FirstStep::Write(Basis::Behind(waiter));
+        return FirstStep::Write(Basis::BehindWaiter(waiter));
     }
-    // Many readers also release at once. Their searches for waiters can then share one read.
+    // A reader that gets here releases. Many do so at once, so each first deletes its own key. They can then share one read of the
+    // whole lock, to look for waiters that the sample has missed.
     if is_reader && lock.record.queue.is_empty() {
         return FirstStep::LeaveThenGrant;
     }
     FirstStep::ReadWholeLock
 }
 
-/// Whether a sample is enough for the operation, provided that it shows a waiter ahead.
+/// Whether the operation can do without reading the whole lock, provided that the sample shows a waiter ahead of its request.
 fn may_rely_on_waiter(sample: &Lock, op: &Op) -> bool {
     let is_holder = sample.is_held_by(op.id());
     match op {
+        // The holder only confirms its grant.
         Op::Acquire(_) if is_holder => true,
         Op::Acquire(acquire) => {
-            // An owner may hold the lock by a key outside of the sample. A request that does not queue has no second chance.
-            let is_plain_waiter = acquire.owner.is_none() && !acquire.queue_ttl.is_zero();
-            is_plain_waiter && sample.count < max_requests(acquire)
+            // A request with an owner needs the whole lock, because that owner may hold it by a key outside of the sample.
+            let has_no_owner = acquire.owner.is_none();
+            // A request that does not queue needs the whole lock too, because its first answer is final.
+            let will_queue = !acquire.queue_ttl.is_zero();
+            // `count` is the number of all requests in etcd, also those outside of the sample.
+            has_no_owner && will_queue && sample.count < max_requests(acquire)
         }
         Op::Renew(_) => true,
         // A holder that releases has to grant the lock to the next waiters.
@@ -83,33 +99,42 @@ fn waiter_ahead(sample: &Lock, id: RequestId) -> Option<RequestId> {
     waiters.take_while(|waiter| *waiter != id).last()
 }
 
-/// `by_rule` is the rule's answer to the request on the whole lock. `has_joined` says whether this operation has put the request
+/// Chooses what a request for the lock does after a conflict, once it has read the whole lock.
+///
+/// `by_rule` is what the rule answers to the request on that lock. `has_joined` says whether this operation has put the request
 /// into the queue.
 pub(super) fn next_step(lock: &Lock, acquire: &Acquire, by_rule: Outcome, has_joined: bool) -> NextStep {
-    // Several requests of one owner may have joined at the same time. The later ones leave.
+    // Several requests of one owner may have joined at the same time, unaware of each other. Those beyond the owner's limit leave.
     if has_joined && is_over_owner_limit(lock, acquire) {
         return NextStep::LeaveOverOwnerLimit;
     }
+    // The request has been granted already, and only has to confirm that.
     if lock.is_held_by(acquire.id) {
-        return NextStep::Write(Basis::Nothing);
+        return NextStep::Write(Basis::OwnKeyOnly);
     }
-    // An owner that holds the lock already races again. If it joined the queue instead, the rule could take that for a deadlock.
+    // If the owner holds the lock already, the request tries again to write its own grant, despite the risk of another conflict.
+    // In the queue, the rule could take it for a deadlock. Only holders have a fence above zero.
     let owner_holds_lock = entries_of_owner(lock, acquire).any(|entry| entry.fence > 0);
     if owner_holds_lock {
-        return NextStep::Write(Basis::Clock);
+        return NextStep::Write(Basis::ClockUnchanged);
     }
     let is_queued = lock.entry(acquire.id).is_some();
     let only_tries = acquire.queue_ttl.is_zero();
     if is_queued {
         match by_rule {
+            // The request fits now, but nobody has written its grant yet.
             Outcome::Held { .. } => NextStep::GrantToWaiters,
+            // The request wants to wait, and this operation has just written its entry behind another waiter.
             Outcome::Busy { ahead, .. } if ahead > 0 && has_joined && !only_tries => NextStep::KeepWaiting,
-            _ => NextStep::Write(Basis::Nothing),
+            // The request does not get the lock now. The write refreshes its entry, or removes it if the request only tries.
+            _ => NextStep::Write(Basis::OwnKeyOnly),
         }
     } else {
         match by_rule {
-            Outcome::Refused(_) => NextStep::Write(Basis::Nothing),
-            Outcome::Busy { .. } if only_tries => NextStep::Write(Basis::Nothing),
+            // In these two cases the answer is final, and the request needs no entry.
+            Outcome::Refused(_) => NextStep::Write(Basis::OwnKeyOnly),
+            Outcome::Busy { .. } if only_tries => NextStep::Write(Basis::OwnKeyOnly),
+            // Even a request that fits joins the queue, because other clients cannot make that write fail.
             _ => NextStep::JoinQueue,
         }
     }
@@ -129,11 +154,11 @@ fn entries_of_owner<'a>(lock: &'a Lock, acquire: &'a Acquire) -> impl Iterator<I
 
 /// The basis for the grants to waiters, after so many conflicts.
 ///
-/// `Basis::Clock` keeps failing if another lock with the same clock is busy. `Basis::Folder` keeps failing if many waiters of this
+/// `ClockUnchanged` keeps failing if another lock with the same clock is busy. `KeysUnchanged` keeps failing if many waiters of this
 /// lock refresh their keys. So the attempts alternate between them.
 pub(super) fn basis_of_grants(lock: &Lock, conflicts: u32) -> Basis {
-    let is_turn_of_folder = conflicts % 2 == 1;
-    // An owner that holds the lock can overtake the waiters, and `Basis::Folder` might not show that.
+    let is_odd_attempt = conflicts % 2 == 1;
+    // A holder's owner can overtake the waiters with a further request. `Basis::KeysUnchanged` would miss one that came and went.
     let nobody_can_overtake = lock.record.holders.iter().all(|holder| holder.owner.is_none());
-    if is_turn_of_folder && nobody_can_overtake { Basis::Folder } else { Basis::Clock }
+    if is_odd_attempt && nobody_can_overtake { Basis::KeysUnchanged } else { Basis::ClockUnchanged }
 }

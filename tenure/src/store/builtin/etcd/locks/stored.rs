@@ -1,5 +1,8 @@
 //! A lock as etcd has it. Each request has a key, whose value is a record with only that request. Together they make the lock's record.
 //! Another key, the *clock*, has the time of the last change. Several locks share each clock.
+//!
+//! The keys of a lock's requests begin with the same text, its *folder*. A *sample* is a read of only some of them. The *rule* is
+//! `Record::apply`, which decides who holds the lock and who waits. Requests with the same *owner* do not exclude each other.
 
 use std::collections::HashMap;
 
@@ -27,6 +30,7 @@ const RENEWAL_SAMPLE: i64 = 8;
 
 impl Keys {
     pub(crate) fn new(prefix: &str, lock: &Key) -> Self {
+        // A slash in the name would put this lock's keys into the folder of another lock.
         let name = lock.as_str().replace('%', "%25").replace('/', "%2F");
         let clock = SipHasher13::new().hash(lock.as_str().as_bytes()) % CLOCKS;
         Self { folder: format!("{prefix}/lock/{name}/"), clock: format!("{prefix}/clock/{clock}") }
@@ -86,14 +90,14 @@ impl Found {
 }
 
 /// What was found for each of the reading requests in a transaction.
-pub(crate) fn found(reply: &TxnResponse) -> impl Iterator<Item = Found> {
+pub(crate) fn results_of_reads(reply: &TxnResponse) -> impl Iterator<Item = Found> {
     let revision = reply.header().map_or(0, |header| header.revision());
     reply.op_responses().into_iter().map(move |response| Found::new(response, revision))
 }
 
 /// The key of the request, from a reply whose last part answers [`Keys::read_own`].
 pub(super) fn own_key(reply: &TxnResponse) -> Option<KeyValue> {
-    found(reply).last()?.into_key()
+    results_of_reads(reply).last()?.into_key()
 }
 
 /// A lock as it was read.
@@ -134,21 +138,21 @@ pub(crate) struct LeaseTime {
 }
 
 /// The length of the lease for a ttl. etcd may make it longer.
-pub(crate) fn seconds(ttl: Micros) -> u64 {
+pub(crate) fn lease_seconds(ttl: Micros) -> u64 {
     ttl.div_ceil(1_000_000)
 }
 
-/// An entry that should have expired, but whose key still exists, counts as valid for so long. Then its waiters ask again.
-const OVERDUE: Micros = 500_000;
-/// The least time between two changes of a lock. Clients ignore notifications that are older than the last reply, in milliseconds.
-/// The step also leaves room for the fences that a process gives out by itself: it passes a hold on 999 times at most.
-pub(super) const STEP: Micros = 1_000;
+/// An entry that should have expired, but whose key still exists, counts as valid for so much longer. Then the waiters ask again.
+const OVERDUE_GRACE: Micros = 500_000;
+/// The least time between two changes of a lock. It is a millisecond, because clients compare the times of notifications and replies
+/// in milliseconds. It also leaves room for the fences that a process gives out by itself: it passes a hold on 999 times at most.
+pub(super) const MIN_TIME_STEP: Micros = 1_000;
 /// A clock with this time or a later one is damaged.
 const END_OF_TIME: Micros = 1 << 53;
 
 impl Lock {
     /// Builds the lock from the replies to [`Keys::read_whole`] or [`Keys::read_sample`]. These are the clock, the folder, and for a
-    /// sample also the operation's own key.
+    /// sample also the operation's own key. Without any replies, it builds a free lock. `wall` is the time on this machine.
     pub(crate) fn new(mut replies: impl Iterator<Item = Found>, wall: Micros) -> Result<Self> {
         let clock = replies.next().and_then(Found::into_key);
         let last_change = match &clock {
@@ -161,7 +165,8 @@ impl Lock {
             requests: HashMap::new(),
             is_whole: folder.keys.len() == folder.count,
             count: folder.count,
-            now: wall.max(last_change + STEP),
+            // The time of a lock always moves forward, even if this machine's clock is behind that of the last writer.
+            now: wall.max(last_change + MIN_TIME_STEP),
             clock_revision: clock.map_or(0, |clock| clock.mod_revision()),
             revision: folder.revision,
         };
@@ -185,35 +190,38 @@ impl Lock {
     /// Adds the holder, waiter or tombstone of one key.
     fn add_request(&mut self, key: &KeyValue) -> Result<()> {
         let id = request_id(key).ok_or_else(|| unreadable(ErrorKind::Foreign, key))?;
-        let part = Record::from_bytes(key.value()).ok_or_else(|| unreadable(ErrorKind::Corrupt, key))?;
+        let record_of_request = Record::from_bytes(key.value()).ok_or_else(|| unreadable(ErrorKind::Corrupt, key))?;
         let request = Request {
             mod_revision: key.mod_revision(),
             create_revision: key.create_revision(),
             lease: key.lease(),
-            // `value_of_key` stores the ttl in this field.
-            ttl: part.expires,
-            limit: part.limit,
+            // In a stored key, the field `expires` has the ttl of the lease. See `value_of_key`.
+            ttl: record_of_request.expires,
+            limit: record_of_request.limit,
         };
         self.requests.insert(id, request);
-        self.record.fence = self.record.fence.max(part.fence);
-        self.record.holders.extend(part.holders);
-        self.record.queue.extend(part.queue);
-        self.record.tombstones.extend(part.tombstones);
+        self.record.fence = self.record.fence.max(record_of_request.fence);
+        self.record.holders.extend(record_of_request.holders);
+        self.record.queue.extend(record_of_request.queue);
+        self.record.tombstones.extend(record_of_request.tombstones);
         Ok(())
     }
 
-    /// Sorts the holders and waiters as the rule keeps them, and finds the lock's number of permits.
+    /// Sorts the holders and waiters as the rule expects them, and sets the lock's limit, which is its number of permits. This also
+    /// removes the waiters that have asked for another limit.
     fn put_in_order(&mut self) {
         let Self { record, requests, .. } = self;
+        // Fences rise, so this is the order of the grants.
         record.holders.sort_by_key(|holder| holder.fence);
 
+        // Each key stores a limit. That of the first holder counts, or without holders that of the first waiter.
         let limit_of = |entry: &Entry| requests.get(&entry.id).map_or(0, |request| request.limit);
         let first_entry = record.holders.first().or(record.queue.first());
         record.limit = first_entry.map_or(0, limit_of);
-        // The lock may have got another limit just before a waiter joined. Such a waiter does not count, and is refused when it asks.
+        // A waiter can have another limit if the lock's limit changed just before it joined. It is refused when it asks again.
         record.queue.retain(|waiter| limit_of(waiter) == record.limit);
 
-        // Owners that hold the lock wait ahead of all others. The sort is stable, and `false` comes first.
+        // A waiter whose owner holds the lock goes ahead of all other waiters. The sort is stable, and `false` comes first.
         let holding_owners: Vec<_> = record.holders.iter().filter_map(|holder| holder.owner.clone()).collect();
         let waits_at_back = |waiter: &Entry| match &waiter.owner {
             Some(owner) => !holding_owners.contains(owner),
@@ -222,14 +230,15 @@ impl Lock {
         record.queue.sort_by_key(waits_at_back);
     }
 
-    /// Moves each expiry into the future, so that the rule removes nothing. An entry is valid while its key exists, and expires
-    /// with the key's lease, whatever the clients' clocks say.
+    /// Moves each expiry into the future, so that the rule removes nothing. Only etcd decides what has expired: an entry is valid for
+    /// as long as its key exists, whatever the clients' clocks say.
     fn prevent_expiry(&mut self) {
         let Self { record, requests, now, .. } = self;
+        // The stored expiry comes from a client's clock, which may be wrong. So it is also cut to at most one ttl from now.
         let corrected = |id: RequestId, until: Micros| {
             let ttl = requests.get(&id).map_or(0, |request| request.ttl);
-            let earliest = *now + OVERDUE;
-            let latest = *now + ttl.max(OVERDUE);
+            let earliest = *now + OVERDUE_GRACE;
+            let latest = *now + ttl.max(OVERDUE_GRACE);
             until.clamp(earliest, latest)
         };
         for entry in record.holders.iter_mut().chain(&mut record.queue) {
@@ -241,8 +250,9 @@ impl Lock {
         record.expires = Micros::MAX;
     }
 
-    /// The lock after a write at that revision has left it with one holder.
-    pub(super) fn alone(record: Record, now: Micros, revision: i64, lease: i64, ttl: Micros) -> Self {
+    /// Builds the lock that a read would find after a write at `revision` has granted a free lock. `record` has that one holder,
+    /// whose key is on `lease`.
+    pub(super) fn with_only_holder(record: Record, now: Micros, revision: i64, lease: i64, ttl: Micros) -> Self {
         let mut requests = HashMap::new();
         for holder in &record.holders {
             let request =
@@ -253,11 +263,12 @@ impl Lock {
     }
 
     /// The same lock at a later time, if none of its keys has changed or expired.
-    pub(super) fn later(mut self, wall: Micros) -> Self {
-        self.now = wall.max(self.now + STEP);
+    pub(super) fn at_later_time(mut self, wall: Micros) -> Self {
+        self.now = wall.max(self.now + MIN_TIME_STEP);
+        // As in `prevent_expiry`, the rule must find nothing that has expired.
         self.record.expires = Micros::MAX;
         for holder in &mut self.record.holders {
-            holder.until = self.now + OVERDUE;
+            holder.until = self.now + OVERDUE_GRACE;
         }
         self
     }
@@ -292,17 +303,18 @@ fn request_id(key: &KeyValue) -> Option<RequestId> {
 ///
 /// `None` if the request is no holder, waiter or tombstone, and so needs no key.
 pub(super) fn value_of_key(record: &Record, id: RequestId, ttl: Micros) -> Option<Vec<u8>> {
-    let part = Record {
+    let record_of_request = Record {
         expires: ttl,
         holders: record.holders.iter().filter(|holder| holder.id == id).cloned().collect(),
         queue: record.queue.iter().filter(|waiter| waiter.id == id).cloned().collect(),
         tombstones: record.tombstones.iter().filter(|tombstone| tombstone.id == id).cloned().collect(),
         ..*record
     };
-    if part.is_empty() && part.tombstones.is_empty() {
+    // `is_empty` only looks at holders and waiters.
+    if record_of_request.is_empty() && record_of_request.tombstones.is_empty() {
         return None;
     }
-    Some(part.to_bytes())
+    Some(record_of_request.to_bytes())
 }
 
 pub(crate) fn unreadable(kind: ErrorKind, key: &KeyValue) -> Error {
