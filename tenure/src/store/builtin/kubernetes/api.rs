@@ -1,4 +1,7 @@
 //! The Leases of one namespace: reading them, and changing them on the condition that nobody else did.
+//!
+//! A *conflict* is a write that the server refuses because the Lease has changed since it was read. To avoid conflicts within this
+//! process, its changes of one Lease wait for each other. A change has its *turn* while it keeps the others waiting.
 
 use std::collections::HashMap;
 use std::pin::pin;
@@ -11,7 +14,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 
 use super::connection::{Answer, Connection, request};
-use super::errors::{NO_RIGHTS, after_write, ambiguous, explain};
+use super::errors::{NO_RIGHTS, after_write, explain, with_unknown_outcome};
 use super::lease::{Kind, Lease};
 use crate::base::env::{Env, Moment, NEVER};
 use crate::base::error::{Error, Result};
@@ -19,9 +22,9 @@ use crate::base::sync::Mutex;
 use crate::record::Micros;
 
 /// Each user who has logged in may read this path.
-pub(super) const GROUP: &str = "/apis/coordination.k8s.io/v1";
+pub(super) const API_GROUP_PATH: &str = "/apis/coordination.k8s.io/v1";
 /// How many Leases one reply lists.
-const PAGE: usize = 200;
+const PAGE_SIZE: usize = 200;
 /// A change that hangs keeps the next one of this process waiting for so long.
 const LONGEST_TURN: Duration = Duration::from_secs(1);
 /// The longest pause after a conflict.
@@ -30,8 +33,8 @@ const LONGEST_PAUSE: Duration = Duration::from_millis(200);
 const MAX_CONFLICTS: u32 = 5;
 /// The HTTP status of a conflict.
 const CONFLICT: u16 = 409;
-/// For how long a namespace counts as existing.
-const TRUST: Duration = Duration::from_secs(60);
+/// For how long we assume that the namespace still exists, after we have seen that it does.
+const TRUST_NAMESPACE_FOR: Duration = Duration::from_secs(60);
 
 pub(super) struct Api {
     pub(super) connection: Connection,
@@ -68,9 +71,10 @@ pub(super) enum Write {
 /// Changes of one Lease take turns, because they would only conflict with each other.
 #[derive(Default)]
 struct Turns {
-    /// All changes but renewals wait here first, so a renewal has at most one of them ahead of it.
-    others: tokio::sync::Mutex<()>,
-    all: tokio::sync::Mutex<()>,
+    /// All changes but renewals lock this first, so a renewal has at most one of them ahead of it.
+    usual_changes: tokio::sync::Mutex<()>,
+    /// The change that has locked this has its turn.
+    all_changes: tokio::sync::Mutex<()>,
 }
 
 /// The conflicts of one operation.
@@ -83,6 +87,7 @@ pub(super) struct Conflicts {
 }
 
 impl Conflicts {
+    /// Counts a conflict. The count begins again if the Lease has another version than at the last conflict.
     fn add(&mut self, lease: &Lease) {
         if self.version != *lease.version() {
             *self = Self { version: lease.version().clone(), count: 0 };
@@ -122,32 +127,36 @@ impl Api {
 
     /// Checks that an API server answers, and that its answer has a `Date`.
     pub(super) async fn ping(&self) -> Result<()> {
-        let answer = self.connection.send(request(Method::GET, GROUP, None)).await?;
+        let answer = self.connection.send(request(Method::GET, API_GROUP_PATH, None)).await?;
         if answer.body["kind"] != "APIResourceList" {
-            return Err(self.refused(&answer, NO_RIGHTS));
+            return Err(self.explain_answer(&answer, NO_RIGHTS));
         }
         answer.date()?;
         Ok(())
     }
 
+    /// Reads a Lease. If there is none, it returns an empty one that a write would create.
     pub(super) async fn get(&self, name: &str) -> Result<Lease> {
         let mut answer = self.send(Method::GET, &format!("/{name}"), None).await?;
         if is_absent(&answer) {
             return Ok(Lease::absent(name, answer.date()?));
         }
         if answer.code != 200 {
-            return Err(self.refused(&answer, "get"));
+            return Err(self.explain_answer(&answer, "get"));
         }
-        let lease = self.receive(answer.body.take(), answer.date()?);
-        lease.ok_or_else(|| self.refused(&answer, "get"))
+        let lease = self.parse_and_remember(answer.body.take(), answer.date()?);
+        lease.ok_or_else(|| self.explain_answer(&answer, "get"))
     }
 
-    /// Parses a Lease that the server has sent at the time `now`, and learns from it. `None` if it is no Lease.
-    fn receive(&self, json: Value, now: Micros) -> Option<Lease> {
+    /// Parses a Lease that the server has sent at the time `now`. `None` if it is no Lease.
+    ///
+    /// This also notes that the namespace exists, and for some Leases when we first saw their present version.
+    fn parse_and_remember(&self, json: Value, now: Micros) -> Option<Lease> {
         let mut lease = Lease::parse(json, now)?;
         // A namespace that has a Lease exists.
         self.trust_namespace();
-        // The server records no times for a Lease that was created empty. So we watch for how long it stays the same, as client-go does.
+        // Another library's hold counts from its last write. But the server records no times of writes for a Lease that was created
+        // empty. For such a Lease, we use the time at which we first saw its present version, as client-go does.
         let has_no_times = lease.write_times().all(Value::is_null);
         if has_no_times {
             let mut versions = self.versions.lock();
@@ -172,15 +181,15 @@ impl Api {
         let mut leases = Vec::new();
         let mut page_token = String::new();
         loop {
-            let query = format!("?labelSelector={selector}&limit={PAGE}&continue={page_token}");
+            let query = format!("?labelSelector={selector}&limit={PAGE_SIZE}&continue={page_token}");
             let mut answer = self.send(Method::GET, &query, None).await?;
             let items = answer.body.get_mut("items").map(Value::take);
             let Some(Value::Array(items)) = items else {
-                return Err(self.refused(&answer, "list"));
+                return Err(self.explain_answer(&answer, "list"));
             };
             let now = answer.date()?;
             for item in items {
-                if let Some(lease) = self.receive(item, now) {
+                if let Some(lease) = self.parse_and_remember(item, now) {
                     leases.push(lease);
                 }
             }
@@ -193,7 +202,8 @@ impl Api {
         }
     }
 
-    /// Fails if the server says that the namespace does not exist. It answers reads there as in an empty one.
+    /// Fails if the server says that the namespace does not exist. A read of Leases does not show that, because the server answers it
+    /// as for an empty namespace. This sends nothing while we still trust an earlier answer.
     pub(super) async fn check_namespace(&self) -> Result<()> {
         if Env::system().now() < Moment(self.trusted_until.load(Relaxed)) {
             return Ok(());
@@ -201,9 +211,9 @@ impl Api {
         let path = format!("/api/v1/namespaces/{}", self.namespace);
         match self.connection.send_once(request(Method::GET, &path, None)).await {
             Ok(answer) if answer.code == 404 && answer.body["details"]["kind"] == "namespaces" => {
-                return Err(self.refused(&answer, NO_RIGHTS));
+                return Err(self.explain_answer(&answer, NO_RIGHTS));
             }
-            // The account may not ask. It never asks again, because each refusal is a line in the server's audit log.
+            // Our account has no right to read the namespace. We never ask again, because each refusal is a line in the audit log.
             Ok(answer) if answer.code == 403 => self.trusted_until.store(NEVER.0, Relaxed),
             // The namespace exists, or the server has not said.
             _ => self.trust_namespace(),
@@ -212,37 +222,41 @@ impl Api {
     }
 
     fn trust_namespace(&self) {
-        let until = Env::system().now() + TRUST;
+        let until = Env::system().now() + TRUST_NAMESPACE_FOR;
         self.trusted_until.fetch_max(until.0, Relaxed);
     }
 
     /// Reads a Lease, lets `decide` change it, and writes it. After a conflict it starts again.
     ///
-    /// A write that was repeated on its way conflicts with itself. So `decide` may find its own change.
+    /// A proxy may send a write twice, and the second copy then conflicts with the first. So `decide` may find its own change.
+    ///
+    /// The change first waits for its turn, and keeps that turn for [`LONGEST_TURN`] at most.
     pub(super) async fn change<T>(
         &self,
         name: &str,
         priority: Priority,
         decide: impl FnMut(&mut Lease) -> Result<Decision<T>>,
     ) -> Result<T> {
-        // This future only begins when it is awaited below.
-        let mut change = pin!(self.attempt_until_done(name, decide));
+        // This future only begins when it is awaited below, once we have our turn.
+        let mut attempts = pin!(self.attempt_until_done(name, decide));
         let turns = self.turns(name);
-        let turn_among_others = match priority {
+        // A renewal skips the first of the two mutexes, and so overtakes the usual changes that wait there.
+        let turn_among_usual = match priority {
             Priority::Renewal => None,
-            Priority::Usual => Some(turns.others.lock().await),
+            Priority::Usual => Some(turns.usual_changes.lock().await),
         };
-        let turn = turns.all.lock().await;
-        let done_in_time = Env::system().timeout(LONGEST_TURN, &mut change).await;
+        let turn = turns.all_changes.lock().await;
+        let done_in_time = Env::system().timeout(LONGEST_TURN, &mut attempts).await;
         if let Some(result) = done_in_time {
             return result;
         }
-        // A change that hangs goes on, but lets the next one begin.
+        // This change takes long. It goes on, but gives up its turn, so that the next one can begin.
         drop(turn);
-        drop(turn_among_others);
-        change.await
+        drop(turn_among_usual);
+        attempts.await
     }
 
+    /// Reads, decides and writes, until a write has no conflict or `decide` wants none. It fails after too many conflicts on one version.
     async fn attempt_until_done<T>(
         &self,
         name: &str,
@@ -255,8 +269,9 @@ impl Api {
             let has_sent_write = conflicts.count > 0;
             let mut lease = match self.get(name).await {
                 Ok(lease) => lease,
-                // That write may have been carried out despite its conflict, if it was repeated on its way.
-                Err(error) if has_sent_write => return Err(ambiguous(error)),
+                // Our earlier write may have been carried out despite its conflict, if a proxy sent it twice. So the error has to say
+                // that the outcome is unknown.
+                Err(error) if has_sent_write => return Err(with_unknown_outcome(error)),
                 Err(error) => return Err(error),
             };
             let result = match decide(&mut lease)? {
@@ -267,8 +282,9 @@ impl Api {
             if written == Write::Done {
                 return Ok(result);
             }
-            // The first conflict on a version is a race with another client. The pause does not grow from race to race, because a
-            // renewal that has lost often is the most urgent one.
+            // After the first conflict on a version, we have probably lost a race with another client, and pause for about the time of
+            // two attempts. That pause does not grow from race to race, because a renewal that has lost often is the most urgent one.
+            // Further conflicts on the same version have another cause, and get the longest pause.
             let is_race = conflicts.count == 1;
             let pause = if is_race {
                 let attempt_took = env.now() - begun;
@@ -280,6 +296,7 @@ impl Api {
         }
     }
 
+    /// The mutexes at which the changes of that Lease wait. This also forgets the mutexes that no change uses any more.
     fn turns(&self, name: &str) -> Arc<Turns> {
         let mut by_name = self.turns.lock();
         let is_in_use = |turns: &Arc<Turns>| Arc::strong_count(turns) > 1;
@@ -287,8 +304,10 @@ impl Api {
         by_name.entry(name.to_owned()).or_default().clone()
     }
 
-    /// Writes the Lease, on the condition of the `resourceVersion` and the `uid` in it. Without the `uid`, a late write would bring
-    /// back a deleted Lease. PUT also creates, because a Role with `resourceNames` allows no POST.
+    /// Writes or creates the Lease. A conflict is counted in `conflicts`, and is an error once there have been too many.
+    ///
+    /// The server only accepts the write if the Lease still has the `resourceVersion` and the `uid` that we send. Without the `uid`, a
+    /// late write would bring back a deleted Lease. We also create with PUT, because a Role with `resourceNames` allows no POST.
     async fn put(&self, lease: &Lease, conflicts: &mut Conflicts) -> Result<Write> {
         let mut answer = self.send(Method::PUT, &format!("/{}", lease.name()), Some(&lease.json)).await?;
         if matches!(answer.code, 200 | 201) && answer.body["kind"] == "Lease" {
@@ -306,7 +325,7 @@ impl Api {
             }
         }
         let needed_rights = if lease.exists() { "update" } else { "create, update" };
-        Err(self.refused(&answer, needed_rights))
+        Err(self.explain_answer(&answer, needed_rights))
     }
 
     /// Deletes the Lease of that name, if tenure has written it as that kind.
@@ -314,6 +333,7 @@ impl Api {
         let mut conflicts = Conflicts::default();
         loop {
             let lease = self.get(name).await?;
+            // A Lease that is missing, or that only another library has written, lacks our annotation with the key.
             let is_ours = lease.key(kind).is_some();
             if !is_ours {
                 return Ok(());
@@ -325,7 +345,8 @@ impl Api {
         }
     }
 
-    /// Deletes the Lease, unless it has changed since it was read.
+    /// Deletes the Lease, unless it has changed since it was read. Such a conflict is counted in `conflicts`, and is an error once there
+    /// have been too many.
     pub(super) async fn delete(&self, lease: &Lease, conflicts: &mut Conflicts) -> Result<Write> {
         let uid = &lease.json["metadata"]["uid"];
         let options = json!({ "preconditions": { "uid": uid, "resourceVersion": lease.version() } });
@@ -339,17 +360,17 @@ impl Api {
                 return Ok(Write::Conflict);
             }
         }
-        Err(self.refused(&answer, "delete"))
+        Err(self.explain_answer(&answer, "delete"))
     }
 
     /// Sends a request to the path of the namespace's Leases, followed by `rest`.
     async fn send(&self, method: Method, rest: &str, body: Option<&Value>) -> Result<Answer> {
-        let path = format!("{GROUP}/namespaces/{}/leases{rest}", self.namespace);
+        let path = format!("{API_GROUP_PATH}/namespaces/{}/leases{rest}", self.namespace);
         self.connection.send(request(method, &path, body)).await
     }
 
     /// The error for an answer that was not as expected. The request needed the rights `verbs` on Leases.
-    pub(super) fn refused(&self, answer: &Answer, verbs: &str) -> Error {
+    pub(super) fn explain_answer(&self, answer: &Answer, verbs: &str) -> Error {
         explain(answer.code, &answer.body, &self.namespace, verbs)
     }
 }

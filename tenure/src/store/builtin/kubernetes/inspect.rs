@@ -8,7 +8,7 @@ use hyper::body::Body;
 use serde_json::json;
 
 use super::Kubernetes;
-use super::api::{Api, GROUP};
+use super::api::{API_GROUP_PATH, Api};
 use super::connection::{BoxError, Connection, request};
 use super::errors::NO_RIGHTS;
 use super::lease::Kind;
@@ -37,7 +37,7 @@ impl KubernetesUrl {
 
     /// Whether neither the URL nor a pod says how to reach the server.
     pub fn needs_kubeconfig(&self) -> bool {
-        !self.0.has_connection() && Pod::here().is_none()
+        !self.0.has_connection_options() && Pod::here().is_none()
     }
 
     /// The namespace of the URL, or else that of the pod.
@@ -66,7 +66,7 @@ impl KubernetesUrl {
         B: Body<Data: Send, Error: Into<BoxError>> + Send + 'static,
         E: Into<BoxError>,
     {
-        let namespace = url::namespace(self.0.namespace.as_deref().unwrap_or(default_namespace))?;
+        let namespace = url::checked_namespace(self.0.namespace.as_deref().unwrap_or(default_namespace))?;
         Ok(Kubernetes::new(Connection::over(send), namespace, self.0.skew, Executor::Thread))
     }
 
@@ -106,8 +106,9 @@ impl KubernetesHealth {
     ///
     /// It changes nothing.
     pub async fn of(store: &Kubernetes) -> Result<Self> {
+        // `skew` is how far the user allows the servers' clocks to be apart.
         let skew = store.skew;
-        let health = store.run(|inner| async move {
+        let health = store.run_in_task(|inner| async move {
             let api = &inner.api;
             let missing_rights = missing_rights(api).await?;
             let clocks_apart = clocks_apart(api).await?;
@@ -126,8 +127,8 @@ impl KubernetesHealth {
     ///
     /// The Lease may stay.
     pub async fn delete_trial(store: &Kubernetes, key: &Key) -> Result<()> {
-        let name = Kind::Lock.name(key);
-        store.run(|inner| async move { inner.api.remove(Kind::Lock, &name).await }).await
+        let name = Kind::Lock.lease_name(key);
+        store.run_in_task(|inner| async move { inner.api.remove(Kind::Lock, &name).await }).await
     }
 }
 
@@ -140,8 +141,9 @@ async fn missing_rights(api: &Api) -> Result<Vec<&'static str>> {
             json!({ "namespace": api.namespace, "group": "coordination.k8s.io", "resource": "leases", "verb": verb });
         let review = json!({ "spec": { "resourceAttributes": right } });
         let answer = api.connection.send(request(Method::POST, path, Some(&review))).await?;
+        // Without this field, the server has refused the question itself, for which a login is enough.
         let Some(is_allowed) = answer.body["status"]["allowed"].as_bool() else {
-            return Err(api.refused(&answer, NO_RIGHTS));
+            return Err(api.explain_answer(&answer, NO_RIGHTS));
         };
         if !is_allowed {
             missing.push(verb);
@@ -150,19 +152,22 @@ async fn missing_rights(api: &Api) -> Result<Vec<&'static str>> {
     Ok(missing)
 }
 
-/// How far the clocks of the servers are apart at least.
+/// How far the clocks of the API servers are apart at least.
+///
+/// This asks for the time on several new connections, each of which may reach another server. Each answer gives a range for the
+/// offset of that server's clock from ours. If two ranges do not overlap, the clocks differ by at least the gap between them.
 async fn clocks_apart(api: &Api) -> Result<Duration> {
     const SECOND: i64 = 1_000_000;
     let our_clock = || Env::system().now().0 as i64;
-    // These are offsets of the servers' clocks from ours, in microseconds.
+    // The highest lower end and the lowest upper end of all ranges so far, in microseconds.
     let mut fastest_at_least = i64::MIN;
     let mut slowest_at_most = i64::MAX;
     for _ in 0..CONNECTIONS {
-        let mut ask = request(Method::GET, GROUP, None);
+        let mut probe = request(Method::GET, API_GROUP_PATH, None);
         let sent = our_clock();
         // With this header, the request gets a new connection.
-        ask.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-        let date = api.connection.send(ask).await?.date()? as i64;
+        probe.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+        let date = api.connection.send(probe).await?.date()? as i64;
         let received = our_clock();
         // The server has read its clock between `sent` and `received`, and has rounded it down to a second.
         let offset_at_least = date - received;
@@ -170,6 +175,7 @@ async fn clocks_apart(api: &Api) -> Result<Duration> {
         fastest_at_least = fastest_at_least.max(offset_at_least);
         slowest_at_most = slowest_at_most.min(offset_at_most);
     }
+    // The difference is negative if all ranges overlap.
     let apart = (fastest_at_least - slowest_at_most).max(0);
     Ok(Duration::from_micros(apart as u64))
 }

@@ -10,14 +10,14 @@ use crate::base::key::Key;
 use crate::record::Micros;
 
 /// The label that has the [`Kind`].
-pub(super) const KIND: &str = "tenure/kind";
+pub(super) const KIND_LABEL: &str = "tenure/kind";
 /// The label that has the [`HOUR`] of the last write, counted from 1970.
-pub(super) const WRITTEN: &str = "tenure/hour";
+pub(super) const HOUR_LABEL: &str = "tenure/hour";
 pub(super) const HOUR: Micros = 3600 * 1_000_000;
-const NAME: &str = "tenure/name";
-const DATA: &str = "tenure/data";
+const NAME_ANNOTATION: &str = "tenure/name";
+const DATA_ANNOTATION: &str = "tenure/data";
 /// Marks a Lease that tenure has created.
-const CREATED: &str = "tenure/created";
+const CREATED_ANNOTATION: &str = "tenure/created";
 
 /// The longest name that Kubernetes allows.
 const MAX_NAME: usize = 253;
@@ -36,13 +36,16 @@ impl Kind {
         if self == Self::Lock { "lock" } else { "note" }
     }
 
-    /// The name of the Lease. All versions must agree on it. A lock keeps its name if it can, so that other libraries find it.
-    pub(super) fn name(self, key: &Key) -> String {
+    /// The name of the Lease for the lock or note `key`. All versions of tenure must agree on it.
+    ///
+    /// A lock's Lease has the lock's own name if Kubernetes allows that name, so that other libraries find it. Any other Lease gets a
+    /// generated name: `tenure-`, the kind, a readable part of the key, and the key's hash.
+    pub(super) fn lease_name(self, key: &Key) -> String {
         let key = key.as_str();
         let is_valid_name = key.len() <= MAX_NAME && key.split('.').all(is_label);
-        // It could be the name that is made from another key.
-        let looks_made = key.starts_with("tenure-");
-        if self == Self::Lock && is_valid_name && !looks_made {
+        // A key with this beginning could collide with the generated name of another key.
+        let looks_generated = key.starts_with("tenure-");
+        if self == Self::Lock && is_valid_name && !looks_generated {
             return key.to_owned();
         }
         let to_allowed =
@@ -73,19 +76,19 @@ pub(super) struct Lease {
 }
 
 impl Lease {
-    /// `None` if it is no Lease. The other methods rely on this check.
+    /// Wraps the JSON that the server has sent at the time `now`. `None` if it is no Lease. The other methods rely on this check.
     pub(super) fn parse(json: Value, now: Micros) -> Option<Self> {
         let metadata = &json["metadata"];
         let maps = [&json["spec"], &metadata["labels"], &metadata["annotations"]];
         let has_identity = ["name", "uid", "resourceVersion"].iter().all(|field| metadata[field].is_string());
-        // Setting a field of any other JSON value would panic.
+        // We later set fields in these maps. That panics unless each is an object, or null and so becomes an object.
         let maps_can_be_set = maps.iter().all(|map| map.is_object() || map.is_null());
         (has_identity && maps_can_be_set).then_some(Self { json, now, first_seen: now })
     }
 
     /// A Lease that does not exist yet.
     pub(super) fn absent(name: &str, now: Micros) -> Self {
-        let metadata = json!({ "name": name, "annotations": { CREATED: "true" } });
+        let metadata = json!({ "name": name, "annotations": { CREATED_ANNOTATION: "true" } });
         let json = json!({ "apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": metadata });
         Self { json, now, first_seen: now }
     }
@@ -111,25 +114,26 @@ impl Lease {
 
     /// The name of its lock or note. A copy of the Lease under another name has none.
     pub(super) fn key(&self, kind: Kind) -> Option<Key> {
-        Key::new(self.annotation(NAME)?).ok().filter(|key| kind.name(key) == self.name())
+        Key::new(self.annotation(NAME_ANNOTATION)?).ok().filter(|key| kind.lease_name(key) == self.name())
     }
 
-    /// The same, and for the Lease of another library the lock that shares it.
+    /// As [`key`](Self::key). But a Lease of another library lacks our annotation, and then counts as the lock with the Lease's name.
     pub(super) fn any_key(&self, kind: Kind) -> Option<Key> {
-        self.key(kind).or_else(|| Key::new(self.name()).ok().filter(|key| kind.name(key) == self.name()))
+        self.key(kind).or_else(|| Key::new(self.name()).ok().filter(|key| kind.lease_name(key) == self.name()))
     }
 
     pub(super) fn was_created_by_us(&self) -> bool {
-        self.annotation(CREATED).is_some()
+        self.annotation(CREATED_ANNOTATION).is_some()
     }
 
-    /// The record or the note, as `decode` reads it. `None` if the Lease has neither.
+    /// The record or the note in the Lease's annotation, as `decode` reads it. `None` if the Lease has no such annotation, and an error
+    /// if the annotation cannot be decoded.
     pub(super) fn data<T>(&self, decode: impl FnOnce(&[u8]) -> Option<T>) -> Result<Option<T>> {
-        let Some(text) = self.annotation(DATA) else { return Ok(None) };
+        let Some(text) = self.annotation(DATA_ANNOTATION) else { return Ok(None) };
         let decoded = STANDARD.decode(text).ok().and_then(|bytes| decode(&bytes));
         if decoded.is_none() {
             let message = format!(
-                "the annotation {DATA} of the Lease {} is damaged, or a later version of tenure wrote it. Upgrade this \
+                "the annotation {DATA_ANNOTATION} of the Lease {} is damaged, or a later version of tenure wrote it. Upgrade this \
                  program, or delete the Lease when nobody uses it",
                 self.name()
             );
@@ -140,10 +144,10 @@ impl Lease {
 
     pub(super) fn set_data(&mut self, kind: Kind, key: &Key, data: &[u8]) {
         let metadata = &mut self.json["metadata"];
-        metadata["labels"][KIND] = kind.word().into();
-        metadata["labels"][WRITTEN] = (self.now / HOUR).to_string().into();
-        metadata["annotations"][NAME] = key.as_str().into();
-        metadata["annotations"][DATA] = STANDARD.encode(data).into();
+        metadata["labels"][KIND_LABEL] = kind.word().into();
+        metadata["labels"][HOUR_LABEL] = (self.now / HOUR).to_string().into();
+        metadata["annotations"][NAME_ANNOTATION] = key.as_str().into();
+        metadata["annotations"][DATA_ANNOTATION] = STANDARD.encode(data).into();
     }
 
     fn annotation(&self, name: &str) -> Option<&str> {

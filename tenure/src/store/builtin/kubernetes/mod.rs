@@ -2,6 +2,10 @@
 //!
 //! An operation reads the Lease (`lease.rs`), applies the rule at the time of the reply's `Date` header (`locks/`), and writes the
 //! Lease if nobody has changed it meanwhile (`api.rs`, over `connection/`). `docs/design/kubernetes.md` gives the reasons.
+//!
+//! The *rule* is `Record::apply`, which decides who holds a lock and who waits. A *conflict* is a write that the server refuses because
+//! the Lease has changed since the read. The operation then makes another *attempt*. The *skew* is how far the clocks of the API
+//! servers may be apart.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -15,7 +19,7 @@ use hyper::body::Body;
 
 use self::api::{Api, Decision, Priority};
 use self::connection::{BoxError, Connection, direct};
-use self::lease::{KIND, Kind, Lease};
+use self::lease::{KIND_LABEL, Kind, Lease};
 use self::upkeep::Upkeep;
 use crate::base::duration::within;
 use crate::base::env::{Executor, unblock, with_result};
@@ -81,7 +85,7 @@ struct Inner {
 }
 
 /// The resolution of the `Date` header.
-const TICK: Duration = Duration::from_secs(1);
+const DATE_RESOLUTION: Duration = Duration::from_secs(1);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Up to so many locks are read one by one, and more by a listing.
 const MAX_SINGLE_READS: usize = 3;
@@ -100,10 +104,11 @@ impl Kubernetes {
     pub async fn connect(url: &str) -> Result<Self> {
         let config = url::parse(url)?;
         let skew = config.skew;
+        // The pod fills in what the URL leaves out. That reads files, which may block.
         let (namespace, endpoint) = unblock(move || config.complete(url::Pod::here)).await?;
         let server = endpoint.address.to_string();
         let store = Self::new(direct::to(endpoint), namespace, skew, Executor::Thread);
-        store.run(|inner| inner.first_ping(server)).await?;
+        store.run_in_task(|inner| inner.first_ping(server)).await?;
         Ok(store)
     }
 
@@ -128,7 +133,7 @@ impl Kubernetes {
         E: Into<BoxError>,
     {
         let connection = Connection::over(send);
-        let namespace = url::namespace(namespace.as_ref())?;
+        let namespace = url::checked_namespace(namespace.as_ref())?;
         Ok(Self::new(connection, namespace, url::DEFAULT_SKEW, Executor::Caller))
     }
 
@@ -150,42 +155,47 @@ impl Kubernetes {
 
     /// The time that is added to each stored duration, because the servers' clocks differ and are rounded down.
     fn padding(&self) -> Duration {
-        self.skew + TICK
+        self.skew + DATE_RESOLUTION
     }
 
-    /// Runs requests in a task, so that a future which nobody polls keeps no others waiting. Dropping the future ends the task.
-    fn run<T: Send + 'static, F>(&self, work: impl FnOnce(Arc<Inner>) -> F) -> BoxFuture<'_, Result<T>>
+    /// Runs `work` in a task of its own, and returns a future for its result. Dropping that future ends the task.
+    ///
+    /// Changes of one Lease wait for each other. Without the task, a caller that stops polling its future would keep the others waiting.
+    fn run_in_task<T: Send + 'static, F>(&self, work: impl FnOnce(Arc<Inner>) -> F) -> BoxFuture<'_, Result<T>>
     where
         F: Future<Output = Result<T>> + Send + 'static,
     {
         let work: BoxFuture<'static, _> = Box::pin(work(self.inner.clone()));
-        // The task does the work, and `result` waits for its output.
+        // Nothing runs yet. Once it is spawned, `task` does the work, and `result` waits for its output.
         let (task, result) = with_result(work);
         Box::pin(async move {
+            // This fails in the child of a fork, which must not use its parent's connections.
             self.inner.process.check()?;
             self.inner.executor.spawn(task);
             result.await
         })
     }
 
+    /// Reads the Lease of a lock or a note. If there is none, it returns an empty one that does not `exist`.
     async fn lease(&self, kind: Kind, key: &Key) -> Result<Lease> {
-        let name = kind.name(key);
-        let lease = self.run(|inner| async move { inner.api.get(&name).await }).await?;
-        // The server gives the same answer if the whole namespace is missing.
+        let name = kind.lease_name(key);
+        let lease = self.run_in_task(|inner| async move { inner.api.get(&name).await }).await?;
+        // The server also reports a missing Lease if the whole namespace is missing, which has to be an error.
         if !lease.exists() {
             self.check_namespace().await?;
         }
         Ok(lease)
     }
 
+    /// Lists the Leases of all locks or of all notes, by the name of their lock or note.
     async fn leases(&self, kind: Kind) -> Result<HashMap<Key, Lease>> {
         let selector = match kind {
-            // A Lease that only another library has used lacks our label. So this lists all Leases but the notes.
-            Kind::Lock => format!("{KIND}!=note"),
-            Kind::Note => format!("{KIND}=note"),
+            // A lock that only another library has used lacks our label. So this selects all Leases except the notes.
+            Kind::Lock => format!("{KIND_LABEL}!=note"),
+            Kind::Note => format!("{KIND_LABEL}=note"),
         };
-        let leases = self.run(|inner| async move { inner.api.list_all(&selector).await }).await?;
-        // The server gives the same answer if the whole namespace is missing.
+        let leases = self.run_in_task(|inner| async move { inner.api.list_all(&selector).await }).await?;
+        // The server also gives an empty list if the whole namespace is missing, which has to be an error.
         if leases.is_empty() {
             self.check_namespace().await?;
         }
@@ -199,7 +209,7 @@ impl Kubernetes {
     }
 
     async fn check_namespace(&self) -> Result<()> {
-        self.run(|inner| async move { inner.api.check_namespace().await }).await
+        self.run_in_task(|inner| async move { inner.api.check_namespace().await }).await
     }
 
     async fn names(&self, kind: Kind, is_listed: impl Fn(&Lease) -> bool) -> Result<Vec<Key>> {
@@ -223,20 +233,23 @@ impl Inner {
         }
     }
 
+    /// Carries out an operation on the Lease of a lock, with as many attempts as it takes. `padding` is added to each stored duration.
+    /// If the operation tries to create the Lease, this may also start a task that deletes abandoned Leases.
     async fn apply(self: Arc<Self>, key: Key, op: Op, padding: Duration) -> Result<Reply> {
         let is_release = matches!(op, Op::Release(_));
-        // The role in which a release has found its request, also if that was before a conflict.
+        // For a release: whether the request was a holder or a waiter, in the last attempt that still found it.
         let mut released_role = Role::None;
-        // The server's time, if the latest attempt has tried to create the Lease.
+        // If the latest attempt has tried to create the Lease: the server's time at that attempt.
         let mut created_at = None;
-        // This runs once for each attempt.
+        // `change` calls this once for each attempt, with the Lease that it has read. It also updates the two variables above.
         let decide = |lease: &mut Lease| {
             let mut decision = locks::apply(lease, &key, &op, padding)?;
             let creates_lease = !lease.exists() && matches!(decision, Decision::Write(_));
             created_at = creates_lease.then_some(lease.now);
             if is_release && let Outcome::NotHeld { was } = &mut decision.result_mut().outcome {
                 if *was == Role::None {
-                    // An earlier attempt may have been written despite its conflict. The release must not report the lock as lost then.
+                    // The request is gone. An earlier attempt may have removed it despite its conflict, if a proxy sent that write
+                    // twice. So we report the role that it had then, and not a lost lock.
                     *was = released_role;
                 } else {
                     released_role = *was;
@@ -245,14 +258,14 @@ impl Inner {
             Ok(decision)
         };
         let priority = if matches!(op, Op::Renew(_)) { Priority::Renewal } else { Priority::Usual };
-        let reply = self.api.change(&Kind::Lock.name(&key), priority, decide).await;
-        // It also cleans up if the creation was refused, because our old Leases may have used up the namespace's quota.
+        let reply = self.api.change(&Kind::Lock.lease_name(&key), priority, decide).await;
+        // We clean up even if the server has refused to create the Lease, because our old Leases may have used up the namespace's quota.
         if let Some(now) = created_at {
             self.executor.spawn(async move { self.upkeep.after_creation(&self.api, now).await });
         }
-        // A proxy may have repeated the write of a release, and passed on only the second answer. So after any error, the holder
-        // must assume that it may have released the lock.
-        if released_role == Role::Holder { reply.map_err(errors::ambiguous) } else { reply }
+        // If a holder's release ends with an error, it may still have been written: a proxy may have repeated the write, and passed on
+        // only the second answer. So that error has to say that the outcome is unknown.
+        if released_role == Role::Holder { reply.map_err(errors::with_unknown_outcome) } else { reply }
     }
 }
 
@@ -268,13 +281,14 @@ impl fmt::Debug for Kubernetes {
 #[async_trait]
 impl Store for Kubernetes {
     async fn apply(&self, key: &Key, op: &Op) -> Result<Reply> {
-        self.run(|inner| inner.apply(key.clone(), op.clone(), self.padding())).await
+        self.run_in_task(|inner| inner.apply(key.clone(), op.clone(), self.padding())).await
     }
 
     async fn read(&self, key: &Key) -> Result<Snapshot> {
         locks::read(&self.lease(Kind::Lock, key).await?, self.padding())
     }
 
+    /// Reads a few locks one by one. For more, it first lists all Leases, and then reads only those that the list lacks.
     async fn read_many(&self, keys: &[Key]) -> Vec<Result<Snapshot>> {
         let mut listed = HashMap::new();
         if keys.len() > MAX_SINGLE_READS {
@@ -285,6 +299,7 @@ impl Store for Kubernetes {
                 Err(error) => return vec![Err(error); keys.len()],
             }
         }
+        // Each `async move` block below takes a copy of this reference, and not the map.
         let listed = &listed;
         let read = |key| async move {
             match listed.get(key) {
@@ -301,20 +316,22 @@ impl Store for Kubernetes {
     }
 
     async fn scan(&self) -> Result<Vec<Key>> {
+        // A Lease stays for a while after its record has expired. Such a lock is not listed.
         let is_listed = |lease: &Lease| match locks::read(lease, self.padding()) {
             Ok(snapshot) => snapshot.record.expires > snapshot.now,
-            // Nobody knows whether a damaged record has expired.
+            // A damaged record is listed, because nobody knows whether it has expired.
             Err(_) => true,
         };
         self.names(Kind::Lock, is_listed).await
     }
 
     async fn ping(&self) -> Result<()> {
-        self.run(|inner| async move { inner.api.ping().await }).await
+        self.run_in_task(|inner| async move { inner.api.ping().await }).await
     }
 
+    /// Waits a moment for the task that deletes abandoned Leases, and closes the idle connections.
     async fn flush(&self) {
-        let finish = self.run(|inner| async move {
+        let finish = self.run_in_task(|inner| async move {
             inner.upkeep.finish().await;
             (inner.api.connection.disconnect)();
             Ok(())
@@ -337,8 +354,10 @@ impl Store for Kubernetes {
     fn capabilities(&self) -> Capabilities {
         Capabilities {
             notifications: false,
-            expiry_delay: micros(self.padding() + TICK),
+            // A hold is stored with the padding, and the next reader's `Date` may be up to a second behind.
+            expiry_delay: micros(self.padding() + DATE_RESOLUTION),
             durable: true,
+            // This value says that nobody knows since when the store has kept all its data.
             kept_since: Micros::MAX,
             ..Capabilities::new("kubernetes")
         }

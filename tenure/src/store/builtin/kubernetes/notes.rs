@@ -15,10 +15,12 @@ impl NoteStore for Kubernetes {
         self.lease(Kind::Note, key).await?.data(decode)
     }
 
+    /// Stores the note, unless the stored one has the same or a later version. Returns the note that is stored afterwards.
     async fn raise(&self, key: &Key, note: &Note) -> Result<Note> {
-        let name = Kind::Note.name(key);
+        let name = Kind::Note.lease_name(key);
         let key = key.clone();
         let note = note.clone();
+        // `change` calls this with the Lease that it has read, and calls it again after each conflict.
         let raise = move |lease: &mut Lease| {
             if let Some(stored) = lease.data(decode)?
                 && stored.version >= note.version
@@ -28,7 +30,7 @@ impl NoteStore for Kubernetes {
             lease.set_data(Kind::Note, &key, &encode(&note));
             Ok(Decision::Write(note.clone()))
         };
-        self.run(|inner| async move { inner.api.change(&name, Priority::Usual, raise).await }).await
+        self.run_in_task(|inner| async move { inner.api.change(&name, Priority::Usual, raise).await }).await
     }
 
     async fn list(&self) -> Result<Vec<Key>> {
@@ -36,8 +38,8 @@ impl NoteStore for Kubernetes {
     }
 
     async fn remove(&self, key: &Key) -> Result<()> {
-        let name = Kind::Note.name(key);
-        self.run(|inner| async move { inner.api.remove(Kind::Note, &name).await }).await
+        let name = Kind::Note.lease_name(key);
+        self.run_in_task(|inner| async move { inner.api.remove(Kind::Note, &name).await }).await
     }
 }
 

@@ -1,4 +1,5 @@
 //! Deletes the Leases of locks that nobody uses any more. Kubernetes lets no object expire.
+//! A Lease is *abandoned* if tenure has created it, and its record has been expired for an hour.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -7,15 +8,15 @@ use futures_util::future::try_join_all;
 use tokio::sync::Mutex;
 
 use super::api::{Api, Conflicts};
-use super::lease::{HOUR, KIND, Lease, WRITTEN};
+use super::lease::{HOUR, HOUR_LABEL, KIND_LABEL, Lease};
 use super::locks::is_abandoned;
 use crate::base::env::Env;
 use crate::record::Micros;
 
 /// A process cleans up when it creates its first Lease for a lock, and again after so many.
-const EVERY: u64 = 64;
+const CREATIONS_PER_CLEANING: u64 = 64;
 /// One cleaning deletes at most so many Leases.
-const MAX_DELETIONS: usize = 2 * EVERY as usize;
+const MAX_DELETIONS: usize = 2 * CREATIONS_PER_CLEANING as usize;
 const DELETIONS_AT_ONCE: usize = 8;
 /// How long a process that ends waits for its cleaning.
 const GRACE: Duration = Duration::from_millis(1_500);
@@ -30,7 +31,7 @@ impl Upkeep {
     /// Counts a new Lease, and cleans up if that is due and no other cleaning runs.
     pub(super) async fn after_creation(&self, api: &Api, now: Micros) {
         let created_before = self.created.fetch_add(1, Relaxed);
-        if !created_before.is_multiple_of(EVERY) {
+        if !created_before.is_multiple_of(CREATIONS_PER_CLEANING) {
             return;
         }
         let Ok(_running) = self.running.try_lock() else { return };
@@ -47,11 +48,13 @@ impl Upkeep {
 async fn clean_up(api: &Api, now: Micros) {
     let this_hour = now / HOUR;
     let last_hour = this_hour.saturating_sub(1);
-    // With this selector, the server leaves out the Leases in use. So their number does not delay the listing.
-    let old_locks = format!("{KIND}=lock,{WRITTEN} notin ({this_hour},{last_hour})");
+    // Each of our Leases has a label with the hour of its last write. With this selector, the server leaves out those that were written
+    // recently, so the Leases in use do not slow the listing down.
+    let old_locks = format!("{KIND_LABEL}=lock,{HOUR_LABEL} notin ({this_hour},{last_hour})");
     let Ok(mut leases) = api.list(&old_locks, has_enough_abandoned).await else { return };
     leases.retain(is_abandoned);
     leases.truncate(MAX_DELETIONS);
+    // Each Lease gets one attempt. After a conflict it stays, because somebody has just changed it.
     let delete = |lease| async move { api.delete(lease, &mut Conflicts::default()).await };
     for chunk in leases.chunks(DELETIONS_AT_ONCE) {
         let deleted = try_join_all(chunk.iter().map(delete)).await;
@@ -64,5 +67,5 @@ async fn clean_up(api: &Api, now: Micros) {
 /// Whether more Leases are abandoned than this process creates until its next cleaning.
 fn has_enough_abandoned(leases: &[Lease]) -> bool {
     let abandoned = leases.iter().filter(|lease| is_abandoned(lease)).count();
-    abandoned as u64 > EVERY
+    abandoned as u64 > CREATIONS_PER_CLEANING
 }

@@ -10,7 +10,7 @@ use crate::store::shared::net::read_file;
 use crate::store::shared::net::tls::{Conventions, GIVE_SERVER_NAME, Tls};
 use crate::store::shared::url::Address;
 
-const TLS: &Conventions = &Conventions {
+const TLS_CONVENTIONS: &Conventions = &Conventions {
     alpn: Some(b"http/1.1"),
     file_options: ["ca", "cert", "key"],
     accepts_common_name: false,
@@ -63,6 +63,7 @@ impl Pod {
     }
 }
 
+/// Parses and checks a URL. It reads nothing of the pod: [`Config::complete`] does that.
 pub(super) fn parse(text: &str) -> Result<Config> {
     let mut url = parse_url(text)?;
     let has_path = !matches!(url.path, "" | "/");
@@ -74,15 +75,17 @@ pub(super) fn parse(text: &str) -> Result<Config> {
     // The namespace stands where other URLs have their host.
     let namespace = match url.hosts {
         None | Some("") => None,
-        Some(name) => Some(namespace(name)?),
+        Some(name) => Some(checked_namespace(name)?),
     };
     let options = &mut url.options;
+    // Each of these calls removes the options that it reads, and `finish` refuses any that are left.
     let server = options.read("server", "https://host:port, or http://host:port for `kubectl proxy`", parse_server)?;
     let token_file = options.read("token_file", "the path of a file", |path| std::path::absolute(path).ok())?;
     let skew = options.duration("skew", SKEW)?.unwrap_or(DEFAULT_SKEW);
-    let tls = Tls::of_url(TLS, options)?;
+    let tls = Tls::of_url(TLS_CONVENTIONS, options)?;
     options.finish()?;
-    let has_tls_options = tls != Tls::new(TLS);
+    let default_tls = Tls::new(TLS_CONVENTIONS);
+    let has_tls_options = tls != default_tls;
     let is_plain_http = server.as_ref().is_some_and(|server| !server.is_tls);
     if has_tls_options && is_plain_http {
         return Err(invalid("the options ca, cert, key and server_name need TLS: use server=https://host:port"));
@@ -108,7 +111,7 @@ fn parse_server(text: &str) -> Option<Server> {
 }
 
 /// Checks the name of a namespace.
-pub(super) fn namespace(name: &str) -> Result<String> {
+pub(super) fn checked_namespace(name: &str) -> Result<String> {
     if name.len() > 63 || !is_label(name) {
         return Err(invalid(
             "invalid Kubernetes namespace: expected 1 to 63 small letters, digits and '-'. To name a server, use \
@@ -120,13 +123,15 @@ pub(super) fn namespace(name: &str) -> Result<String> {
 
 impl Config {
     /// Whether an option says how to reach the server.
-    pub(super) fn has_connection(&self) -> bool {
-        self.server.is_some() || self.token_file.is_some() || self.tls != Tls::new(TLS)
+    pub(super) fn has_connection_options(&self) -> bool {
+        self.server.is_some() || self.token_file.is_some() || self.tls != Tls::new(TLS_CONVENTIONS)
     }
 
-    /// The namespace and the server. The pod's token never goes to a server that the URL names.
+    /// Returns the namespace, and the server with its login. If the URL names no server, the `pod` in which we run fills in what the
+    /// URL leaves out. The pod's token never goes to a server that the URL names.
     pub(super) fn complete(self, pod: impl FnOnce() -> Option<Pod>) -> Result<(String, Endpoint)> {
-        let advice = if self.has_connection() {
+        // This advice is for the error below, in case we need a pod and there is none.
+        let advice = if self.has_connection_options() {
             "Its options for a token or for TLS need a server: add server=https://host:port, or remove them"
         } else {
             "Run `kubectl proxy`, and use kubernetes://namespace?server=http://127.0.0.1:8001"
@@ -163,7 +168,7 @@ fn own_namespace(path: &Path) -> Result<String> {
             path.display()
         ))
     })?;
-    namespace(String::from_utf8_lossy(&name).trim())
+    checked_namespace(String::from_utf8_lossy(&name).trim())
 }
 
 #[cfg(test)]

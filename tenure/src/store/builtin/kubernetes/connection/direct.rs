@@ -1,4 +1,5 @@
 //! Our own connections to an API server: HTTP/1.1, with the token from a file.
+//! A connection carries one request at a time. Between requests it is *idle*, and waits in a list to be used again.
 
 use std::path::Path;
 use std::pin::pin;
@@ -14,7 +15,7 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 
-use super::super::errors::{ambiguous, unanswered};
+use super::super::errors::{unanswered, with_unknown_outcome};
 use super::super::url::Endpoint;
 use super::{Connection, collect};
 use crate::base::env::{Env, Executor, Moment, call_program};
@@ -29,7 +30,7 @@ const MAX_TOKEN_FILE: usize = 64 * 1024;
 /// A connection that has been idle for so long is closed.
 const MAX_IDLE: Duration = Duration::from_secs(60);
 /// A connection that has not replied for so long may be dead, and so may those that have been idle meanwhile.
-const SUSPECT: Duration = Duration::from_millis(500);
+const SUSPECT_AFTER: Duration = Duration::from_millis(500);
 
 type Sender = SendRequest<Full<Bytes>>;
 
@@ -51,7 +52,7 @@ struct Token {
     read_at: Moment,
 }
 
-/// It connects at the first request, which must run on tenure's thread.
+/// Creates a [`Connection`] to the endpoint. It only connects at the first request, which must run on tenure's thread.
 pub(in super::super) fn to(endpoint: Endpoint) -> Connection {
     let direct = Arc::new(Direct { endpoint, idle: Mutex::default(), token: Mutex::default() });
     let for_requests = direct.clone();
@@ -61,7 +62,8 @@ pub(in super::super) fn to(endpoint: Endpoint) -> Connection {
 }
 
 impl Direct {
-    /// Adds the host and the token, and sends the request.
+    /// Adds the host and the token, and sends the request. If the server refuses the token and the file has a new one, it sends the
+    /// request once more.
     async fn send(self: Arc<Self>, mut request: Request<Full<Bytes>>) -> Result<Response<Bytes>> {
         let host = HeaderValue::try_from(self.endpoint.address.to_string()).map_err(unanswered)?;
         request.headers_mut().insert(HOST, host);
@@ -70,7 +72,7 @@ impl Direct {
         request.headers_mut().insert(AUTHORIZATION, token.clone());
         let response = self.send_on_any(request.clone()).await?;
         if response.status() == StatusCode::UNAUTHORIZED {
-            // The file may have a new token.
+            // The file may have a new token. An age of zero makes `token` read it again.
             let max_age = Duration::ZERO;
             let present_token = self.token(file, max_age).await?;
             if present_token != token {
@@ -81,7 +83,7 @@ impl Direct {
         Ok(response)
     }
 
-    /// The header with the token. It reads the file, unless it has done that within `max_age`.
+    /// The `Authorization` header with the token. It reads the token's file, unless it has done that within `max_age`.
     async fn token(&self, file: &Path, max_age: Duration) -> Result<HeaderValue> {
         let now = Env::system().now();
         let known = self.token.lock().clone();
@@ -90,12 +92,12 @@ impl Direct {
         {
             return Ok(known.header.clone());
         }
-        // The file may be on a disk that hangs, so tenure's thread does not read it.
+        // The file may be on a disk that hangs, which must not block tenure's thread. `call_program` runs the read on another thread.
         let file = file.to_owned();
         let read = call_program(async move { read_token(&file) }).await;
         let header = match (read, known) {
             (Ok(header), _) => header,
-            // While somebody replaces the file, the old token still works.
+            // The read may fail while somebody replaces the file. The old token still works then.
             (Err(_), Some(known)) => known.header,
             (Err(error), None) => return Err(error),
         };
@@ -103,9 +105,9 @@ impl Direct {
         Ok(header)
     }
 
-    /// Sends the request on an idle connection. If there is none, or if the server has closed it, it sends it on a new one.
+    /// Sends the request on an idle connection. If there is none, or if the request fails on it, this sends the request on a new one.
     async fn send_on_any(&self, request: Request<Full<Bytes>>) -> Result<Response<Bytes>> {
-        // The only value that we give this header is `close`, and such a request wants a connection of its own.
+        // We only ever set this header as `Connection: close`, on a request that wants a connection of its own.
         let wants_new_connection = request.headers().contains_key(CONNECTION);
         let idle = if wants_new_connection { None } else { self.take_ready().await };
         let Some(sender) = idle else { return self.send_on_new(request).await };
@@ -115,10 +117,10 @@ impl Direct {
         };
         let only_reads = request.method().is_safe();
         let repeated = self.send_on_new(request).await;
-        // The first write may have been carried out. The caller learns the truth after a success or a conflict (409), but not after
-        // any other answer.
+        // If the request writes, the first copy may have been carried out. After a success or a conflict (409) of the second copy, the
+        // caller finds out what is stored. Any other result leaves that open, so we return an error that says so.
         let is_settled = repeated.as_ref().is_ok_and(|response| matches!(response.status().as_u16(), 200..300 | 409));
-        if only_reads || is_settled { repeated } else { Err(ambiguous(first_error)) }
+        if only_reads || is_settled { repeated } else { Err(with_unknown_outcome(first_error)) }
     }
 
     /// The idle connection that was used last, if it can take a request.
@@ -146,38 +148,42 @@ impl Direct {
 
     /// Sends the request, and then keeps the connection for the next one.
     async fn send_on(&self, mut sender: Sender, request: Request<Full<Bytes>>) -> Result<Response<Bytes>> {
-        // Unless the request is served, dropping this closes all idle connections.
-        let mut attempt = Attempt { direct: self, is_served: false };
-        sender.ready().await.map_err(|error| self.failed(error))?;
+        // If this function fails or is cancelled, dropping this guard closes all idle connections.
+        let mut guard = CloseIdleOnDrop { direct: self, is_served: false };
+        sender.ready().await.map_err(|error| self.explain_failure(error))?;
         let mut sent = pin!(sender.send_request(request));
-        let answered = match Env::system().timeout(SUSPECT, &mut sent).await {
+        let answered = match Env::system().timeout(SUSPECT_AFTER, &mut sent).await {
             Some(answered) => answered,
             None => {
-                // The server may be dead. Only the connections that it has answered on meanwhile stay.
-                self.idle.lock().retain(|idle| Env::system().now() - idle.since < SUSPECT);
+                // The reply is slow, so the server may be dead. We close the idle connections, except those that have had a reply while
+                // we waited. Then we wait on.
+                self.idle.lock().retain(|idle| Env::system().now() - idle.since < SUSPECT_AFTER);
                 sent.await
             }
         };
-        let response = collect(answered.map_err(|error| self.failed(error))?).await?;
-        // These refusals close the connections too. Behind a load balancer, a new one may reach a server that does not refuse.
+        let response = collect(answered.map_err(|error| self.explain_failure(error))?).await?;
+        // After these refusals, the guard also closes all idle connections, this one included. Behind a load balancer, a new connection
+        // may reach a server that does not refuse.
         let is_refused = matches!(response.status().as_u16(), 401 | 429 | 500..);
-        attempt.is_served = !is_refused;
+        guard.is_served = !is_refused;
         self.idle.lock().push(Idle { sender, since: Env::system().now() });
         Ok(response)
     }
 
     async fn connect(&self) -> Result<Sender> {
         let Endpoint { address, tls, .. } = &self.endpoint;
-        let stream =
-            dial::tcp(&Env::system(), &address.host, address.port).await.map_err(|error| self.failed(error))?;
+        let stream = dial::tcp(&Env::system(), &address.host, address.port)
+            .await
+            .map_err(|error| self.explain_failure(error))?;
         let Some(tls) = tls else { return start_http(stream).await };
         let connector = TlsConnector::from(Arc::new(tls.config().await?));
         let encrypted =
-            connector.connect(tls.name(&address.host)?, stream).await.map_err(|error| self.failed(error))?;
+            connector.connect(tls.name(&address.host)?, stream).await.map_err(|error| self.explain_failure(error))?;
         start_http(encrypted).await
     }
 
-    fn failed(&self, error: impl std::error::Error + Send + Sync + 'static) -> Error {
+    /// Explains an error of the network or of TLS.
+    fn explain_failure(&self, error: impl std::error::Error + Send + Sync + 'static) -> Error {
         let server = format!("the Kubernetes API server at {}", self.endpoint.address);
         if let Some(tls) = &self.endpoint.tls
             && let Some(explained) = tls.explain(&server, &error)
@@ -191,12 +197,12 @@ impl Direct {
 
 /// Closes the idle connections if a request fails or is dropped. They may lead to the same dead server, and each would cost a
 /// renewal its whole time limit.
-struct Attempt<'a> {
+struct CloseIdleOnDrop<'a> {
     direct: &'a Direct,
     is_served: bool,
 }
 
-impl Drop for Attempt<'_> {
+impl Drop for CloseIdleOnDrop<'_> {
     fn drop(&mut self) {
         if !self.is_served {
             self.direct.close_idle();
@@ -211,8 +217,9 @@ async fn start_http(stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static
     Ok(sender)
 }
 
+/// Reads the token from its file, and returns it as the value of an `Authorization` header. This blocks.
 fn read_token(file: &Path) -> Result<HeaderValue> {
-    // The path is not shown, because somebody may have given the token in its place.
+    // The error does not show the path, because the user may have given the token itself as the path.
     let wrong = |why: &str| {
         invalid(format!(
             "the file with the Kubernetes token cannot be used: {why}. Correct token_file=FILE, or give the pod \

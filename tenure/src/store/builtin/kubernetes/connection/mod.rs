@@ -1,4 +1,5 @@
-//! How requests reach the API server: by the program's function, or by `direct.rs`. Both obey the limits here.
+//! How requests reach the API server. A *transport* sends them: either a function that the program, which uses this library, has
+//! given us, or our own client in `direct.rs`. This file adds the time limit, and the pauses that an overloaded server asks for.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -68,7 +69,7 @@ impl Connection {
         }
     }
 
-    /// A connection over the program's function.
+    /// A connection whose transport calls the program's function `send`, and reads the whole body of each response.
     pub(super) fn over<F, B, E>(send: impl Fn(Request<Vec<u8>>) -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = Result<Response<B>, E>> + Send + 'static,
@@ -84,10 +85,12 @@ impl Connection {
         }))
     }
 
-    /// Sends a request, and once more after a 429. Repeating a write is safe, because each has a condition.
+    /// Sends a request, and once more if the server answers 429 (too many requests). Repeating a write is safe, because each write has
+    /// a condition. A 403 (forbidden) from a server that is still starting becomes a transient error.
     pub(super) async fn send(&self, request: Request<Vec<u8>>) -> Result<Answer> {
         let mut answer = self.send_once(request.clone()).await?;
         if answer.code == 429 {
+            // `send_once` first waits for the pause that the server has asked for.
             answer = self.send_once(request).await?;
         }
         if answer.code == 403 && self.is_starting().await {
@@ -101,18 +104,21 @@ impl Connection {
         Ok(answer)
     }
 
-    /// A server that starts refuses everything until it has read the Roles, even the question whether it is ready.
+    /// Asks the server whether it is still starting. Such a server refuses everything with 403 until it has read the Roles.
     async fn is_starting(&self) -> bool {
         let Ok(ready) = self.send_once(request(Method::GET, "/readyz", None)).await else { return false };
         match ready.code {
             500.. => true,
-            // Without an earlier success, the cause may also be a missing login.
+            // A starting server may refuse even this question. But so does one at which we are not logged in. So the refusal only
+            // counts if our login has worked before.
             403 => self.has_succeeded.load(Relaxed),
             _ => false,
         }
     }
 
-    /// Sends a request, and returns any answer as it is.
+    /// Sends a request, and returns the answer whatever its status is.
+    ///
+    /// If the answer asks for a pause, this records that for all later requests. It first waits for the end of an earlier pause.
     pub(super) async fn send_once(&self, request: Request<Vec<u8>>) -> Result<Answer> {
         self.wait_for_end_of_pause().await?;
         let response = match Env::system().timeout(TIMEOUT, (self.transport)(request)).await {
@@ -132,7 +138,7 @@ impl Connection {
         Ok(Answer { code, date, body: serde_json::from_slice(response.body()).unwrap_or_default() })
     }
 
-    /// Obeys an earlier `Retry-After`. It fails at once if the pause is long.
+    /// Waits until the pause is over that the server has asked for in an earlier answer. It fails at once if much of the pause is left.
     async fn wait_for_end_of_pause(&self) -> Result<()> {
         let env = Env::system();
         // The difference is zero if the pause is over.

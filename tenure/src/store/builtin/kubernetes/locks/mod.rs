@@ -1,4 +1,5 @@
-//! The rule of locks on a Lease, as pure functions.
+//! Applies the rule of locks to a Lease. These functions send nothing. The *rule* is `Record::apply`, which decides who holds a lock
+//! and who waits. Our record is in an annotation of the Lease. Other libraries, the *foreign* ones, only use its `spec`.
 //!
 //! The time is the `Date` of the read. It is rounded down to a second, and API servers differ. So each duration is stored with
 //! a *padding*, and each expiry is reported without it.
@@ -29,7 +30,7 @@ enum State {
     Foreign(Entry),
 }
 
-/// Carries out an operation on the Lease.
+/// Carries out an operation on our copy of the Lease. The decision has the reply, and says whether the Lease has to be written.
 pub(super) fn apply(lease: &mut Lease, key: &Key, op: &Op, padding: Duration) -> Result<Decision<Reply>> {
     let now = lease.now;
     let mut before = match load(lease, padding)? {
@@ -39,18 +40,22 @@ pub(super) fn apply(lease: &mut Lease, key: &Key, op: &Op, padding: Duration) ->
             return Ok(Decision::Keep(Reply { outcome, now }));
         }
     };
-    // The rule would empty an expired record. But it must keep its fence, because this server's clock may be behind that fence.
+    // The record must keep its last fence, because this server's clock may be behind that fence. The rule would empty an expired
+    // record, so we move its expiry just past `now`.
     before.expires = before.expires.max(now + 1);
     if before.fence == 0 {
-        // Somebody may just have deleted the Lease, with its last fence. So fences begin at a time that no server has reached yet.
+        // The record has no fence yet. But somebody may just have deleted an earlier Lease, with its last fence. Fences are times, so we
+        // begin with a time that no server has reached yet.
         before.fence = now + micros(padding);
     }
     let mut record = before.clone();
+    // This store sends no notifications, so it needs no inbox for them.
     let (mut reply, _notifications) = record.apply(&padded(op, padding), now, &Inbox::default());
     if let Outcome::Held { until, .. } = &mut reply.outcome {
+        // The holder must not count on the padding.
         *until = until.saturating_sub(micros(padding)).max(now);
     }
-    // A hold is only confirmed by a write.
+    // A reply that says `Held` always needs a write, because only its success proves that the Lease was still as we read it.
     let is_held = matches!(reply.outcome, Outcome::Held { .. });
     if !is_held && !is_worth_writing(&before, &record, op) {
         return Ok(Decision::Keep(reply));
@@ -58,11 +63,12 @@ pub(super) fn apply(lease: &mut Lease, key: &Key, op: &Op, padding: Duration) ->
     let bytes = record.to_bytes();
     let has_new_request = count_requests(&record) > count_requests(&before);
     let is_too_large = count_requests(&record) > MAX_REQUESTS || bytes.len() > MAX_BYTES;
+    // Only a new request is refused, so that those in the lock can always renew and release.
     if has_new_request && is_too_large {
         return Err(full(key));
     }
     lease.set_data(Kind::Lock, key, &bytes);
-    spec::mirror(lease, &record);
+    spec::write_holders(lease, &record);
     Ok(Decision::Write(reply))
 }
 
@@ -103,11 +109,12 @@ pub(super) fn is_abandoned(lease: &Lease) -> bool {
     is_ours && record.expires.saturating_add(RETENTION) < lease.now
 }
 
-/// Compares our record with the `spec`, to learn whether another library has taken the Lease.
+/// Reads our record from the Lease, and compares it with the `spec` to learn whether another library has taken the Lease.
 fn load(lease: &Lease, padding: Duration) -> Result<State> {
     let mut record = lease.data(Record::from_bytes)?.unwrap_or_default();
     let spec_names_our_holder = spec::names_holder_of(lease, &record);
-    // A manifest that is applied again may put any name into the `spec`, or none. Our holders survive that.
+    // An operator who applies a manifest again may put any name into the `spec`, or none. Our holders keep the lock then, unless the
+    // `spec` shows that another library has really taken over.
     let is_held = record.holders.iter().any(|holder| holder.until > lease.now);
     let is_still_held_by_us = is_held && !spec::was_taken_over(lease, &record);
     if spec_names_our_holder || is_still_held_by_us {
@@ -116,16 +123,17 @@ fn load(lease: &Lease, padding: Duration) -> Result<State> {
     if let Some(holder) = spec::foreign_holder(lease, padding) {
         return Ok(State::Foreign(holder));
     }
-    // Our holders have expired, or another library has had the Lease since. It has left our annotations as they were.
+    // Nobody holds the lock. Our record may still list holders, but they have expired, or another library has had the Lease since.
+    // Such a library leaves our annotations as they are.
     record.holders.clear();
     Ok(State::Ours(record))
 }
 
-/// The answer while another library holds the Lease. Any write would disturb its renewals.
+/// The answer while another library holds the Lease. We write nothing then, because any write would disturb that library's renewals.
 fn outcome_beside_foreign(holder: &Entry, lease: &Lease, op: &Op) -> Result<Outcome> {
     match op {
         Op::Acquire(_) => Ok(Outcome::Busy { ahead: 0, retry_in: Duration::from_micros(holder.until - lease.now) }),
-        // Somebody tries to break the lock.
+        // A release with the foreign holder's id means that a user tries to break the lock.
         Op::Release(release) if release.id == holder.id => {
             let message = format!(
                 "a program without tenure holds the Lease {}, and would go on working if it were broken. Stop that program",
@@ -133,6 +141,7 @@ fn outcome_beside_foreign(holder: &Entry, lease: &Lease, op: &Op) -> Result<Outc
             );
             Err(Error::new(ErrorKind::Foreign, message))
         }
+        // None of our requests holds the lock, so there is nothing to renew or release.
         _ => Ok(Outcome::NotHeld { was: Role::None }),
     }
 }
@@ -147,7 +156,7 @@ fn padded(op: &Op, padding: Duration) -> Op {
             acquire.ttl = pad(acquire.ttl);
             acquire.queue_ttl = pad(acquire.queue_ttl);
         }
-        // Such a renewal only asks whether the lock is held, and must not prolong the hold.
+        // A renewal for one microsecond only asks whether the lock is held, and must not prolong the hold.
         Op::Renew(renew) if renew.ttl <= Duration::from_micros(1) => {}
         Op::Renew(renew) => renew.ttl = pad(renew.ttl),
         Op::Release(release) => release.tombstone = pad(release.tombstone),
@@ -155,7 +164,8 @@ fn padded(op: &Op, padding: Duration) -> Op {
     op
 }
 
-/// Any change is worth a write, except that a waiter only refreshes its entry once half of its `queue_ttl` has passed.
+/// Whether the change from `before` to `after` has to be written. Each change has to, except a waiter's later expiry: that is only
+/// written once half of the waiter's `queue_ttl` has passed, because each write can make the holder's renewal conflict.
 fn is_worth_writing(before: &Record, after: &Record, op: &Op) -> bool {
     let has_changed = before.fence != after.fence
         || before.holders != after.holders
@@ -166,12 +176,15 @@ fn is_worth_writing(before: &Record, after: &Record, op: &Op) -> bool {
     }
     let half_queue_ttl = match op {
         Op::Acquire(acquire) => micros(acquire.queue_ttl) / 2,
+        // These operations refresh no waiter.
         Op::Renew(_) | Op::Release(_) => 0,
     };
+    // The queues have the same length, so we compare them waiter by waiter.
     for (old, new) in before.queue.iter().zip(&after.queue) {
         let needs_refresh = new.until > old.until.saturating_add(half_queue_ttl);
         let new_with_old_expiry = Entry { until: old.until, ..new.clone() };
-        if needs_refresh || new_with_old_expiry != *old {
+        let has_other_change = new_with_old_expiry != *old;
+        if needs_refresh || has_other_change {
             return true;
         }
     }

@@ -1,4 +1,7 @@
-//! The `spec` of a Lease, which kubectl shows and client-go obeys.
+//! The `spec` of a Lease, which kubectl shows and other libraries obey, such as client-go, the Go client of Kubernetes.
+//!
+//! tenure keeps the lock's *record* in an annotation, and copies its holders into the `spec`. A *foreign* holder is one that another
+//! library has written there. A *manifest* is a file that an operator applies to the Lease, which may overwrite the `spec`.
 
 use std::time::Duration;
 
@@ -15,12 +18,13 @@ const FOREIGN_CLOCK_LAG: Micros = 60 * SECOND;
 const DURATION_AT_RELEASE: u64 = 1;
 
 /// Writes the record's holders into the `spec`, so that other libraries stay out until the last of them has expired.
-pub(super) fn mirror(lease: &mut Lease, record: &Record) {
+pub(super) fn write_holders(lease: &mut Lease, record: &Record) {
     let now = lease.now;
+    // The first holder of a new Lease does not count as a change of holder.
     let has_new_holder = lease.exists() && !names_holder_of(lease, record);
     let spec = &mut lease.json["spec"];
     let Some(first) = record.holders.first() else {
-        // client-go releases a Lease in this form. The Java clients fail on one that lacks a field.
+        // Nobody holds the lock, so we write what client-go writes for a release. The Java clients fail if one of these fields is missing.
         spec["holderIdentity"] = "".into();
         spec["leaseDurationSeconds"] = DURATION_AT_RELEASE.into();
         spec["acquireTime"] = format_time(now);
@@ -32,6 +36,7 @@ pub(super) fn mirror(lease: &mut Lease, record: &Record) {
     if has_new_holder {
         transitions = transitions.saturating_add(1);
     }
+    // The `spec` has room for one holder. It names the first one, and lasts as long as the one that expires last.
     spec["holderIdentity"] = identity_of(first).into();
     spec["acquireTime"] = format_time(first.since);
     spec["renewTime"] = format_time(now);
@@ -66,9 +71,9 @@ pub(super) fn is_ours(lease: &Lease, record: &Record) -> bool {
     names_holder_of(lease, record) || is_released_by_us
 }
 
-/// Whether another library has written its `renewTime` since our holders came.
+/// Whether another library has taken the Lease since our first holder got it. That library's `renewTime` shows this.
 pub(super) fn was_taken_over(lease: &Lease, record: &Record) -> bool {
-    // A manifest may also have a `renewTime`. So a `spec` without a holder only counts in the form of a release by client-go.
+    // A `spec` without a holder only counts if it looks like a release by client-go. Otherwise its `renewTime` may be from a manifest.
     let has_holder = holder_identity(lease).is_some();
     let is_released = lease.json["spec"]["leaseDurationSeconds"] == DURATION_AT_RELEASE;
     if !has_holder && !is_released {
@@ -76,6 +81,7 @@ pub(super) fn was_taken_over(lease: &Lease, record: &Record) -> bool {
     }
     let Some(renewed) = renew_time(lease) else { return false };
     let ours_since = record.holders.first().map_or(0, |first| first.since);
+    // The other library's clock may be behind ours, so a time shortly before our grant counts too.
     !is_our_time(renewed) && renewed + FOREIGN_CLOCK_LAG > ours_since
 }
 
@@ -84,10 +90,12 @@ fn is_our_time(time: Micros) -> bool {
     time.is_multiple_of(SECOND)
 }
 
-/// The holder in the `spec`, unless it has expired.
+/// The holder in the `spec`, as an entry that takes all permits. `None` if there is none, or if it has expired. `padding` is added to
+/// its duration, because the servers' clocks differ.
 pub(super) fn foreign_holder(lease: &Lease, padding: Duration) -> Option<Entry> {
     let identity = holder_identity(lease)?;
-    // The server records the times of the writes. `renewTime` is on the holder's clock, so it never counts.
+    // The hold counts from the last write, at the time that the server has recorded. We ignore `renewTime`, which is on the holder's
+    // clock. If the server has recorded no time, the hold counts from when we first read this version of the Lease.
     let last_write = lease.write_times().filter_map(parse_time).max();
     let renewed = last_write.unwrap_or(lease.first_seen);
     let duration = Duration::from_secs(lease.json["spec"]["leaseDurationSeconds"].as_u64().unwrap_or(0));
@@ -96,9 +104,11 @@ pub(super) fn foreign_holder(lease: &Lease, padding: Duration) -> Option<Entry> 
         return None;
     }
     Some(Entry {
+        // A foreign holder has no request id, so all processes derive the same one from its name.
         id: RequestId::new(hash(identity)),
         owner: Some(Owner::new(identity)),
         permits: Permits::ALL,
+        // We give a foreign holder no time of its grant, and it has no fence.
         since: 0,
         until,
         fence: 0,
