@@ -1,7 +1,10 @@
 //! Several operations on one record, and the size to which a record may grow.
 //!
-//! The rule walks over all entries for each operation. But most operations of a crowd only touch their own entry, so they skip
-//! that walk. Each client still reads and writes the whole record for its batch, which limits the number of clients.
+//! The *rule* is `Record::apply`, which decides who holds a lock and who waits. It walks over all entries for each operation. But on a
+//! lock with many requests, most operations only touch their own entry. These take a *shortcut*, which skips the rule.
+//!
+//! A *client* is one open store, and is known by its *inbox*, the address for its notifications. Each client still reads and writes the
+//! whole record for its batch of operations, which limits the number of clients.
 //!
 //! Against a build that always walks, 100 waiters ask 1.2 times as fast, and 1,000 waiters 1.7 times (medians of nine rounds).
 
@@ -16,7 +19,8 @@ use crate::record::{Acquire, Entry, Inbox, Micros, Notification, Op, Outcome, Re
 /// each round of renewals, while nobody else can use the file.
 const MOST_WORK: usize = 1_000_000;
 
-/// Carries out operations on the lock `key` in their order, all at the time `now`.
+/// Carries out operations on the lock `key` in their order, all at the time `now`. Returns a reply for each, and the notifications
+/// to send.
 pub(super) fn apply(
     key: &Key,
     record: &mut Record,
@@ -26,7 +30,7 @@ pub(super) fn apply(
 ) -> (Vec<Result<Reply>>, Vec<Notification>) {
     let mut replies = Vec::with_capacity(ops.len());
     let mut notifications = Vec::new();
-    // Only this client adds entries here, so the clients are counted once at most.
+    // Counting the clients is slow, so it is done only when needed, and only once. A batch adds no entries of other clients.
     let mut counted_clients = None;
     let mut last_outcome = None;
     // The latest operation, if it has skipped the rule.
@@ -54,7 +58,8 @@ pub(super) fn apply(
         last_outcome = Some(outcome);
         replies.push(Ok(Reply { outcome, now }));
     }
-    // Only the rule sets the expiry of the record, so it has to run last. Repeating an operation changes nothing else.
+    // Only the rule updates the expiry of the whole record. So if the last operation has skipped the rule, we repeat it through the rule,
+    // which changes nothing else.
     if let Some(op) = skipped_op {
         record.apply(op, now, inbox);
     }
@@ -73,12 +78,13 @@ fn try_shortcut(
     let last_outcome = last_outcome?;
     match (op, last_outcome) {
         (Op::Renew(op), _) => renew(record, op, now),
-        (Op::Acquire(op), Outcome::Busy { retry_in, .. }) => wait(record, op, retry_in, now, inbox),
+        // The lock was busy for the previous operation, so this request will probably have to wait too.
+        (Op::Acquire(op), Outcome::Busy { retry_in, .. }) => queue_waiter(record, op, retry_in, now, inbox),
         _ => None,
     }
 }
 
-/// Does what the rule does for a holder that keeps its fence. `None` for any other request.
+/// Renews a holder, as the rule would. `None` if the request is no holder, or if it brings a later fence, which the rule has to store.
 fn renew(record: &mut Record, op: &Renew, now: Micros) -> Option<Outcome> {
     let holder = record.holders.iter_mut().find(|entry| entry.id == op.id)?;
     if op.fence > holder.fence {
@@ -88,14 +94,17 @@ fn renew(record: &mut Record, op: &Renew, now: Micros) -> Option<Outcome> {
     Some(Outcome::Held { fence: holder.fence, until: holder.until, waiting: record.queue.len() as u32 })
 }
 
-/// Does what the rule does for a waiter without an owner, if there is a queue. `None` for any other request.
+/// Adds a waiter to the queue or refreshes its entry, as the rule would. `None` if the request needs the rule itself.
 ///
-/// The lock has just been busy for another request. So the holder has been notified of waiters, and nothing expires sooner than
-/// `retry_in`.
-fn wait(record: &mut Record, op: &Acquire, retry_in: Duration, now: Micros, inbox: &Inbox) -> Option<Outcome> {
-    let is_plain_waiter = op.owner.is_none() && !op.queue_ttl.is_zero();
+/// The lock has just been busy for another request, with the answer `retry_in`. So the holder knows already that there are waiters,
+/// and nothing expires sooner than `retry_in`.
+fn queue_waiter(record: &mut Record, op: &Acquire, retry_in: Duration, now: Micros, inbox: &Inbox) -> Option<Outcome> {
+    // A request with an owner may overtake the queue, and one with a `queue_ttl` of zero does not wait.
+    let waits_in_order = op.owner.is_none() && !op.queue_ttl.is_zero();
+    // The rule refuses a request that disagrees about the lock's number of permits.
     let has_same_limit = record.limit == op.permits.limit();
-    if !is_plain_waiter || !has_same_limit || record.queue.is_empty() {
+    // Without a queue to wait behind, the request might fit.
+    if !waits_in_order || !has_same_limit || record.queue.is_empty() {
         return None;
     }
     let new = Entry {
@@ -108,10 +117,11 @@ fn wait(record: &mut Record, op: &Acquire, retry_in: Duration, now: Micros, inbo
         inbox: inbox.clone(),
         meta: op.meta.clone(),
     };
+    // A waiter's index in the queue is the number of waiters ahead of it.
     let ahead = match record.queue.iter().position(|waiter| waiter.id == op.id) {
         Some(index) => {
             let old = &mut record.queue[index];
-            // With other permits or another owner, the request might fit.
+            // The request waits already. If it has changed its permits or dropped its owner since, it might fit now.
             if old.permits != new.permits || old.owner.is_some() {
                 return None;
             }
@@ -119,6 +129,7 @@ fn wait(record: &mut Record, op: &Acquire, retry_in: Duration, now: Micros, inbo
             index
         }
         None => {
+            // The request is not in the queue. It joins at the end, except in these cases, which the rule has to answer.
             let is_holder = record.holders.iter().any(|holder| holder.id == op.id);
             let is_released = record.tombstones.iter().any(|tombstone| tombstone.id == op.id);
             let is_full = record.holders.len() + record.queue.len() >= Record::MAX_REQUESTS;
@@ -129,6 +140,7 @@ fn wait(record: &mut Record, op: &Acquire, retry_in: Duration, now: Micros, inbo
             record.queue.len() - 1
         }
     };
+    // As in the rule, the latest request says for how long the record remembers its fence once the lock is free.
     record.retention = micros(op.retention);
     Some(Outcome::Busy { ahead: ahead as u32, retry_in: retry_in.min(op.queue_ttl) })
 }
@@ -147,7 +159,8 @@ fn count_clients(record: &Record, now: Micros, inbox: &Inbox) -> usize {
     others.len() + 1
 }
 
-/// Refuses a new request that would make the renewals of the others too slow.
+/// Refuses a new request if the lock has as many entries as [`MOST_WORK`] allows for so many `clients`. With more entries, the
+/// renewals would become too slow.
 fn check_room(key: &Key, record: &Record, op: &Op, clients: usize, now: Micros) -> Result<()> {
     let most = MOST_WORK / clients;
     // With few clients, the rule's own limit comes first.

@@ -27,21 +27,23 @@ pub(super) struct Clock {
 }
 
 impl Clock {
-    /// The clock of that file. The first process since the machine was started sets it.
+    /// The clock of that file. The first process since the machine was started writes the clock's offset into the file.
     pub(super) fn of(file: &File) -> Result<Self> {
         let env = Env::system();
         let name = env.clock_name().map_err(|error| {
             let message = format!("the clock of a SQLite file needs /proc, which cannot be read: {error}. Mount it");
             Error::with_source(ErrorKind::Unsupported, message, error)
         })?;
-        // With this `zero`, `now` is not ahead of the wall clock until `follow` has read the true one.
+        // `i64::MIN` is a placeholder until the row is loaded. It keeps `now` from being ahead of the wall clock, which `add_row` needs.
         let clock = Self { env, name, zero: Cell::new(i64::MIN) };
-        file.run(|connection| clock.follow(connection, file.format))?;
+        file.run_with_retries(|connection| clock.load_or_add_row(connection, file.format))?;
         Ok(clock)
     }
 
-    /// Reads the clock's row, and adds it if it is missing. A restore may have changed or removed it since the last call.
-    pub(super) fn follow(&self, connection: &Connection, format: Format) -> rusqlite::Result<()> {
+    /// Sets `zero` from this clock's row in the file, and adds that row if it is missing. Each batch of operations calls this again,
+    /// because a restore from a backup may have changed or removed the row.
+    pub(super) fn load_or_add_row(&self, connection: &Connection, format: Format) -> rusqlite::Result<()> {
+        // This is the SQL expression for a row's name, whose columns depend on the file's format.
         let name_of_row = format.clock_name().of_row;
         let mut find = connection.prepare_cached(&format!("SELECT zero FROM clock WHERE {name_of_row} = ?1"))?;
         loop {
@@ -50,15 +52,17 @@ impl Clock {
                 self.zero.set(zero);
                 return Ok(());
             }
-            // Another process may add the row first, so it is read again.
+            // Another process may add the row before us, with its own `zero`. So the loop reads the row again.
             self.add_row(connection, format)?;
         }
     }
 
-    /// Lets this clock begin at the present time, or at the latest time that any clock of the file has seen, if that is later.
+    /// Adds this clock's row, unless it exists. The clock begins at the present time, or at the latest time that any clock of the file
+    /// has `seen`, if that is later.
     fn add_row(&self, connection: &Connection, format: Format) -> rusqlite::Result<()> {
         let name_values = format.clock_name().values;
-        // The columns are the name, `zero` and `seen`.
+        // The columns are the name (?1), `zero` and `seen`. `zero` is the time at which the clock begins, minus the time since the
+        // machine was started (?3). `seen` is the present time (?2).
         let insert = format!(
             "INSERT OR IGNORE INTO clock SELECT {name_values}, max(?2, ifnull(max(seen), 0)) - ?3, ?2 FROM clock"
         );

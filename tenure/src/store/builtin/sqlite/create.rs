@@ -1,4 +1,5 @@
 //! Creates a file and its folders, with the right owner and mode.
+//! While a file is in use, SQLite keeps two more beside it: its log, and its *shared memory*, which the processes lock.
 
 use std::ffi::OsStr;
 use std::fs::{DirBuilder, File, OpenOptions, Permissions};
@@ -11,7 +12,7 @@ use std::path::Path;
 use rustix::fs::{FlockOperation, Mode, OFlags, fcntl_lock, fstat, mkdirat, open, openat};
 use rustix::io::Errno;
 
-use super::place::{Beside, GROUP_READS_AND_WRITES, removed_in_use};
+use super::place::{GROUP_READS_AND_WRITES, SideFiles, removed_in_use};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::process::PerProcess;
 use crate::base::sync::Mutex;
@@ -32,7 +33,7 @@ pub fn create(path: &Path) -> Result<()> {
     // When a process closes any handle of a file, POSIX ends all locks that the process has on that file, also those of SQLite.
     // So this opens only a file that is new, and other threads wait until it is closed again.
     static ONE_AT_A_TIME: PerProcess<Mutex<()>> = PerProcess::new();
-    let _only = ONE_AT_A_TIME.get().lock();
+    let _guard = ONE_AT_A_TIME.get().lock();
 
     if was_removed_in_use(path) {
         return Err(removed_in_use(path));
@@ -44,24 +45,27 @@ pub fn create(path: &Path) -> Result<()> {
     };
     let folder_is_shared =
         folder_of(path).metadata().is_ok_and(|folder| folder.mode() & SHARED_FOLDER == SHARED_FOLDER);
+    // `new_file` has asked for the group's bits, so only the umask can have removed them.
     let umask_admits_group =
         || file.metadata().is_ok_and(|file| file.mode() & GROUP_READS_AND_WRITES == GROUP_READS_AND_WRITES);
-    // The group may read and write, or neither: somebody who can only read could not lock anything, but could send false
-    // notifications.
+    // The group gets both rights or none. A user who can only read the file could not lock anything, but could use the request ids in
+    // it to send false notifications.
     let mode = if folder_is_shared || umask_admits_group() { 0o660 } else { 0o600 };
-    // Some file systems have no modes.
+    // An error is ignored, because some file systems have no modes.
     let _ = file.set_permissions(Permissions::from_mode(mode));
     Ok(())
 }
 
 /// Whether the file is missing while another process has locks on its shared memory.
 fn was_removed_in_use(path: &Path) -> bool {
-    let shared_memory = Beside::of(path).shared_memory;
-    // The shared memory is looked for first, because another process may create the file and then its shared memory just now.
+    let shared_memory = SideFiles::of(path).shared_memory;
+    // The order of these two checks matters. Another process may be creating the file and then its shared memory just now. If we looked
+    // for the file first, we could miss it and still find the shared memory.
     let has_only_shared_memory = shared_memory.is_file() && matches!(path.try_exists(), Ok(false));
     if !has_only_shared_memory {
         return false;
     }
+    // The shared memory may only be left over. To learn whether a process still uses it, we try to lock it.
     let Ok(handle) = OpenOptions::new().write(true).open(shared_memory) else { return false };
     let locked = fcntl_lock(&handle, FlockOperation::NonBlockingLockExclusive);
     // POSIX allows either error if another process has a lock.
@@ -86,14 +90,14 @@ fn why_not_created(path: &Path, error: io::Error) -> Error {
     Error::with_source(kind, message, error)
 }
 
-/// Creates the file. It fails if something has that path already.
+/// Creates the file. It fails if something has that path already. If root creates it in another user's folder, that user gets it.
 fn new_file(path: &Path) -> io::Result<File> {
     let Some(InUserFolder { folder, name, owner }) = InUserFolder::of(path) else {
         return OpenOptions::new().write(true).create_new(true).mode(0o660).open(path);
     };
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
     let file = openat(folder, name, flags, Mode::from_raw_mode(0o660))?;
-    // SQLite gives the log and the shared memory to the owner of the file.
+    // This is enough for the log and the shared memory too, because SQLite gives them to the owner of the file.
     give_to(&file, owner);
     Ok(File::from(file))
 }
@@ -125,12 +129,13 @@ fn new_folders(path: &Path) -> io::Result<()> {
     }
 }
 
+/// Creates one folder that only its owner can use. If root creates it in another user's folder, that user gets it.
 fn new_folder(path: &Path) -> io::Result<()> {
     let Some(InUserFolder { folder: above, name, owner }) = InUserFolder::of(path) else {
         return DirBuilder::new().mode(0o700).create(path);
     };
     mkdirat(&above, name, Mode::RWXU)?;
-    // The user may have replaced the new folder with a link, so this follows none.
+    // The user may have replaced the new folder with a link, to make root give away its target. So this follows no link.
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     if let Ok(folder) = openat(&above, name, flags, Mode::empty()) {
         give_to(&folder, owner);
@@ -149,7 +154,8 @@ fn folder_of(path: &Path) -> &Path {
 
 /// A path that root is about to create in the folder of another user. A file or folder of root would keep that user out.
 struct InUserFolder<'a> {
-    /// The folder is open, because its owner could let the path lead elsewhere at any moment, and so get a file in a folder of root.
+    /// We keep the folder open, and do not use its path again. Its owner could redirect that path at any moment, and so get a file of
+    /// their own in a folder of root.
     folder: OwnedFd,
     /// The last part of the path.
     name: &'a OsStr,

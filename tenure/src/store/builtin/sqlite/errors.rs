@@ -7,7 +7,7 @@ use rusqlite::ErrorCode;
 use super::place::why_denied;
 use crate::base::error::{Cause, Error, ErrorKind};
 
-/// SQLite returns `PROTOCOL` when very many processes open the file at once.
+/// Whether another process has the file locked. SQLite reports `FileLockingProtocolFailed` if very many processes open it at once.
 pub(super) fn is_busy(error: &rusqlite::Error) -> bool {
     use ErrorCode::{DatabaseBusy, DatabaseLocked, FileLockingProtocolFailed};
     matches!(error.sqlite_error_code(), Some(DatabaseBusy | DatabaseLocked | FileLockingProtocolFailed))
@@ -17,7 +17,7 @@ pub(super) fn missing(path: &Path) -> Error {
     Error::new(ErrorKind::Missing, format!("there is no store yet at {}", path.display()))
 }
 
-/// Explains an error of SQLite.
+/// Turns an error of SQLite on the file at `path` into one of tenure, with advice.
 #[cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports it"))]
 pub fn explain(path: &Path, error: rusqlite::Error) -> Error {
     use ErrorCode::{CannotOpen, DatabaseCorrupt, DiskFull, NotADatabase, PermissionDenied, ReadOnly, SystemIoFailure};
@@ -38,11 +38,12 @@ pub fn explain(path: &Path, error: rusqlite::Error) -> Error {
         Some(DatabaseCorrupt) => {
             (ErrorKind::Corrupt, "is damaged. It was left alone. Stop all processes that use it, and move it away")
         }
+        // We take any other error for a table or a column that is missing or was changed.
         _ => {
             (ErrorKind::Corrupt, "has lost some of its contents. If it has locks, `tenure migrate` repairs its tables")
         }
     };
-    // SQLite has no code for a missing table.
+    // SQLite has no code for a missing table, so only its message shows one.
     let cause = if error.to_string().starts_with("no such table") { Cause::NeedsMigration } else { Cause::Other };
     Error::with_source(kind, format!("{} {problem}: {error}", path.display()), error).because(cause)
 }

@@ -2,6 +2,9 @@
 //!
 //! Many processes may open a new file at the same moment. So each step checks what is there, takes the write lock if something is
 //! missing, and checks again.
+//!
+//! The *log* is SQLite's write-ahead log, a second file that takes each write first. A *checkpoint* copies the log into the file, and
+//! can then cut the log to length zero. The tables have two *formats*: the first one is that of older versions of tenure.
 
 use std::cell::Cell;
 use std::path::{Path, PathBuf};
@@ -13,14 +16,14 @@ use super::create::{create, create_folders};
 use super::errors::{explain, is_busy, missing};
 use super::fork::OpenFile;
 use super::format::{APPLICATION_ID, Format, SCHEMA};
-use super::place::{Files, check_only_path, missing_beside, removed_in_use};
+use super::place::{Files, missing_side_file, refuse_second_path, removed_in_use};
 use super::url::{Create, Options};
 use crate::base::backoff::Backoff;
 use crate::base::env::Env;
 use crate::base::error::{Error, ErrorKind, Result};
 
-/// How often a process tries to get the file while another one has it. Holders are urgent, so they come first. A crowd of waiters is
-/// patient, so it leaves the processor to the process that has the file.
+/// How often a process tries to get the file while another one has it. Holders are urgent, so they come first. Waiters are patient,
+/// because there may be many, and they should leave the processor to the process that has the file.
 #[derive(Clone, Copy)]
 pub(super) enum Urgency {
     Urgent,
@@ -56,11 +59,12 @@ pub(super) struct File {
     files: Files,
     /// The length at which the write-ahead log is cut.
     log_limit: Cell<u64>,
-    _open: OpenFile,
+    /// While this lives, the child of a fork is refused the file.
+    _fork_guard: OpenFile,
 }
 
 impl File {
-    /// Opens the file, which is created if the options allow it.
+    /// Opens the file, which is created if the options allow it. A file in the first format is migrated if nobody else has it open.
     pub(super) fn open(options: &Options) -> Result<Self> {
         let path = &options.path;
         match options.create {
@@ -72,10 +76,11 @@ impl File {
                 create(path)?;
             }
         }
-        let open = OpenFile::new(path)?;
-        check_only_path(path)?;
-        check_log(options)?;
-        let file = Self::connect(options, open.clone())?;
+        // This fails if the file was open before a fork of this process. Otherwise it marks the file as open, for later forks.
+        let fork_guard = OpenFile::new(path)?;
+        refuse_second_path(path)?;
+        refuse_removed_log(options)?;
+        let file = Self::connect(options, fork_guard.clone())?;
         if file.format == Format::Second {
             return Ok(file);
         }
@@ -85,12 +90,14 @@ impl File {
         if let Err(error) = migrated {
             tracing::debug!(path = %path.display(), %error, "the file keeps its first format for now");
         }
-        Self::connect(options, open)
+        Self::connect(options, fork_guard)
     }
 
-    fn connect(options: &Options, open: OpenFile) -> Result<Self> {
+    /// Opens a connection to the file, and creates the tables if the file is empty.
+    fn connect(options: &Options, fork_guard: OpenFile) -> Result<Self> {
         let mut file = Self {
             connection: new_connection(&options.path).map_err(|error| explain(&options.path, error))?,
+            // This is a placeholder, as is `files`. Both are set below, once the connection has read the file.
             format: Format::Second,
             path: options.path.clone(),
             busy_timeout: options.busy_timeout,
@@ -98,17 +105,18 @@ impl File {
             env: Env::system(),
             files: Files::default(),
             log_limit: Cell::new(LOG_LIMIT_AT_OPEN),
-            _open: open,
+            _fork_guard: fork_guard,
         };
-        // The format and the files above are placeholders, until the connection has read the file.
         file.format = file.set_up(options)?;
-        file.files = Files::opened(&file.path);
+        // This gives SQLite's side files to the file's group, and notes which files are open, so that we notice if one is replaced.
+        file.files = Files::share_and_remember(&file.path);
         file.checkpoint();
         Ok(file)
     }
 
     /// Gives an empty file its tables, and gives the connection its settings. Returns the file's format.
     fn set_up(&self, options: &Options) -> Result<Format> {
+        // An empty file has no format yet.
         let format = match self.read_format()? {
             Some(format) => format,
             None if options.create == Create::Nothing => return Err(missing(&self.path)),
@@ -117,15 +125,16 @@ impl File {
                 self.create_tables()?
             }
         };
-        // `checkpoint` replaces SQLite's automatic checkpoints.
-        self.run(|connection| connection.execute_batch("PRAGMA wal_autocheckpoint = 0"))?;
+        // This switches SQLite's automatic checkpoints off, because our method `checkpoint` does their work.
+        self.run_with_retries(|connection| connection.execute_batch("PRAGMA wal_autocheckpoint = 0"))?;
         self.sync_as_configured()?;
         Ok(format)
     }
 
+    /// Switches the file to a write-ahead log. SQLite answers with the mode that the file has afterwards.
     fn use_write_ahead_log(&self) -> Result<()> {
-        let new_mode: String =
-            self.run(|connection| connection.query_row("PRAGMA journal_mode = WAL", [], |row| row.get(0)))?;
+        let new_mode: String = self
+            .run_with_retries(|connection| connection.query_row("PRAGMA journal_mode = WAL", [], |row| row.get(0)))?;
         if new_mode != "wal" {
             let message = format!(
                 "the file system of {} has no shared memory, which SQLite needs for several processes. Use a local disk",
@@ -150,7 +159,7 @@ impl File {
 
     /// From now on, a commit waits for the disk.
     fn sync_each_commit(&self) -> Result<()> {
-        self.run(|connection| connection.execute_batch("PRAGMA synchronous = FULL"))
+        self.run_with_retries(|connection| connection.execute_batch("PRAGMA synchronous = FULL"))
     }
 
     /// From now on, a commit waits for the disk only if the option `synchronous` says so.
@@ -158,7 +167,7 @@ impl File {
         if self.is_durable {
             self.sync_each_commit()
         } else {
-            self.run(|connection| connection.execute_batch("PRAGMA synchronous = NORMAL"))
+            self.run_with_retries(|connection| connection.execute_batch("PRAGMA synchronous = NORMAL"))
         }
     }
 
@@ -179,7 +188,7 @@ impl File {
         Ok(value)
     }
 
-    /// `None` if the file is empty.
+    /// Reads the format from the two numbers that SQLite keeps for us in the file's header. `None` if the file is empty.
     ///
     /// # Errors
     ///
@@ -187,8 +196,9 @@ impl File {
     fn read_format(&self) -> Result<Option<Format>> {
         let sql = "SELECT application_id, user_version, (SELECT count(*) FROM sqlite_schema)
                    FROM pragma_application_id, pragma_user_version";
-        let (application, version, tables): (i64, i64, i64) =
-            self.run(|connection| connection.query_row(sql, [], |row| Ok((row.get(0)?, row.get(1)?, row.get(2)?))))?;
+        let (application, version, tables): (i64, i64, i64) = self.run_with_retries(|connection| {
+            connection.query_row(sql, [], |row| Ok((row.get(0)?, row.get(1)?, row.get(2)?)))
+        })?;
         let problem = match (application, version) {
             (APPLICATION_ID, 1) => return Ok(Some(Format::First)),
             (APPLICATION_ID, 2) => return Ok(Some(Format::Second)),
@@ -204,38 +214,43 @@ impl File {
     }
 
     /// Runs a statement. While others keep the file locked, it tries again.
-    pub(super) fn run<'a, T>(&'a self, mut statement: impl FnMut(&'a Connection) -> rusqlite::Result<T>) -> Result<T> {
+    pub(super) fn run_with_retries<'a, T>(
+        &'a self,
+        mut statement: impl FnMut(&'a Connection) -> rusqlite::Result<T>,
+    ) -> Result<T> {
         retry(&self.env, self.busy_timeout, || Urgency::Urgent, || statement(&self.connection))
             .map_err(|error| self.explain(error))
     }
 
-    /// Begins a transaction that writes. It waits for those of other processes, and asks for its `urgency` after each pause.
+    /// Begins a transaction that writes. It waits for those of other processes, and calls `urgency` after each pause to learn how soon
+    /// to try again.
     pub(super) fn begin_write(&self, urgency: impl FnMut() -> Urgency) -> Result<Transaction<'_>> {
         let begin = || Transaction::new_unchecked(&self.connection, TransactionBehavior::Immediate);
         let tx = retry(&self.env, self.busy_timeout, urgency, begin).map_err(|error| self.explain(error))?;
         // Somebody may have removed the file during the wait.
-        self.check_in_place()?;
+        self.check_not_replaced()?;
         Ok(tx)
     }
 
     /// Checks that the paths still lead to the files that are open here.
-    pub(super) fn check_in_place(&self) -> Result<()> {
-        self.files.check(self.env.wall())
+    pub(super) fn check_not_replaced(&self) -> Result<()> {
+        self.files.check_and_touch(self.env.wall())
     }
 
-    /// Moves a long log to the file, and cuts it.
+    /// Copies the log into the file and cuts it, if it has reached `log_limit`. An error is only logged.
     ///
     /// SQLite's automatic checkpoints never finish while many processes keep writing. So the log would grow without bound.
     pub(super) fn checkpoint(&self) {
         if self.files.log_length() < self.log_limit.get() {
             return;
         }
+        // Only for this checkpoint, SQLite itself waits up to 100 ms for other processes.
         let cut = "PRAGMA busy_timeout = 100; PRAGMA wal_checkpoint(TRUNCATE); PRAGMA busy_timeout = 0";
         let done = self.connection.execute_batch(cut);
         // The log cannot be cut while somebody reads old data. Then the next attempt is made when the log has grown further.
-        let left = self.files.log_length();
-        self.log_limit.set(left + LOG_GROWS_BY);
-        tracing::debug!(path = %self.path.display(), left, ?done, "checkpoint");
+        let length_left = self.files.log_length();
+        self.log_limit.set(length_left + LOG_GROWS_BY);
+        tracing::debug!(path = %self.path.display(), left = length_left, ?done, "checkpoint");
     }
 
     /// Explains the error of a statement. Its transaction is rolled back.
@@ -260,9 +275,10 @@ impl File {
 fn new_connection(path: &Path) -> rusqlite::Result<Connection> {
     let connection =
         Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX)?;
-    // SQLite's own waits are too long for a lock, and do not cover each step. See `retry`.
+    // We switch SQLite's own waiting off, and use `retry`. SQLite pauses too long for a lock, and does not wait at each step.
     connection.busy_timeout(Duration::ZERO)?;
-    // A user who may only read is refused. Even a read would create a log of that user, which would keep the file's owner out.
+    // SQLite falls back to reading only if this user may not write. We refuse that, because even a read would create a log that belongs
+    // to this user, which would keep the file's owner out. "main" is SQLite's name for the opened database.
     if connection.is_readonly("main")? {
         let read_only = rusqlite::ffi::Error::new(rusqlite::ffi::SQLITE_READONLY);
         return Err(rusqlite::Error::SqliteFailure(read_only, None));
@@ -272,7 +288,7 @@ fn new_connection(path: &Path) -> rusqlite::Result<Connection> {
     Ok(connection)
 }
 
-/// A connection that keeps all others out of a store's file. It is busy, and creates no log, if anybody else has the file open.
+/// A connection that keeps all others out of a store's file. If anybody else has the file open, this fails as busy and creates no log.
 fn connect_alone(path: &Path) -> rusqlite::Result<Connection> {
     let connection = new_connection(path)?;
     // SQLite takes the lock at the first read, here that of `user_version`.
@@ -281,28 +297,31 @@ fn connect_alone(path: &Path) -> rusqlite::Result<Connection> {
 }
 
 /// Refuses a file whose log was removed while others use it. SQLite would begin a second log, in which their locks are free.
-fn check_log(options: &Options) -> Result<()> {
+fn refuse_removed_log(options: &Options) -> Result<()> {
     let path = &options.path;
     let check = || {
+        // An empty file has never had a log. The side files are the log and SQLite's shared memory.
         let is_new = path.metadata().is_ok_and(|file| file.len() == 0);
-        if is_new || missing_beside(path).is_none() {
+        if is_new || missing_side_file(path).is_none() {
             return Ok(());
         }
-        // A file may lack its log if nobody has it open. Only then does this connection succeed.
+        // A side file is missing. That is fine if nobody has the file open, and only then does this connection succeed.
         connect_alone(path).map(drop)
     };
     // The log is also missing for a moment while another process opens or closes the file. So a busy file is checked again.
     let checked = retry(&Env::system(), options.busy_timeout, || Urgency::Patient, check);
     let Err(error) = checked else { return Ok(()) };
+    // The file has stayed in use without its side file, so somebody has removed that.
     if is_busy(&error)
-        && let Some(missing_file) = missing_beside(path)
+        && let Some(missing_file) = missing_side_file(path)
     {
         return Err(removed_in_use(&missing_file));
     }
     Err(explain(path, error))
 }
 
-/// Repeats an attempt while others keep the file locked, for at most `limit`. It asks for the `urgency` after each pause.
+/// Repeats an attempt while others keep the file locked, for at most `limit`. The thread sleeps between attempts. The pauses grow, up
+/// to a length that depends on `urgency`, which is called after each of them.
 fn retry<T>(
     env: &Env,
     limit: Duration,
@@ -311,6 +330,7 @@ fn retry<T>(
 ) -> rusqlite::Result<T> {
     let begun = env.now();
     let deadline = begun + limit;
+    // The backoff needs no upper bound of its own, because `longest_pause` limits each pause below.
     let mut backoff = Backoff::new(Duration::from_micros(50), Duration::MAX);
     let mut pause = backoff.next_delay();
     loop {

@@ -12,7 +12,7 @@ use super::place::{Identity, identity_at};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::process::PerProcess;
 
-/// Marks a file as open in this process. It has to outlive the connection.
+/// Marks a file as open in this process. It has to outlive the connection. The identity is `None` if the path led to no file.
 #[derive(Clone, Debug)]
 pub struct OpenFile(Arc<Option<Identity>>);
 
@@ -23,12 +23,15 @@ pub struct OpenFile(Arc<Option<Identity>>);
 type OpenFiles = Mutex<Vec<Weak<Option<Identity>>>>;
 
 impl OpenFile {
+    /// Notes that this process has the file open, for as long as the returned value lives. A child of a later fork sees that note.
+    ///
     /// # Errors
     ///
     /// [`ErrorKind::Unsupported`] if the file was open before a fork.
     pub fn new(path: &Path) -> Result<Self> {
         static OPEN: PerProcess<OpenFiles> = PerProcess::new();
         let this = Self(Arc::new(identity_at(path)));
+        // After a fork, `inherited` gives the list of each ancestor, as it was at that fork.
         let may_be_inherited = OPEN.inherited().any(|of_ancestor| this.may_be_among(of_ancestor));
         if may_be_inherited {
             let fix = "Open it only after the fork, or let the child call exec";
@@ -37,11 +40,13 @@ impl OpenFile {
             return Err(Error::new(ErrorKind::Unsupported, message));
         }
         let mut files = OPEN.get().lock().unwrap_or_else(PoisonError::into_inner);
+        // Forget the files that have been closed since.
         files.retain(|file| file.strong_count() > 0);
         files.push(Arc::downgrade(&this.0));
         Ok(this)
     }
 
+    /// Whether an ancestor may have had this file open at the fork.
     fn may_be_among(&self, of_ancestor: &OpenFiles) -> bool {
         match of_ancestor.try_lock() {
             Ok(files) => files.iter().filter_map(Weak::upgrade).any(|file| file == self.0),

@@ -36,8 +36,9 @@ fn decode_entry(stored: FirstEntry) -> Entry {
 
 pub(super) fn encode(record: Record) -> Vec<u8> {
     let Record { fence, limit, retention, expires, holders, queue, tombstones } = record;
+    // The first format numbers the waiters. `encode_entries` counts from 1, so the last number is the length of the queue.
     let last_place = queue.len() as i64;
-    // This field promises that nothing expires before it. Zero is always true.
+    // Readers of this format assume that nothing expires before `next_expiry`. With zero, that is always true.
     let next_expiry = 0;
     let holders = encode_entries(holders);
     let queue = encode_entries(queue);
@@ -57,7 +58,7 @@ fn encode_entries(entries: Vec<Entry>) -> Vec<FirstEntry> {
     stored
 }
 
-/// Moves everything into the new tables that `schema` creates, in one transaction.
+/// Moves everything into the new tables that `schema` creates, and encodes the records anew, all in one transaction.
 pub(super) fn migrate(connection: &mut Connection, schema: &str) -> rusqlite::Result<()> {
     let tx = connection.transaction()?;
     tx.execute_batch(&format!(
@@ -65,7 +66,7 @@ pub(super) fn migrate(connection: &mut Connection, schema: &str) -> rusqlite::Re
          INSERT INTO clock SELECT {CLOCK_NAME_OF_ROW}, zero, seen FROM first_clock;
          INSERT INTO record SELECT name, value, expires FROM first_record;"
     ))?;
-    // The records were copied in their old encoding.
+    // The records were copied in their old encoding, so each is now rewritten.
     for row in tx.prepare("SELECT name, value FROM first_record")?.query_map([], |row| row.try_into())? {
         let (name, value): (String, Vec<u8>) = row?;
         // A damaged record stays as it is.

@@ -8,6 +8,8 @@
 //!
 //! SQLite blocks, so all tasks send their operations to this thread. `batch.rs` applies them to a record, `clock.rs`
 //! has the time, `format.rs` has the tables, `create.rs` creates the file, and `place.rs` checks that it stays at its path.
+//!
+//! A store's *inbox* is the name under which other processes send it notifications. Its *hub* passes them on to the waiting tasks.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -129,7 +131,7 @@ impl Sqlite {
     /// # }
     /// ```
     pub fn open(path: impl AsRef<Path>) -> Result<Self> {
-        Self::with(&Options::new(path.as_ref())?)
+        Self::open_with(&Options::new(path.as_ref())?)
     }
 
     /// The store at a URL, `sqlite:path?option=value`.
@@ -145,22 +147,25 @@ impl Sqlite {
     pub async fn connect(url: &str) -> Result<Self> {
         let options = Options::parse(url)?;
         let path = options.path.clone();
+        // Opening the file blocks, so the file's own thread does it. This finds or starts that thread.
         let thread = unblock(move || FileThread::of(&path)).await?;
         let path = options.path.clone();
         let (reply_to, opened) = oneshot::channel();
         thread.send(move || {
-            // It fails if the caller has given up.
-            let _ = reply_to.send(Self::with(&options));
+            // Sending fails only if the caller has given up.
+            let _ = reply_to.send(Self::open_with(&options));
         });
+        // The channel closes without an answer only if opening has panicked.
         opened.await.map_err(|_| panicked(&path))?
     }
 
-    /// Opens the file. This blocks.
-    fn with(options: &Options) -> Result<Self> {
+    /// Opens the file, and starts to receive notifications. This blocks.
+    fn open_with(options: &Options) -> Result<Self> {
         let file = File::open(options)?;
         let format = file.format;
         let clock = Clock::of(&file)?;
         let hub = Hub::new();
+        // The store also works without a receiver, which only Linux has. Its waiters then ask from time to time.
         let receiver = Receiver::new(hub.clone()).ok();
         let inbox = match &receiver {
             Some(receiver) => receiver.name.clone(),
@@ -169,6 +174,7 @@ impl Sqlite {
         };
         let (requests, arrived) = mpsc::channel();
         let worker = Arc::new(Mutex::new(Worker { file, clock, hub: hub.clone(), inbox, requests: arrived }));
+        // This remembers the present process, so that the store can refuse to work in the child of a fork.
         let process = Process::default();
         let thread = FileThread::of(&options.path)?;
         Ok(Self(Arc::new(Inner {
@@ -187,8 +193,8 @@ impl Sqlite {
     /// Runs `work` on the file's thread, and waits for its result.
     async fn run<T: Send + 'static>(&self, work: impl FnOnce(&Worker) -> Result<T> + Send + 'static) -> Result<T> {
         let (reply_to, answer) = oneshot::channel();
-        self.start(move |worker| {
-            // It fails if the caller has given up.
+        self.send_to_worker(move |worker| {
+            // Sending fails only if the caller has given up.
             let _ = reply_to.send(work(worker));
         })?;
         self.receive(answer).await
@@ -201,7 +207,7 @@ impl Sqlite {
     }
 
     /// Sends `work` to the file's thread, and does not wait for it.
-    fn start(&self, work: impl FnOnce(&Worker) + Send + 'static) -> Result<()> {
+    fn send_to_worker(&self, work: impl FnOnce(&Worker) + Send + 'static) -> Result<()> {
         self.0.process.check()?;
         let worker = self.0.worker.clone();
         self.0.thread.send(move || work(&worker.lock()));
@@ -245,7 +251,7 @@ impl Store for Sqlite {
         let (reply_to, answer) = oneshot::channel();
         let _ = self.0.requests.send(Request { key: key.clone(), op: op.clone(), reply_to });
         // The worker takes all requests that have arrived by then.
-        self.start(Worker::apply)?;
+        self.send_to_worker(Worker::apply_pending)?;
         self.receive(answer).await
     }
 
@@ -255,7 +261,7 @@ impl Store for Sqlite {
 
     fn listen(&self, holders: Weak<dyn HoldListener>) -> bool {
         self.0.hub.listen(holders);
-        // Processes that need the first format do not notify holders.
+        // A file in the first format may be in use by older versions of tenure, which do not notify holders.
         self.0.receiver.is_some() && self.0.format == Format::Second
     }
 
@@ -274,7 +280,7 @@ impl Store for Sqlite {
     }
 
     async fn ping(&self) -> Result<()> {
-        self.run(|worker| worker.file.check_in_place()).await
+        self.run(|worker| worker.file.check_not_replaced()).await
     }
 
     fn note_store(&self) -> Option<&dyn NoteStore> {

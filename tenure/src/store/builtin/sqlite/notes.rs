@@ -48,7 +48,7 @@ impl NoteStore for Sqlite {
     }
 }
 
-/// The result of a query, or the default if there is no table yet.
+/// Runs a query on the file's thread. It returns the default value if the table of notes does not exist yet.
 async fn read<T: Default + Send + 'static>(
     store: &Sqlite,
     query: impl Fn(&Connection) -> rusqlite::Result<T> + Send + 'static,
@@ -59,8 +59,8 @@ async fn read<T: Default + Send + 'static>(
     };
     store
         .run(|worker| {
-            worker.file.check_in_place()?;
-            worker.file.run(read_if_has_table)
+            worker.file.check_not_replaced()?;
+            worker.file.run_with_retries(read_if_has_table)
         })
         .await
 }

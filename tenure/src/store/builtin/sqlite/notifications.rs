@@ -7,7 +7,7 @@
 //!
 //! Such a socket has no file and ends with its process, so there is nothing to clean up. Anybody on the machine can send to it.
 //! A notification is valid if it has the id of a request: 128 random bits that only the file has. Other systems than Linux have no
-//! such sockets. Without a socket the inbox has no name, and waiters ask from time to time.
+//! such sockets. A process's *inbox* is the name of its socket. Without a socket that name is empty, and waiters ask from time to time.
 
 use std::io::{self, Result};
 use std::os::unix::net::{SocketAddr, UnixDatagram};
@@ -53,6 +53,7 @@ impl Drop for Receiver {
     }
 }
 
+/// Passes the notifications in each datagram to the hub, which wakes the tasks that wait for them. It only ends with an error.
 async fn receive(socket: UnixDatagram, hub: Hub) -> Result<()> {
     let socket = tokio::net::UnixDatagram::from_std(socket)?;
     let mut datagram = Vec::with_capacity(MAX_DATAGRAM);
@@ -61,7 +62,7 @@ async fn receive(socket: UnixDatagram, hub: Hub) -> Result<()> {
         socket.recv_buf(&mut datagram).await?;
         let text = String::from_utf8_lossy(&datagram);
         for part in text.split(SEPARATOR) {
-            // The notification has arrived, so it needs no inbox any more.
+            // `parse` wants the inbox that the notification goes to. It has arrived already, so an empty one will do.
             if let Some(notification) = Notification::parse(part, Inbox::from("")) {
                 hub.deliver(&notification);
             }
@@ -69,8 +70,8 @@ async fn receive(socket: UnixDatagram, hub: Hub) -> Result<()> {
     }
 }
 
-/// Sends notifications to their inboxes. Those for one process go together, because the system keeps only ten datagrams until the
-/// process reads them.
+/// Sends notifications to their inboxes. Those for one inbox share datagrams, because the operating system queues only ten datagrams
+/// for a process that has not read them yet.
 pub(super) fn send(mut notifications: Vec<Notification>) {
     notifications.sort_by(|one, other| one.inbox.cmp(&other.inbox));
     for for_one_inbox in notifications.chunk_by(|one, other| one.inbox == other.inbox) {

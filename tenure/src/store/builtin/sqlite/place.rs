@@ -1,4 +1,5 @@
 //! The path of a file: refuses a file that has a second path, notices when it is removed, and explains missing rights.
+//! While a file is in use, SQLite keeps two *side files* beside it: its write-ahead *log*, and its *shared memory*.
 
 use std::fs::Metadata;
 use std::os::unix::fs::{MetadataExt, lchown};
@@ -14,12 +15,12 @@ use crate::base::error::{Error, ErrorKind, Result};
 pub(super) const GROUP_READS_AND_WRITES: u32 = 0o060;
 
 /// The two files that SQLite keeps beside a database.
-pub(super) struct Beside {
+pub(super) struct SideFiles {
     log: PathBuf,
     pub(super) shared_memory: PathBuf,
 }
 
-impl Beside {
+impl SideFiles {
     pub(super) fn of(path: &Path) -> Self {
         // SQLite follows symbolic links, and puts these files beside the file that it finds.
         let resolved = path.canonicalize().unwrap_or_else(|_| path.to_owned());
@@ -33,8 +34,8 @@ impl Beside {
 }
 
 /// The log or the shared memory, if it does not exist.
-pub(super) fn missing_beside(path: &Path) -> Option<PathBuf> {
-    let Beside { log, shared_memory } = Beside::of(path);
+pub(super) fn missing_side_file(path: &Path) -> Option<PathBuf> {
+    let SideFiles { log, shared_memory } = SideFiles::of(path);
     [log, shared_memory].into_iter().find(|file| !file.exists())
 }
 
@@ -47,9 +48,10 @@ pub(super) fn removed_in_use(path: &Path) -> Error {
     Error::new(ErrorKind::Unavailable, message)
 }
 
-/// Which file or folder keeps this user out, and what to do about it.
+/// Says which file or folder keeps this user out, and what to do about it. It looks at the file and its side files, then at their
+/// folder, and then at all folders on the way there.
 pub(super) fn why_denied(path: &Path) -> String {
-    let Beside { log, shared_memory } = Beside::of(path);
+    let SideFiles { log, shared_memory } = SideFiles::of(path);
     for file in [path, &log, &shared_memory] {
         if let Some(why) = why_lacks_access(file, Access::READ_OK | Access::WRITE_OK, "rw") {
             return why;
@@ -70,7 +72,8 @@ pub(super) fn why_denied(path: &Path) -> String {
     "the system refused to open it. Check that it is a file, and the limit of open files".to_owned()
 }
 
-/// `None` if this user has the `needed` access, or if the path cannot be looked at. `rights` are the letters for `chmod`.
+/// Says why this user lacks the `needed` access to `path`, and how to get it. `rights` are the letters for `chmod` in that advice.
+/// `None` if the user has the access, or if the path cannot be looked at.
 fn why_lacks_access(path: &Path, needed: Access, rights: &str) -> Option<String> {
     let found = path.metadata().ok()?;
     let Err(error) = access(path, needed) else { return None };
@@ -80,7 +83,7 @@ fn why_lacks_access(path: &Path, needed: Access, rights: &str) -> Option<String>
     let shown = path.display();
     let owner = found.uid();
     let group = found.gid();
-    // The higher bits are the type of the file.
+    // The mask keeps the permissions, and removes the bits for the type of the file.
     let mode = found.mode() & 0o7777;
     if owner == rustix::process::getuid().as_raw() {
         return Some(format!("{shown} has the mode {mode:o}. Run chmod u+{rights} on it"));
@@ -93,7 +96,7 @@ fn why_lacks_access(path: &Path, needed: Access, rights: &str) -> Option<String>
 
 /// Refuses a file that others may open by another path. SQLite keeps its log and its shared memory beside the path that it
 /// was given. So processes with different paths would grant the same lock twice.
-pub(super) fn check_only_path(path: &Path) -> Result<()> {
+pub(super) fn refuse_second_path(path: &Path) -> Result<()> {
     let reason = if path.metadata().is_ok_and(|file| file.nlink() > 1) {
         "it has several names (hard links), and locks taken by one are not seen by the others. Remove the other names"
     } else if is_mount_point(path) {
@@ -133,7 +136,7 @@ struct Opened {
 }
 
 /// The age, in seconds, at which a file in use gets a new time.
-const MAX_AGE: i64 = 10;
+const TOUCH_AFTER_SECONDS: i64 = 10;
 
 /// Tells a file from another one that has replaced it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -161,10 +164,12 @@ impl Opened {
 }
 
 impl Files {
-    /// Call it when SQLite has opened all of them.
-    pub(super) fn opened(path: &Path) -> Self {
-        let Beside { log, shared_memory } = Beside::of(path);
-        // SQLite gives these two the database's mode, but this user's own group. That would keep the rest of the database's group out.
+    /// Gives the side files to the database's group, and remembers which file each of the three paths leads to. Call it when SQLite has
+    /// opened all of them.
+    pub(super) fn share_and_remember(path: &Path) -> Self {
+        let SideFiles { log, shared_memory } = SideFiles::of(path);
+        // SQLite gives the side files the database's mode, but this user's own group. If the database is shared with its group, that
+        // would keep the other members out.
         if let Ok(database) = path.metadata()
             && database.mode() & GROUP_READS_AND_WRITES != 0
         {
@@ -183,16 +188,19 @@ impl Files {
     /// Checks that the paths still lead to the files that are open here. If they do not, other processes have created new files,
     /// and grant locks that are held here.
     ///
-    /// It also keeps their times recent. SQLite writes only to the log for hours, and a cleaner of old files would remove the other two.
-    pub(super) fn check(&self, wall: Micros) -> Result<()> {
+    /// This also sets the times of files that look old to now. SQLite may write only to the log for hours, and a program that cleans up
+    /// old files would then remove the other two. `wall` is the present time.
+    pub(super) fn check_and_touch(&self, wall: Micros) -> Result<()> {
         let now_in_seconds = (wall / 1_000_000) as i64;
         for opened in [&self.database, &self.log, &self.shared_memory] {
             let found = opened.path.metadata().ok();
-            let is_old = found.as_ref().is_some_and(|file| file.mtime() + MAX_AGE < now_in_seconds);
+            let is_old = found.as_ref().is_some_and(|file| file.mtime() + TOUCH_AFTER_SECONDS < now_in_seconds);
             if is_old {
                 touch(&opened.path);
             }
-            if found.as_ref().map(Identity::of) != opened.identity {
+            // This is `None` if the file has been removed.
+            let present_identity = found.as_ref().map(Identity::of);
+            if present_identity != opened.identity {
                 return Err(replaced_in_use(&opened.path));
             }
         }

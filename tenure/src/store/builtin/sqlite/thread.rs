@@ -39,6 +39,7 @@ impl FileThread {
             Error::with_source(ErrorKind::Unavailable, message, error)
         })?;
         let jobs = Arc::new(jobs);
+        // Forget the threads that no store uses any more.
         threads.retain(|_, other| other.strong_count() > 0);
         threads.insert(path.to_owned(), Arc::downgrade(&jobs));
         Ok(Self(jobs))
@@ -46,6 +47,7 @@ impl FileThread {
 
     /// Runs a job after all earlier ones.
     pub(super) fn send(&self, job: impl FnOnce() + Send + 'static) {
+        // The job logs to the caller's subscriber.
         let trace = Trace::detached();
         // The thread lives for as long as this sender.
         let _ = self.0.send(Box::new(move || trace.in_scope(job)));

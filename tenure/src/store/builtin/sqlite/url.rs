@@ -58,10 +58,12 @@ impl Options {
         }
         let Url { path, options: mut given, .. } = parse_url(url)?;
         let defaults = Self::new(&decode_path(path)?)?;
+        // If an option is given several times, the last one counts.
         given.keep_last();
         let busy_timeout = given.read("busy_timeout", "a time such as 500ms, up to 60s", parse_busy_timeout)?;
         let is_durable = given.choice("synchronous", &[("normal", false), ("full", true)])?;
         let create = given.read("create", "true or false, or all for the folders too", parse_create)?;
+        // This refuses any option that was not read above.
         given.finish()?;
         Ok(Self {
             path: defaults.path,
@@ -74,8 +76,9 @@ impl Options {
 
 /// The path in the text between `sqlite:` and the options.
 fn decode_path(written: &str) -> Result<PathBuf> {
-    // Messages omit the options, because the command may have added some.
+    // This URL is only for error messages. It has no options, because the `tenure` command may have added some that the user never wrote.
     let url = format!("sqlite:{}", short(written));
+    // After `//`, a URL has its host. That must be empty, so a third slash has to follow.
     let encoded = match written.strip_prefix("//") {
         Some(absolute) if absolute.starts_with('/') => absolute,
         Some(_) => return Err(invalid(format!("{url:?} names a host. Use sqlite:path or sqlite:///path"))),

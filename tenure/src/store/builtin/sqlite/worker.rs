@@ -1,4 +1,5 @@
-//! The operations on the records of a file.
+//! The operations on the records of a file. Here, a *request* is an operation that a task has sent to the file's thread. A *batch* is
+//! the requests that share one transaction.
 
 use std::sync::mpsc;
 
@@ -18,7 +19,9 @@ use crate::store::shared::{Hub, Snapshot};
 pub(super) struct Worker {
     pub(super) file: File,
     pub(super) clock: Clock,
+    /// Passes notifications to the tasks of this store.
     pub(super) hub: Hub,
+    /// The address at which this store receives notifications.
     pub(super) inbox: Inbox,
     pub(super) requests: mpsc::Receiver<Request>,
 }
@@ -34,44 +37,49 @@ pub(super) struct Request {
 const MAX_BATCH: usize = 256;
 
 impl Worker {
-    /// Carries out all requests that have arrived, in one transaction: it costs much more than an operation in it.
-    pub(super) fn apply(&self) {
-        // The call for an earlier request may have taken all of them.
+    /// Carries out the requests that have arrived, and sends their replies. They share one transaction, because a transaction costs
+    /// much more than an operation in it.
+    pub(super) fn apply_pending(&self) {
+        // This is called once for each request. An earlier call may have taken ours into its batch, and left none.
         let Ok(first) = self.requests.try_recv() else { return };
         let mut requests = vec![first];
-        // More requests may arrive while it waits for other processes, and they may make the wait urgent.
-        let begun = self.file.begin_write(|| {
-            self.gather(&mut requests);
+        // `begin_write` calls this closure after each pause while it waits for other processes. Requests that arrive meanwhile join the
+        // batch, and may make the wait urgent.
+        let transaction = self.file.begin_write(|| {
+            self.add_arrived_requests(&mut requests);
             urgency_of(&requests)
         });
-        self.gather(&mut requests);
+        self.add_arrived_requests(&mut requests);
         // A request is left out if its caller has given up.
         requests.retain(|request| !request.reply_to.is_closed());
         // The sort is stable, so the operations on one lock keep their order.
         requests.sort_by(|one, other| one.key.cmp(&other.key));
-        let replies = match begun.and_then(|tx| self.carry_out(tx, &requests)) {
+        let replies = match transaction.and_then(|tx| self.carry_out(tx, &requests)) {
             Ok(replies) => replies,
             Err(error) => vec![Err(error); requests.len()],
         };
         for (request, reply) in requests.into_iter().zip(replies) {
-            // It fails if the caller has given up.
+            // Sending fails only if the caller has given up.
             let _ = request.reply_to.send(reply);
         }
+        // If SQLite's write-ahead log has grown long, this cuts it. The callers have their replies, and need not wait for that.
         self.file.checkpoint();
     }
 
     /// Adds the requests that have arrived, as far as the batch has room.
-    fn gather(&self, requests: &mut Vec<Request>) {
+    fn add_arrived_requests(&self, requests: &mut Vec<Request>) {
         let room = MAX_BATCH - requests.len();
         requests.extend(self.requests.try_iter().take(room));
     }
 
-    /// Returns a reply for each of the requests, which are sorted by their locks.
+    /// Carries out the requests, which must be sorted by their locks. It then purges expired records, commits, and sends the
+    /// notifications. Returns a reply for each request.
     ///
-    /// An error of SQLite rolls back the whole transaction. An error of a single operation is its answer.
+    /// An error of SQLite rolls back the whole transaction, and is the outer error. An error of a single operation is only its reply.
     fn carry_out(&self, tx: Transaction<'_>, requests: &[Request]) -> Result<Vec<Result<Reply>>> {
         let explain = |error| self.file.explain(error);
-        self.clock.follow(&tx, self.file.format).map_err(explain)?;
+        // The clock's offset is stored in the file, where a restore from a backup may have changed it.
+        self.clock.load_or_add_row(&tx, self.file.format).map_err(explain)?;
         let mut notifications = Vec::new();
         let mut replies = Vec::with_capacity(requests.len());
         for of_one_lock in requests.chunk_by(|one, other| one.key == other.key) {
@@ -85,6 +93,7 @@ impl Worker {
         Ok(replies)
     }
 
+    /// Delivers the notifications for this store directly, and sends all others to their inboxes.
     fn notify(&self, notifications: Vec<Notification>) {
         let mut for_other_clients = Vec::new();
         for notification in notifications {
@@ -117,6 +126,7 @@ impl Worker {
         let ops: Vec<&Op> = requests.iter().map(|request| &request.op).collect();
         let (replies, new_notifications) = batch::apply(key, &mut record, &ops, self.clock.now(), &self.inbox);
         notifications.extend(new_notifications);
+        // An expired record has nothing left to remember, not even its last fence.
         if record.expires <= self.clock.now() {
             tx.prepare_cached("DELETE FROM record WHERE name = ?1")?.execute([key.as_str()])?;
         } else if record != before {
@@ -125,10 +135,10 @@ impl Worker {
         Ok(replies)
     }
 
-    /// Deletes records that have expired without a release. One of the processes does so, once a second.
+    /// Once a second, deletes the records that have expired without a release, and stores the clock's time in the column `seen`.
     ///
-    /// The next fence of a deleted record comes from the clock, so the clock must not go back. Its latest time is written a second
-    /// ahead, so that most transactions need not write it.
+    /// The next fence of a deleted record comes from the clock. So the clock must not go back, and after a reboot it is at least `seen`.
+    /// That time is stored one second (1,000,000 µs) ahead. The first transaction of any process after that second does the next purge.
     fn purge(&self, tx: &Transaction<'_>) -> rusqlite::Result<()> {
         let now = self.clock.now() as i64;
         let updated_rows =
@@ -142,8 +152,9 @@ impl Worker {
 
     /// Reads the locks in one transaction. A damaged record is an error for its own lock only.
     pub(super) fn read(&self, keys: &[Key]) -> Result<Vec<Result<Snapshot>>> {
-        self.file.check_in_place()?;
-        let records = self.file.run(|connection| {
+        self.file.check_not_replaced()?;
+        // If the file is busy, the closure runs again. Its transaction only reads, and ends when it is dropped.
+        let records = self.file.run_with_retries(|connection| {
             let tx = connection.unchecked_transaction()?;
             let mut records = Vec::new();
             for key in keys {
@@ -158,10 +169,10 @@ impl Worker {
     }
 
     pub(super) fn scan(&self) -> Result<Vec<Key>> {
-        self.file.check_in_place()?;
+        self.file.check_not_replaced()?;
         // SQLite compares names byte by byte, as Rust does.
         let scan = "SELECT name FROM record WHERE expires > ?1 ORDER BY name";
-        let names: Vec<String> = self.file.run(|connection| {
+        let names: Vec<String> = self.file.run_with_retries(|connection| {
             connection.prepare_cached(scan)?.query_map([self.clock.now() as i64], |row| row.get(0))?.collect()
         })?;
         names.into_iter().map(Key::new).collect()
