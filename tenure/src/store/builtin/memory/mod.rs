@@ -23,7 +23,9 @@ struct Inner {
     env: Env,
     /// The wall clock when `env`'s clock began. Records use `env`'s clock, so that setting the wall clock ends no hold.
     epoch: Micros,
+    /// Passes notifications to the tasks that wait for them.
     hub: Hub,
+    /// The address for notifications. It is empty, because they never leave this process.
     inbox: Inbox,
     records: Mutex<Records>,
 }
@@ -93,6 +95,7 @@ impl Store for Memory {
         records.purge_if_due(now);
         let record = records.by_key.entry(key.clone()).or_default();
         let (reply, notifications) = record.apply(op, now, &self.0.inbox);
+        // The record has nothing left to remember, not even its last fence.
         if record.expires <= now {
             records.by_key.remove(key);
         }
