@@ -133,24 +133,25 @@ impl Lazy {
         Self::on(Executor::Caller, kind, open)
     }
 
-    /// The same with the executor that runs `open`.
+    /// As [`with`](Self::with), but `executor` runs `open`.
     fn on<S: Store, F>(executor: Executor, kind: &'static str, open: impl Fn() -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = Result<S>> + Send + 'static,
     {
+        // `Lazy` keeps each store as a trait object.
         let into_arc = |opened: Result<S>| -> Result<Arc<dyn Store>> { Ok(Arc::new(opened?)) };
         let properties = Properties { executor, ..properties_of(kind) };
         Self::of(kind, properties, move || open().map(into_arc).boxed())
     }
 }
 
-/// The properties that a store says, or else those of its kind.
+/// The properties that a store reports, or else those of its kind.
 pub(crate) fn properties(store: &dyn Store) -> Properties {
     store.properties().unwrap_or_else(|| properties_of(store.capabilities().kind))
 }
 
-/// The properties of a store that only says its [`kind`](crate::store::Capabilities::kind). It may be a wrapper of the
-/// program, which needs the program's runtime.
+/// The properties of a store of which we know only the [`kind`](crate::store::Capabilities::kind). Such a store may be a wrapper
+/// that the program has written, so it runs on the caller's runtime.
 pub(crate) fn properties_of(kind: &str) -> Properties {
     match DRIVERS.iter().find(|driver| driver.kind == kind) {
         Some(driver) => Properties { executor: Executor::Caller, ..driver.properties },
@@ -169,7 +170,7 @@ fn parse_url(url: &str) -> Result<Url<'_>> {
     Url::parse(url, |url| find(url).map(|(_driver, scheme)| scheme))
 }
 
-/// The code of the URL's store, if this program was built with it.
+/// The functions that open and check the URL's store. It fails if this program was built without that store.
 fn code_for(url: &str) -> Result<&'static Code> {
     let (driver, Scheme { name, .. }) = find(url)?;
     driver.code.as_ref().map_err(|missing_feature| {
@@ -183,23 +184,24 @@ fn code_for(url: &str) -> Result<&'static Code> {
 
 /// The driver and the scheme of a URL.
 fn find(url: &str) -> Result<(&'static Driver, Scheme)> {
-    let given = url.split_once(':').map_or("", |(scheme, _)| scheme);
+    let given_scheme = url.split_once(':').map_or("", |(scheme, _)| scheme);
     for driver in DRIVERS {
-        if let Some(scheme) = driver.urls.iter().find_map(|family| family.find(given)) {
+        if let Some(scheme) = driver.urls.iter().find_map(|family| family.find(given_scheme)) {
             return Ok((driver, scheme));
         }
     }
-    Err(unknown_scheme(url, given))
+    Err(unknown_scheme(url, given_scheme))
 }
 
 /// The error for a URL whose text before the first colon is no known scheme.
 fn unknown_scheme(url: &str, scheme: &str) -> Error {
+    // Each store gives one example, for the first of its forms of URL.
     let mut examples: Vec<String> = usable_drivers().map(|driver| driver.urls[0].example_url()).collect();
-    // The first store is memory. It excludes no other process, so we only advise it to a program that has no other store.
+    // The first example is `memory:`. Its locks do not keep other processes out, so we only suggest it if there is no other store.
     if examples.len() > 1 {
         examples.remove(0);
     }
-    // The text before the first colon may be a part of a login. So it is only shown if it looks like a scheme.
+    // The text before the first colon may be a part of a login, which must stay secret. So it is only shown if it looks like a scheme.
     let problem = if looks_like_scheme(scheme) {
         format!("no store has the URL scheme {scheme:?}")
     } else {
@@ -228,6 +230,7 @@ fn guess_what_was_meant(url: &str, scheme: &str) -> Option<String> {
         // 6432 is the port of PgBouncer.
         Some(5432 | 6432) => Some("postgres://HOST:PORT/DATABASE".to_owned()),
         Some(2379) => Some("etcd://HOST:PORT".to_owned()),
+        // For any other port, we suggest Redis.
         Some(_) => Some("redis://HOST:PORT".to_owned()),
         None => similar_scheme(scheme).map(|name| format!("{name:?}")),
     }

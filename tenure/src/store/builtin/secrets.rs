@@ -1,4 +1,6 @@
 //! Shows the URL of any store without its secrets, and prepares it for another process. The command needs both.
+//!
+//! `url.options.left` has the options that no store has read yet. Here, no store reads any, so these are all options of the URL.
 
 use std::path::{Path, PathBuf};
 
@@ -11,7 +13,7 @@ use crate::store::shared::url::{NESTED, Pair, Url};
 /// A store's URL without its passwords, also those in options and in the URLs of nodes.
 pub fn without_secrets(url: &str) -> String {
     let Ok(url) = parse_url(url) else { return "an invalid URL".to_owned() };
-    let mut shown = format!("{}:{}", url.scheme.name, place_without_secrets(&url));
+    let mut shown = format!("{}:{}", url.scheme.name, location_without_secrets(&url));
     let options: Vec<String> = url.options.left.iter().filter_map(option_without_secrets).collect();
     if !options.is_empty() {
         shown.push('?');
@@ -23,13 +25,14 @@ pub fn without_secrets(url: &str) -> String {
     shown
 }
 
-/// The part of a URL between its scheme and its options.
-fn place_without_secrets(url: &Url<'_>) -> String {
+/// The part of a URL between its scheme and its options: the user, the hosts and the path, as far as they are safe to show.
+fn location_without_secrets(url: &Url<'_>) -> String {
     let Some(hosts) = url.hosts else {
+        // The URL has no `//`, and so only a path. We show that path if it is that of a file or a socket.
         return match url.scheme.family.dialect.target {
             Target::File => url.path.to_owned(),
             Target::Socket if url.path.starts_with('/') => url.path.to_owned(),
-            // The path may be a login whose slashes were forgotten.
+            // Here the "path" may really be `user:password@host`, with the `//` forgotten.
             Target::Socket | Target::Hosts => String::new(),
         };
     };
@@ -47,38 +50,40 @@ pub fn has_secrets(url: &str) -> bool {
     login_has_password || user_may_be_password(&url) || url.options.left.iter().any(is_secret_option)
 }
 
-/// The same URL for a process in another folder: the options that name files have absolute paths. Relative paths begin in
-/// `folder`.
+/// Rewrites the URL `text` so that each option that names a file has an absolute path. A process in another folder can then use the
+/// URL. Relative paths begin in `folder`.
 pub fn with_absolute_files(text: &str, folder: &Path) -> String {
     let mut changed = text.to_owned();
     let Ok(url) = parse_url(text) else { return changed };
-    // The last option comes first, so that a replacement does not move the options that are still to be replaced.
+    // We go through the options backwards, so that a replacement does not move those that are still to be replaced.
     for option in url.options.left.iter().rev() {
         if !names_relative_file(option) {
             continue;
         }
         let Ok(path) = std::path::absolute(folder.join(&option.value)) else { continue };
         let replacement = format!("{}={}", option.name, utf8_percent_encode(&path.to_string_lossy(), NON_ALPHANUMERIC));
-        // `written` is a slice of `text`, so their addresses tell where it begins.
+        // `option.written` is the option's `name=value` as a slice of `text`. So the difference of their addresses is its position.
         let start = option.written.as_ptr().addr() - text.as_ptr().addr();
         changed.replace_range(start..start + option.written.len(), &replacement);
     }
     changed
 }
 
+/// Whether the option's value is the relative path of a file.
 fn names_relative_file(option: &Pair<'_>) -> bool {
-    const FILES: [&str; 8] = ["ca", "cert", "key", "ssl_ca_certs", "sslrootcert", "sslcert", "sslkey", "sslcrl"];
-    // In Postgres, this stands for the system's authorities.
+    const FILE_OPTIONS: [&str; 8] = ["ca", "cert", "key", "ssl_ca_certs", "sslrootcert", "sslcert", "sslkey", "sslcrl"];
+    // In Postgres, `system` is no path. It stands for the certificate authorities of the operating system.
     if option.written == "sslrootcert=system" {
         return false;
     }
-    let names_file = FILES.contains(&option.name.as_str()) || option.name.ends_with("file");
+    let names_file = FILE_OPTIONS.contains(&option.name.as_str()) || option.name.ends_with("file");
     let is_relative = !option.value.is_empty() && !option.value.starts_with('/');
     names_file && is_relative
 }
 
-/// The options that name a file without which no connection can be made, each with its path. Like libpq, Postgres goes on without
-/// some files of its own options, so those are left out.
+/// The options that name a file without which no connection can be made, each with its path.
+///
+/// Like libpq, the Postgres store connects even if the file of `sslcert`, `sslkey` or `sslcrl` is missing. So these are left out.
 pub fn needed_files(url: &str) -> Vec<(String, PathBuf)> {
     let Ok(url) = parse_url(url) else { return Vec::new() };
     let is_needed = |name: &str| match name {
@@ -90,12 +95,13 @@ pub fn needed_files(url: &str) -> Vec<(String, PathBuf)> {
     options.map(|option| (option.name.to_string(), PathBuf::from(&*option.value))).collect()
 }
 
-/// Whether a Postgres URL verifies its server with a file. A Unix socket has no TLS.
+/// Whether a Postgres URL needs the file of `sslrootcert` to verify its server. A Unix socket never does, because it has no TLS.
 fn needs_root_file(url: &Url<'_>) -> bool {
+    // If an option is given several times, the last one counts.
     let option = |name: &str| url.options.left.iter().rfind(|pair| pair.name == name).map(|pair| pair.value.as_str());
     // A URL names the folder of a socket by no host, by a percent-encoded one, or by the option `host`.
-    let has_plain_host = url.hosts.is_some_and(|hosts| !hosts.is_empty() && !hosts.contains('%'));
-    let is_tcp = has_plain_host && option("host").is_none();
+    let has_network_host = url.hosts.is_some_and(|hosts| !hosts.is_empty() && !hosts.contains('%'));
+    let is_tcp = has_network_host && option("host").is_none();
     let is_verified = matches!(option("sslmode"), Some("verify-ca" | "verify-full"));
     is_verified && is_tcp && option("sslrootcert") != Some("system")
 }
@@ -112,10 +118,10 @@ fn has_nested_secrets(option: &Pair<'_>) -> bool {
     NESTED.contains(&option.name.as_str()) && has_secrets(&option.value)
 }
 
-/// `None` if the whole option has to be left out.
+/// The option as it may be shown. `None` if the whole option has to be left out.
 fn option_without_secrets(option: &Pair<'_>) -> Option<String> {
     if has_nested_secrets(option) {
-        // In a URL that its store refuses, a password may be anywhere.
+        // The value is a URL with secrets. If that URL is invalid, a password may be anywhere in it, so we show none of it.
         if check(&option.value).is_err() {
             return None;
         }
