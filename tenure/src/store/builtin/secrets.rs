@@ -83,7 +83,7 @@ fn names_relative_file(option: &Pair<'_>) -> bool {
 
 /// The options that name a file without which no connection can be made, each with its path.
 ///
-/// Like libpq, the Postgres store connects even if the file of `sslcert`, `sslkey` or `sslcrl` is missing. So these are left out.
+/// Of the options of Postgres, only `sslrootcert` can be among them. Like libpq, that store goes on without some of its other files.
 pub fn needed_files(url: &str) -> Vec<(String, PathBuf)> {
     let Ok(url) = parse_url(url) else { return Vec::new() };
     let is_needed = |name: &str| match name {
