@@ -366,6 +366,7 @@ pub enum NotificationKind {
 impl Notification {
     /// The notification from the text that its `Display` gives; `None` for any other text. It has arrived at `inbox`.
     pub fn parse(text: &str, inbox: Inbox) -> Option<Self> {
+        // The text is `granted <id> <fence>`, `wanted <id>` or `broken <id> <who broke the lock>`. The last part may have spaces.
         let mut words = text.splitn(3, ' ');
         let first_word = words.next()?;
         let id = RequestId::parse(words.next()?)?;

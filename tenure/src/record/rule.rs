@@ -21,6 +21,10 @@
 //!
 //! Each grant gets a *fence*: the time of the grant in microseconds, or one more than the last fence if that is later. So fences
 //! rise also when the clock is set back.
+//!
+//! A *tombstone* is the id of a released request, which the store refuses for a while. A client *passes a lock on locally* when
+//! it gives its hold to the next task of its process without asking the store. It then adds one to the fence itself. A *quorum*
+//! is a store of several nodes, each with its own record. Its nodes have no common clock, so its clients propose the fences.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -122,8 +126,9 @@ impl Record {
         };
         // The operation may have made room for others.
         notifications.extend(self.grant_waiters(now));
-        // The caller learns of its own grant from the reply.
+        // The caller learns of its own grant from the reply, so it needs no notification.
         notifications.retain(|notification| notification.id != op.id());
+        // The holder's process has to learn that somebody else asks for the lock.
         if let Outcome::Busy { .. } = outcome {
             notifications.extend(self.wanted_notification());
         }
@@ -131,15 +136,17 @@ impl Record {
         (Reply { outcome, now }, notifications)
     }
 
-    /// The record is kept until all entries have expired and the clock has passed the last fence, and then for the
-    /// `retention`. It is also kept until its tombstones have expired.
+    /// Sets the time at which the store may delete the record. `was_in_use` says that the lock had holders or waiters before
+    /// this operation.
     fn set_expiry(&mut self, now: Micros, was_in_use: bool) {
+        // The record of a lock that is or was in use has to outlast its entries and its last fence, by the `retention`.
         if was_in_use || !self.is_empty() {
             let last_use = self.entries().map(|entry| entry.until).max().unwrap_or(now);
-            // A fence is a time in microseconds, and may be ahead of the clock.
+            // A new record takes its fences from the clock. So this record has to stay until the clock is past the last fence.
             let fence_passed_at = (self.fence + 1).min(last_use + MAX_FENCE_RETENTION);
             self.expires = last_use.max(fence_passed_at) + self.retention;
         }
+        // Each record also stays until its tombstones have expired.
         for tombstone in &self.tombstones {
             self.expires = self.expires.max(tombstone.until);
         }
@@ -176,7 +183,8 @@ impl Record {
 
     // -- 1. remove what has expired ------------------------------------------------------------------------------------
 
-    /// Returns whether the lock was in use: the record itself had not expired, and had holders or waiters.
+    /// Removes the entries and tombstones that have expired, or resets the whole record if that has expired. Returns whether the
+    /// lock was in use: the record had not expired, and had holders or waiters before the removal.
     fn remove_expired(&mut self, now: Micros) -> bool {
         if self.expires <= now {
             *self = Self::default();
@@ -190,12 +198,14 @@ impl Record {
 
     // -- 2. grant the lock to waiters that fit -------------------------------------------------------------------------
 
+    /// Grants the lock to the first waiter for as long as that waiter fits. Returns a notification for each grant.
     fn grant_waiters(&mut self, now: Micros) -> Vec<Notification> {
         let mut notifications = Vec::new();
         while self.queue.first().is_some_and(|head| self.fits(head.owner.as_ref(), head.permits)) {
             let head = self.queue.remove(0);
             let id = head.id;
             let inbox = head.inbox.clone();
+            // A fence is the time of its grant, unless the last fence is later.
             let least_fence = now;
             let fence = self.add_holder(Entry { since: now, ..head }, least_fence);
             notifications.push(Notification { id, inbox, kind: NotificationKind::Granted(fence) });
@@ -203,7 +213,8 @@ impl Record {
         notifications
     }
 
-    /// Tells an exclusive holder that somebody else asks for the lock. Its process may keep the lock for itself until then.
+    /// The notification that tells an exclusive holder that somebody else asks for the lock. Without it, the holder's process
+    /// may go on passing the lock on locally. `None` if no holder has all permits.
     fn wanted_notification(&self) -> Option<Notification> {
         let holder = self.holders.first().filter(|holder| holder.permits == self.limit)?;
         Some(Notification { id: holder.id, inbox: holder.inbox.clone(), kind: NotificationKind::Wanted })
@@ -214,31 +225,33 @@ impl Record {
         self.taken_by_others(owner) + u64::from(permits) <= u64::from(self.limit)
     }
 
-    /// How many permits all other owners take. The holds of one owner take as many as the largest of them.
+    /// How many permits the holders take, apart from those of `owner`. The holds of one owner take as many permits as the
+    /// largest of these holds.
     fn taken_by_others(&self, owner: Option<&Owner>) -> u64 {
-        let mut without_owner = 0;
-        let mut by_owner: BTreeMap<&Owner, u64> = BTreeMap::new();
+        let mut taken_without_owner = 0;
+        let mut largest_by_owner: BTreeMap<&Owner, u64> = BTreeMap::new();
         for entry in self.holders.iter().filter(|entry| !entry.is_of(owner)) {
             let permits = u64::from(entry.permits);
             match &entry.owner {
-                None => without_owner += permits,
+                None => taken_without_owner += permits,
                 Some(other) => {
-                    let largest = by_owner.entry(other).or_default();
+                    let largest = largest_by_owner.entry(other).or_default();
                     *largest = permits.max(*largest);
                 }
             }
         }
-        without_owner + by_owner.values().sum::<u64>()
+        taken_without_owner + largest_by_owner.values().sum::<u64>()
     }
 
-    /// Adds a holder and returns its fence, which is a new one of at least `least_fence`. But if its owner already holds as
-    /// many permits, the holder shares the owner's latest fence.
+    /// Adds a holder, and returns its fence.
     fn add_holder(&mut self, entry: Entry, least_fence: u64) -> u64 {
         let owner = entry.owner.as_ref();
         let owner_has_as_many = self.holds_of(owner).any(|hold| hold.permits >= entry.permits);
         let fence = if owner_has_as_many {
+            // The owner gains no permits by this hold, so the hold shares the owner's latest fence.
             self.holds_of(owner).map(|hold| hold.fence).max().unwrap_or_default()
         } else {
+            // A new fence is higher than all earlier ones.
             self.fence = (self.fence + 1).max(least_fence);
             self.fence
         };
@@ -256,6 +269,7 @@ impl Record {
 
     // -- 3. answer the operation ---------------------------------------------------------------------------------------
 
+    /// Refuses the request, extends the hold that it has already, grants it, or answers that the lock is busy.
     fn acquire(&mut self, op: &Acquire, now: Micros, inbox: &Inbox) -> Outcome {
         if self.tombstones.iter().any(|tombstone| tombstone.id == op.id) {
             return Outcome::Refused(Refusal::AlreadyReleased);
@@ -263,12 +277,13 @@ impl Record {
         // The request holds the lock already: the client repeats it, or confirms a grant.
         if self.holders.iter().any(|entry| entry.id == op.id) {
             self.retention = micros(op.retention);
-            // A quorum's client proposes another fence.
+            // The client of a quorum may propose a later fence than this node has granted, so that all nodes have the same one.
             if op.fence > self.fence {
                 self.adopt_fence(op.id, op.fence, NO_FENCE_LIMIT);
             }
             return self.extend(op.id, op.ttl, now);
         }
+        // All holders and waiters of a lock have to agree on its number of permits.
         if !self.is_empty() && self.limit != op.permits.limit() {
             return Outcome::Refused(Refusal::LimitMismatch { limit: self.limit });
         }
@@ -284,6 +299,7 @@ impl Record {
             return Outcome::Refused(Refusal::OwnerLimit);
         }
 
+        // A re-entry is a further request of an owner that holds the lock already.
         let is_reentry = self.is_held_by(owner);
         // The first request for a free lock decides how many permits the lock has.
         if self.is_empty() {
@@ -302,12 +318,12 @@ impl Record {
             let fence = self.add_holder(new_entry(op, now, until, inbox), least_fence);
             return Outcome::Held { fence, until, waiting: self.queue.len() as u32 };
         }
-        self.wait(op, now, inbox, queue_index, is_reentry)
+        self.answer_busy(op, now, inbox, queue_index, is_reentry)
     }
 
     /// Answers a request that cannot be granted now. It queues the request, or refreshes the entry that the request has at
-    /// `queue_index`. With a `queue_ttl` of zero, it only removes that entry.
-    fn wait(
+    /// `queue_index`. A `queue_ttl` of zero means that the request does not want to wait, so its entry is only removed.
+    fn answer_busy(
         &mut self,
         op: &Acquire,
         now: Micros,
@@ -319,23 +335,26 @@ impl Record {
         if let Some(index) = queue_index {
             old_entry = Some(self.queue.remove(index));
         }
-        // Two owners that hold the lock and both wait for more would wait for each other.
-        let is_other_reentry = |head: &Entry| head.owner != op.owner && self.is_held_by(head.owner.as_ref());
-        if is_reentry && self.queue.first().is_some_and(is_other_reentry) {
+        // A holder that asks for more permits waits at the head of the queue. If two owners did so, each would wait for the other.
+        let is_of_another_holder = |head: &Entry| head.owner != op.owner && self.is_held_by(head.owner.as_ref());
+        if is_reentry && self.queue.first().is_some_and(is_of_another_holder) {
             return Outcome::Refused(Refusal::Deadlock);
         }
         // An owner that holds the lock waits at the front. Any other request keeps its position, or begins at the back.
         let position = if is_reentry { 0 } else { queue_index.unwrap_or(self.queue.len()) };
-        if !op.queue_ttl.is_zero() {
+        let wants_to_wait = !op.queue_ttl.is_zero();
+        if wants_to_wait {
             self.retention = micros(op.retention);
             let until = now + micros(op.queue_ttl);
             let mut entry = new_entry(op, now, until, inbox);
+            // A refreshed entry keeps the time at which it was queued, and is never shortened.
             if let Some(old_entry) = old_entry {
                 entry.since = old_entry.since;
                 entry.until = old_entry.until.max(until);
             }
             self.queue.insert(position, entry);
         }
+        // Until something expires, only another operation can change the answer.
         let next_expiry = self.next_expiry().unwrap_or(now);
         Outcome::Busy { ahead: position as u32, retry_in: Duration::from_micros(next_expiry - now) }
     }
@@ -348,6 +367,7 @@ impl Record {
     }
 
     fn renew(&mut self, op: &Renew, now: Micros) -> Outcome {
+        // The client may have raised the fence by passing the lock on locally.
         self.adopt_fence(op.id, op.fence, self.local_fence_limit(now));
         if self.holders.iter().any(|entry| entry.id == op.id) {
             return self.extend(op.id, op.ttl, now);
@@ -357,6 +377,7 @@ impl Record {
     }
 
     fn release(&mut self, op: &Release, now: Micros) -> Outcome {
+        // The client may have raised the fence by passing the lock on locally. The next grant has to get a higher one.
         self.adopt_fence(op.id, op.fence, self.local_fence_limit(now));
         let holders_before = self.holders.len();
         let waiters_before = self.queue.len();
@@ -369,6 +390,7 @@ impl Record {
         } else {
             Role::None
         };
+        // `op.tombstone` says for how long the id is refused, because an `Acquire` with this id may still be on its way.
         if !op.tombstone.is_zero() {
             self.set_tombstone(op.id, now + micros(op.tombstone));
         }
@@ -412,6 +434,7 @@ impl Record {
     }
 }
 
+/// An entry for the request. Its fence stays zero until `add_holder` gives it one.
 fn new_entry(op: &Acquire, since: Micros, until: Micros, inbox: &Inbox) -> Entry {
     Entry {
         id: op.id,

@@ -54,6 +54,7 @@ impl FromStr for Txid {
             // A transaction has one text only: other spellings are refused.
             Some(txid) if txid.to_string() == text => Ok(txid),
             _ => {
+                // The text may have any length, so the message quotes only its start.
                 let start: String = text.chars().take(400).collect();
                 Err(invalid(format!("invalid transaction id {start:?}: expected lock@time.id, as it was printed")))
             }
