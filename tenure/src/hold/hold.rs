@@ -1,4 +1,8 @@
 //! A hold as its task sees it. The task only reads it: all changes go through [`Holds`](super::holds::Holds).
+//!
+//! A hold is *passed on* when the next task of this process gets it without asking the store. That adds one to its fence.
+//! A process that exits waits a moment for its releases. The *exit limit* of a hold ends that wait at the hold's deadline.
+//! A *span* is the `tracing` span that covers the hold.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU8;
@@ -59,7 +63,8 @@ pub(crate) struct SharedHold {
     mutable: Mutex<Mutable>,
     /// Notifies the tasks that wait for its loss when it ends or is passed on.
     pub(super) changed: Notify,
-    /// It moves with the deadline, and stays until the store has answered the release.
+    /// A process that exits does not wait beyond this limit. It moves with the deadline, and stays until the store has answered
+    /// the release.
     pub(crate) exit_limit: ExitLimit,
 }
 
@@ -70,7 +75,8 @@ struct Mutable {
 }
 
 impl Hold {
-    /// `serial` is its number in the schedule. Tasks of this process may pass it on for as long as `pass_for`.
+    /// The hold that begins with a grant. `estimate` is the store's measured speed, which decides when the first renewal is due.
+    /// `serial` is the hold's number in the schedule of renewals. Tasks of this process may pass the hold on for `pass_for`.
     pub(crate) fn new(
         env: &Env,
         terms: Arc<Terms>,
@@ -187,16 +193,18 @@ impl SharedHold {
         read(&self.mutable.lock().state)
     }
 
-    /// Changes the state, and keeps the limit on the exit in step with it. Only the schedule may call this, because it sorts
-    /// the holds by their state.
+    /// Changes the state, and then updates the exit limit. Only the schedule of renewals may call this, because it sorts the
+    /// holds by their state.
     pub(super) fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut mutable = self.mutable.lock();
         let state = &mut mutable.state;
         let result = change(state);
         match state.end() {
+            // The hold goes on, and its deadline may have moved.
             None => self.exit_limit.move_to(state.deadline()),
             // The limit stays until the store has answered the release.
             Some(End::Released) => {}
+            // The work under a lost hold may still be running, so the process must not delay its exit any more.
             Some(End::Lost(_)) => self.exit_limit.note_loss(),
         }
         result
@@ -205,7 +213,8 @@ impl SharedHold {
     /// Begins its span, unless it has one: several guards of one owner share it.
     pub(crate) fn begin_span(&self, begin: impl FnOnce() -> HoldSpan) {
         if span::is_on() && self.span().is_empty() {
-            // The subscriber must not be called under the mutex. So the new span begins before, and the old one is dropped after.
+            // The `tracing` subscriber must not be called under the mutex. So the new span begins before the mutex is locked, and the
+            // swap lets the old span be dropped after the mutex is unlocked.
             let mut span = begin();
             std::mem::swap(&mut self.mutable.lock().span, &mut span);
         }

@@ -6,6 +6,12 @@
 //!   a guard ───┘                               decision    └─▶ releasing
 //! ```
 //!
+//! The *schedule* is the timetable of the client's *renewal task*, the background task that renews and releases holds. A hold is
+//! *passed on* when the next task of this process gets it without asking the store. With the option `keep_for`, the process
+//! *keeps* a hold for a task that has not come yet. A hold is *wanted* once another process has asked for its lock. A *commit* is
+//! a write that the store only carries out while it has the hold. A *guard without a lock* is what a fallback handler may return
+//! when the store fails: its hold exists only in this process.
+//!
 //! # The order of the mutexes
 //!
 //! First the local queue, then the schedule, and last one hold. A thread that has locked one of them only locks later
@@ -77,7 +83,8 @@ impl Holds {
             first_attempts: Arc::default(),
             on_end,
         });
-        // The listener must exist before it listens, because a store forgets each one whose `Weak` cannot be upgraded.
+        // `Holds` is the listener for the store's notifications. It registers only now that its `Arc` exists, because a store
+        // forgets a listener whose `Weak` cannot be upgraded. `listen` returns whether the store has such notifications.
         let listener: Weak<Self> = Arc::downgrade(&holds);
         let notifies_holders = holds.store.inner.listen(listener);
         holds.notifies_holders.store(notifies_holders, Ordering::Relaxed);
@@ -87,10 +94,11 @@ impl Holds {
     /// Begins a hold, which is renewed from now on.
     pub(crate) fn begin(self: &Arc<Self>, terms: Arc<Terms>, mut granted: Granted) -> Hold {
         let estimate = self.store.health.estimate();
-        let is_notified = self.notifies_holders.load(Ordering::Relaxed);
-        let pass_for = if is_notified { LONGEST_PASSING } else { LONGEST_UNNOTIFIED_PASSING };
+        // Tasks may pass the hold on for longer if the store will tell us when another process wants the lock.
+        let notifies_holders = self.notifies_holders.load(Ordering::Relaxed);
+        let pass_for = if notifies_holders { LONGEST_PASSING } else { LONGEST_UNNOTIFIED_PASSING };
         let mut schedule = self.schedule();
-        // The notification that another process wants the lock may have overtaken the grant.
+        // The notification that another process wants the lock may have arrived before the grant. Then `wanted` has left the id here.
         if schedule.wanted_early == Some(granted.id) {
             schedule.wanted_early = None;
             granted.is_wanted = true;
@@ -98,20 +106,21 @@ impl Holds {
         let serial = schedule.next_serial();
         let hold = Hold::new(&self.store.env, terms, granted, estimate, serial, pass_for);
         let due = schedule.add(&hold.shared);
-        self.wake_at(schedule, due);
+        self.unlock_and_wake_task_by(schedule, due);
         self.add_to_held_gauge(&hold.shared, 1);
         hold
     }
 
-    /// Passes an event to a hold, and returns the hold's decision. If the hold is lost or unused, this reports the loss or
-    /// releases the hold. The caller carries out all other decisions.
+    /// Passes an event to a hold, and returns the hold's decision. This function carries out two decisions itself: it reports a hold
+    /// that is `Lost`, and releases one that is `Unused` (it was passed on, and no task took it). The caller carries out the rest.
     pub(crate) fn handle(self: &Arc<Self>, hold: &Arc<SharedHold>, event: Event<'_>) -> Option<Decision> {
-        // After a fork, the holds are the parent's.
+        // In the child of a fork, the holds belong to the parent process.
         if self.store.process.is_inherited() {
             return None;
         }
         let mut schedule = self.schedule();
-        // A closed client passes no hold on. This is checked under the mutex, so that `close` finds each hold that is kept.
+        // A closed client passes no hold on. The check is made while the schedule is locked, so that no hold becomes kept after
+        // the closing client has searched the schedule for kept holds to release.
         let would_pass_on = matches!(event, Event::Offered { .. } | Event::Kept);
         if would_pass_on && self.is_closed() {
             return None;
@@ -119,13 +128,14 @@ impl Holds {
         let now = self.store.env.now();
         let Handled { decision, due } = schedule.handle(hold, event, now);
         let has_ended = matches!(decision, Some(Decision::Release | Decision::Unused | Decision::Lost(_)));
+        // The gauge does not count guards without a lock.
         if has_ended && hold.has_lock() {
             self.add_to_held_gauge(hold, -1);
         }
-        // This unlocks the schedule.
-        self.wake_at(schedule, due);
+        self.unlock_and_wake_task_by(schedule, due);
 
         let was_passed_on = matches!(decision, Some(Decision::PassedOn { .. }));
+        // This wakes the futures of `lost`.
         if has_ended || was_passed_on {
             hold.changed.notify_waiters();
         }
@@ -165,14 +175,16 @@ impl Holds {
         }
     }
 
-    /// Call it before a commit under the hold is sent: the hold is not passed on before [`Event::CommitAnswered`].
-    /// False if the hold is over.
+    /// Notes that a commit under the hold is about to be sent. The hold is then not passed on until [`Event::CommitAnswered`].
+    /// Returns false if the hold is over, and the commit must not be sent.
     pub(crate) fn begin_commit(self: &Arc<Self>, hold: &Hold) -> bool {
         let decision = self.handle(&hold.shared, Event::CommitBegun);
-        if decision.is_none() {
+        let has_ended = decision.is_none();
+        if has_ended {
             return false;
         }
-        // The hold may belong to the next task by now. Then no commit is sent, so the hold must not wait for its answer.
+        // The hold may have been passed on to the next task by now. Then the caller sends no commit, so `CommitAnswered` takes back
+        // the `CommitBegun` from above.
         let is_ours = hold.end().is_none();
         if !is_ours {
             self.handle(&hold.shared, Event::CommitAnswered);
@@ -198,11 +210,12 @@ impl Holds {
         let holds = self.clone();
         let hold = hold.clone();
         async move {
-            // After a fork, the hold is the parent's.
+            // In the child of a fork, the hold belongs to the parent process.
             if holds.store.process.is_inherited() {
                 return Loss::Gone;
             }
             loop {
+                // The future listens before it checks, so that it cannot miss a change in between.
                 let changed = hold.shared.changed.notified();
                 match hold.end() {
                     Some(End::Lost(loss)) => return loss,
@@ -211,12 +224,13 @@ impl Holds {
                 }
                 let time_left = hold.remaining(holds.store.env.now());
                 if time_left.is_zero() {
+                    // The deadline has passed. This event ends the hold, and the next round of the loop finds that end.
                     holds.handle(&hold.shared, Event::TimePassed);
                 } else {
                     holds.store.env.timeout(time_left, changed).await;
                 }
             }
-            // The future never completes, and must not keep these alive meanwhile.
+            // The hold was released, so it will never be lost. The future stays pending, and must not keep the client's state alive.
             drop(holds);
             drop(hold);
             std::future::pending().await
@@ -257,8 +271,8 @@ impl Holds {
         self.schedule.lock()
     }
 
-    /// Makes sure that the renewal task looks at the schedule by the time `due`, and unlocks the schedule.
-    fn wake_at(self: &Arc<Self>, mut schedule: MutexGuard<'_, Schedule>, due: Moment) {
+    /// Makes sure that the renewal task runs and looks at the schedule by the time `due`, and unlocks the schedule.
+    fn unlock_and_wake_task_by(self: &Arc<Self>, mut schedule: MutexGuard<'_, Schedule>, due: Moment) {
         if due == NEVER {
             return;
         }
@@ -277,32 +291,33 @@ impl Holds {
         }
     }
 
-    /// Whether the renewal task runs, and runs where it should. Only a task in the caller's runtime ever has to be replaced:
-    /// that runtime has ended, or a lazy store has opened and uses tenure's thread.
+    /// Whether the renewal task runs, and runs where it should.
     fn is_task_running(&self, schedule: &Schedule) -> bool {
         let Some(task) = &schedule.task else { return false };
         if task.handle.is_finished() {
             return false;
         }
+        // A task on tenure's own thread can always stay there. A task in the caller's runtime has to move if the store has changed
+        // its executor, as a store that connects lazily does once it is open.
         task.executor == Executor::Thread || task.executor == self.store.executor()
     }
 
-    /// Ends the old renewal task, and starts a new one if there is a runtime.
+    /// Ends the old renewal task, makes its unanswered renewals due again, and starts a new task if there is a runtime.
     fn start_task(self: &Arc<Self>, schedule: &mut Schedule) {
         if let Some(old_task) = schedule.task.take() {
             old_task.handle.abort();
         }
-        schedule.resume(self.store.env.now());
+        schedule.recover_from_ended_task(self.store.env.now());
         let executor = self.store.executor();
         if let Some(runtime) = executor.runtime() {
-            // The task serves all callers. So it is spawned directly, and does not take over the `tracing` subscriber of this one.
+            // The task serves the whole client, so it must not inherit the caller's `tracing` subscriber, as it would with `env::spawn`.
             let handle = runtime.spawn(task::run(self.clone()));
             schedule.task = Some(Running { handle, executor, runtime });
         }
     }
 
     /// Passes a notification to a hold, and wakes the renewal task if a renewal or a release is due because of it.
-    fn notify(&self, schedule: &mut Schedule, hold: &Arc<SharedHold>, event: Event<'_>, now: Moment) {
+    fn handle_notification(&self, schedule: &mut Schedule, hold: &Arc<SharedHold>, event: Event<'_>, now: Moment) {
         let handled = schedule.handle(hold, event, now);
         if handled.due <= now {
             self.wake.notify_one();
@@ -312,7 +327,7 @@ impl Holds {
 
 impl Drop for Holds {
     fn drop(&mut self) {
-        // These holds expire in the store: their runtime has ended, and nobody uses the client any more.
+        // Holds are only left here if the renewal task's runtime has ended. They expire in the store, so they stop counting as held.
         for hold in self.schedule().holds() {
             self.add_to_held_gauge(hold, -1);
         }
@@ -325,7 +340,7 @@ impl HoldListener for Holds {
         let mut schedule = self.schedule();
         let now = self.store.env.now();
         if let Some(hold) = schedule.find(id) {
-            self.notify(&mut schedule, &hold, Event::Broken { by: &by }, now);
+            self.handle_notification(&mut schedule, &hold, Event::Broken { by: &by }, now);
         }
     }
 
@@ -333,7 +348,7 @@ impl HoldListener for Holds {
         let mut schedule = self.schedule();
         let now = self.store.env.now();
         match schedule.find(id) {
-            Some(hold) => self.notify(&mut schedule, &hold, Event::Wanted, now),
+            Some(hold) => self.handle_notification(&mut schedule, &hold, Event::Wanted, now),
             // The notification may have overtaken the grant. Then `begin` finds it here.
             None => schedule.wanted_early = Some(id),
         }

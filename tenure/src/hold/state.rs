@@ -20,6 +20,11 @@
 //! Only the hold of a mutex is *passed on*: the next task of this process gets it with the next fence, and the store is
 //! not asked. It is *offered* to a task that waits. If no task waits, the option `keep_for` lets the process *keep* it for
 //! a later task. Once another process has asked for the lock, the hold is *wanted*, and is no longer passed on.
+//!
+//! A *commit* is a write that the store only carries out while it has the hold. The option `max_hold` limits how long one task may
+//! have the hold, however often it is renewed. The option `keep_for` also shortens the first ttl of a hold (see `Terms::ttl_after`).
+//! A *look* is a time at which the client's renewal task has to renew the hold or to end it.
+//! An [`Estimate`] is the measured speed of the store. The difference of two moments is zero if it would be negative.
 
 use std::time::Duration;
 
@@ -211,18 +216,21 @@ impl State {
             broken_by: None,
         };
         state.plan_renewal(terms, now, estimate);
-        if state.renew_at < NEVER {
-            // A hold that was a lease lasts only for the rest of its term, which may be much less than the ttl.
+        let is_renewal_planned = state.renew_at < NEVER;
+        if is_renewal_planned {
+            // The plan assumes a whole ttl. A hold that is made from a lease has only the lease's remaining time, which may be much
+            // less. So the first renewal comes at the latest after a third of the time that is left.
             let time_left = state.deadline - now;
             state.renew_at = state.renew_at.min(now + time_left / 3);
         }
         state
     }
 
-    /// Changes the hold. All changes begin here.
+    /// Applies an event to the hold, and returns what the caller has to do, if anything. All changes begin here.
     pub(super) fn handle(&mut self, event: Event<'_>, terms: &Terms, now: Moment) -> Option<Decision> {
         match event {
-            // The release needs to know what may still reach the store, so these three count also after the end.
+            // These three events count the renewals and commits that may still reach the store. The release needs that knowledge,
+            // so they are handled also after the hold has ended.
             Event::RenewalBegun(kind) => return Some(self.begin_renewal(kind, terms, now)),
             Event::RenewalAnswered(attempt, answer) => return self.end_renewal(attempt, answer, terms, now),
             Event::CommitAnswered => self.open_commits -= 1,
@@ -230,6 +238,7 @@ impl State {
             // A hold that has ended ignores all other events.
             _ if self.end.is_some() => {}
 
+            // No further renewal is planned until this one is answered.
             Event::RenewalDue => self.renew_at = NEVER,
             Event::Interrupted => self.repeat_interrupted_renewal(terms, now),
             Event::CommitBegun => {
@@ -238,16 +247,18 @@ impl State {
             }
             Event::Gone => return self.lose(Loss::Gone),
             Event::Wanted => self.mark_wanted(now),
-            Event::Broken { by } => self.check_break(by, now),
+            Event::Broken { by } => self.plan_check_of_break(by, now),
 
             Event::Offered { accept_within } => {
                 return self.pass_on(User::Offered { until: now + accept_within }, terms, now);
             }
             Event::Kept => return self.keep(terms, now),
             Event::Accepted => return self.accept(now),
-            Event::Declined if self.user != User::Task => return self.release(Decision::Unused),
-            Event::Finished if now < self.deadline => return self.release(Decision::Release),
-            // A task has the declined hold after all, or the task has finished too late. Then only the time can end the hold.
+            // The hold was offered or kept, and no task takes it.
+            Event::Declined if self.user != User::Task => return self.end_as_released(Decision::Unused),
+            // The task has finished in time.
+            Event::Finished if now < self.deadline => return self.end_as_released(Decision::Release),
+            // `Declined` gets here if a task has accepted the hold meanwhile, and `Finished` if the deadline has passed.
             Event::Declined | Event::Finished | Event::TimePassed => return self.end_if_expired(terms, now),
         }
         None
@@ -255,24 +266,30 @@ impl State {
 
     // -- renewing --------------------------------------------------------------------------------------------------------
 
+    /// Counts a renewal as open, and decides which ttl it asks for.
     fn begin_renewal(&mut self, kind: RenewalKind, terms: &Terms, sent: Moment) -> Decision {
         self.open_renewals += 1;
+        // With `Renewal::Off`, the client sends a renewal by itself only to check a notification that the lock was broken.
         let wanted_ttl = if kind == RenewalKind::Manual {
             terms.ttl
         } else if terms.renewal == Renewal::Off {
-            // This renewal only checks that the hold still exists, so it asks for next to nothing.
+            // The check must not extend the hold, so it asks for the shortest possible ttl.
             Duration::from_micros(1)
         } else {
+            // Early in a hold, `ttl_after` gives `keep_for`, which may be longer than the ttl.
             terms.ttl_after(sent - self.since).min(terms.ttl)
         };
-        // Ask only for the time until `max_hold`, plus a margin for clocks that drift apart.
+        // The store should not have the hold for longer than `max_hold`. So the renewal asks at most for the time until then, plus
+        // twice the margin that `certain_until` takes off for clock drift (1 % and 2 ms).
         let until_max_hold = terms.max_hold_end(self.since) - sent;
         let margin = (until_max_hold / 50).saturating_add(Duration::from_millis(4));
         let ttl = wanted_ttl.min(until_max_hold.saturating_add(margin));
         Decision::SendRenewal(Attempt { fence: self.fence, ttl, sent, deadline: self.deadline })
     }
 
+    /// Handles the answer to a renewal: it extends the hold, loses it, or plans a retry.
     fn end_renewal(&mut self, attempt: Attempt, answer: Answer, terms: &Terms, now: Moment) -> Option<Decision> {
+        // A renewal that got no reply may still be carried out, so it stays counted as open.
         let may_reach_store = matches!(answer, Answer::Failed { may_reach_store: true, .. });
         if !may_reach_store {
             self.open_renewals -= 1;
@@ -282,6 +299,7 @@ impl State {
         }
         match answer {
             Answer::Held { store_clock, is_wanted, estimate } => {
+                // A reply without the store's time does not replace the last reading.
                 if store_clock.is_some() {
                     self.store_clock = store_clock;
                 }
@@ -303,7 +321,8 @@ impl State {
         let new_deadline = renewed_until.min(terms.max_hold_end(self.since));
         self.deadline = self.deadline.max(new_deadline);
         self.failures = 0;
-        // The lock may have been broken after this renewal was sent. Then the next renewal is due already, and stays due.
+        // The next renewal is due already if a notification of a break has arrived after this renewal was sent. Then it must stay
+        // due, so it is not planned anew.
         if self.renew_at > now {
             self.plan_renewal(terms, attempt.sent, estimate);
         }
@@ -312,14 +331,16 @@ impl State {
 
     /// Counts a renewal that has failed, and plans the next attempt.
     fn plan_retry(&mut self, attempt: Attempt, backoff: Duration, terms: &Terms, now: Moment) -> Option<Decision> {
+        // The failure does not matter if another renewal has moved the deadline since this one was sent.
         let has_another_succeeded = self.deadline > attempt.deadline;
         if has_another_succeeded {
             return None;
         }
         let time_left = self.deadline - now;
-        // The backoff counts from when the attempt was sent, so an attempt that has waited for long needs no pause. In a pause,
-        // the hold could miss a short time in which the store works.
+        // The backoff counts from when the attempt was sent, so an attempt that took long to fail is repeated at once. During a
+        // further pause, the hold could miss a short time in which the store works.
         let rest_of_backoff = backoff.saturating_sub(now - attempt.sent);
+        // The delay leaves most of the remaining time for further attempts, and is never zero.
         let delay = rest_of_backoff.min(time_left / 4).max(Duration::from_millis(1));
         self.renew_at = if terms.renewal == Renewal::Off { NEVER } else { now + delay };
         self.failures = self.failures.saturating_add(1);
@@ -334,13 +355,16 @@ impl State {
             return;
         }
         let ttl = terms.ttl_after(sent - self.since);
+        // The ttl differs from the whole ttl only at the start of a hold with `keep_for`.
+        let has_whole_ttl = ttl == terms.ttl;
         let interval = match terms.renewal {
-            // The program has chosen its interval for the whole ttl. With `keep_for`, a hold begins with another ttl.
-            Renewal::Every(interval) if ttl == terms.ttl => interval,
+            // The program's own interval was chosen for the whole ttl, and may be too long for another one.
+            Renewal::Every(interval) if has_whole_ttl => interval,
             _ => estimate.interval(ttl, terms.op_timeout),
         };
         self.renew_at = sent + interval;
-        // An earlier task's `max_hold` may have shortened the last renewal. Then the next one has to come sooner.
+        // The deadline can be nearer than a whole interval: the last renewal may have asked for less time, because of the `max_hold`
+        // of the task that had the hold before. Then the hold is renewed after a third of the time until the deadline.
         if self.renew_at >= self.deadline {
             self.renew_at = sent + (self.deadline - sent) / 3;
         }
@@ -354,7 +378,7 @@ impl State {
     }
 
     /// Makes a renewal due, whose answer shows whether the lock was really broken. `by` is empty if nobody was named.
-    fn check_break(&mut self, by: &str, now: Moment) {
+    fn plan_check_of_break(&mut self, by: &str, now: Moment) {
         self.renew_at = now;
         self.mark_wanted(now);
         if !by.is_empty() {
@@ -364,28 +388,34 @@ impl State {
 
     // -- passing on ------------------------------------------------------------------------------------------------------
 
-    /// Passes the hold on under the next fence. `None` if the store has to decide who is next instead.
+    /// Passes the hold on to `next` under the next fence. Returns `None`, and changes nothing, if the hold must not be passed on.
+    /// Then the caller releases it, and the store decides who is next.
     fn pass_on(&mut self, next: User, terms: &Terms, now: Moment) -> Option<Decision> {
+        // The next task needs a hold that is still valid, and whose renewals work.
         let is_suspect = self.failures > 0;
         if is_suspect || now >= self.deadline || terms.renewal == Renewal::Off {
             return None;
         }
-        // The store does not know the next holder yet, so it would still accept a commit of this one.
+        // A commit of the finished task may still be on its way. The store does not learn that the hold was passed on, so it would
+        // carry out that commit while the next task has the lock.
         if self.open_commits > 0 {
             return None;
         }
+        // Another process has asked for the lock, and must get its chance.
         if self.is_wanted {
             return None;
         }
-        // A hold that ends by `max_hold` needs half of its time left, so that it can be renewed for the next task.
+        // A hold whose deadline is set by `max_hold` is not renewed any more. It is only passed on in the first half of its time,
+        // so that there is time to renew it for the next task.
         let ends_by_max_hold = self.ends_by_max_hold(terms);
         let time_used = now - self.since;
         let time_left = self.deadline - now;
         if ends_by_max_hold && time_left < time_used {
             return None;
         }
-        // The store's later grants must have later fences. So the next task waits until the store's clock has passed its fence
-        // (see `fence_usable_at`), and that wait has to be short.
+        // The store takes its fences from its clock, in microseconds, and its next grant must get a higher fence than ours. So the
+        // next task waits until that clock has passed its fence (see `fence_usable_at`). The hold is not passed on if the clock is
+        // unknown, or if that wait would be long.
         let store_time = self.store_clock?.earliest_at(now);
         let fence = Fence::new(self.fence.get() + 1);
         if fence.get() >= store_time + MAX_FENCE_LEAD {
@@ -404,13 +434,13 @@ impl State {
 
     /// Keeps the hold for a later task. `None` if it has to be released instead.
     fn keep(&mut self, terms: &Terms, now: Moment) -> Option<Decision> {
-        // If this process dies, the store must not have the hold for longer than `keep_for`. A renewal that is under way may
-        // extend the hold to a whole ttl.
+        // If this process dies, others must not wait for longer than `keep_for`. So the hold is not kept if it has more time left
+        // than that, or if an open renewal may still extend it to a whole ttl.
         let time_left = self.deadline - now;
         if time_left > terms.keep_for || self.open_renewals > 0 {
             return None;
         }
-        // The next task needs the last third of `keep_for` to renew the hold.
+        // The next task needs a third of `keep_for` to renew the hold. A hold with less time left is not kept.
         let time_to_keep = time_left.checked_sub(terms.keep_for / 3)?;
         self.pass_on(User::Kept { until: now + time_to_keep }, terms, now)
     }
@@ -420,7 +450,7 @@ impl State {
         if now >= self.deadline {
             return None;
         }
-        // Nobody held the lock while it was only kept.
+        // No task had the hold while it was kept, so the time of the next task begins only now.
         if self.is_kept() {
             self.since = now;
         }
@@ -428,10 +458,11 @@ impl State {
         Some(Decision::Taken { since: self.since })
     }
 
-    /// From now on the store decides who is next. If the process only keeps the hold, its release is due.
+    /// Notes that another process asks for the lock, so the hold is no longer passed on. A kept hold becomes due for release.
     fn mark_wanted(&mut self, now: Moment) {
         self.is_wanted = true;
         if self.is_kept() {
+            // The time for keeping the hold ends now.
             self.user = User::Kept { until: now };
         }
     }
@@ -441,13 +472,15 @@ impl State {
     /// A hold that no task has accepted in time is released. A hold that a task uses is lost at its deadline.
     fn end_if_expired(&mut self, terms: &Terms, now: Moment) -> Option<Decision> {
         match self.accept_by() {
-            Some(accept_by) if accept_by.min(self.deadline) <= now => self.release(Decision::Unused),
+            // The hold waits for its next task.
+            Some(accept_by) if accept_by.min(self.deadline) <= now => self.end_as_released(Decision::Unused),
+            // A task uses the hold.
             None if self.deadline <= now => self.lose(self.loss(terms)),
             _ => None,
         }
     }
 
-    fn release(&mut self, decision: Decision) -> Option<Decision> {
+    fn end_as_released(&mut self, decision: Decision) -> Option<Decision> {
         self.end = Some(End::Released);
         Some(decision)
     }
@@ -514,7 +547,7 @@ impl State {
     }
 
     /// Whether a renewal is under way, or got no reply.
-    pub(super) fn may_be_renewed(&self) -> bool {
+    pub(super) fn has_open_renewals(&self) -> bool {
         self.open_renewals > 0
     }
 
@@ -534,7 +567,7 @@ impl State {
     }
 
     /// Whether a look at this time is for a renewal. Otherwise it is for the end of the hold.
-    pub(super) fn is_renewed_at(&self, look: Moment) -> bool {
+    pub(super) fn is_look_for_renewal(&self, look: Moment) -> bool {
         self.user == User::Task && look < self.deadline
     }
 
@@ -546,8 +579,9 @@ impl State {
     /// When the store's clock is certainly later than the fence.
     pub(super) fn fence_usable_at(&self) -> Moment {
         let Some(clock) = self.store_clock else { return NEVER };
+        // A fence is a time in microseconds. This is how far the clock still had to go when it was read, to be a step past the fence.
         let fence_lead = Duration::from_micros((self.fence.get() + CLOCK_STEP).saturating_sub(clock.now));
-        // The store's clock may run a little slower than ours.
+        // The store's clock may run a little slower than ours, so this adds 2 %.
         clock.at + fence_lead.mul_f64(1.02)
     }
 
@@ -582,6 +616,7 @@ impl ClockReading {
         // Two clocks may drift apart by a hundredth.
         let elapsed_at_store = elapsed - elapsed / 100;
         let store_time = self.now + elapsed_at_store.as_micros() as Micros;
+        // The store's clock may count whole milliseconds, so this rounds down.
         store_time - store_time % CLOCK_STEP
     }
 }

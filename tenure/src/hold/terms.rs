@@ -35,9 +35,10 @@ pub(crate) enum Renewal {
 impl Terms {
     /// The ttl that the store is asked for when the lock has been held for so long. Without `keep_for` it is the whole ttl.
     ///
-    /// A process that only keeps the lock may die. Then others must not wait for longer than `keep_for`. So a hold gets
-    /// its whole ttl when it is renewed for the first time.
+    /// With `keep_for`, the process may die while it keeps a lock that no task uses. Others must then wait for no longer than
+    /// `keep_for`. So such a hold begins with `keep_for` as its ttl, and gets its whole ttl with its first renewal.
     pub(crate) fn ttl_after(&self, held_for: Duration) -> Duration {
+        // The first renewal usually comes after a third of `keep_for`, and may be sent a little early.
         let is_before_first_renewal = held_for < self.keep_for / 4;
         if is_before_first_renewal { self.keep_for } else { self.ttl }
     }

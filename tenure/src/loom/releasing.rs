@@ -68,7 +68,7 @@ fn model_closing_a_client_waits_for_every_release() {
         let threads = releases.map(|release| {
             let client = world.client().clone();
             let reply = Reply { outcome: Outcome::NotHeld { was: Role::Holder }, now: 1_000_000_000 };
-            thread::spawn(move || releasing::answered(&client.holds, release, Ok(reply)))
+            thread::spawn(move || releasing::handle_reply(&client.holds, release, Ok(reply)))
         });
         block_on(releasing::all_released(&world.client().holds));
         assert_eq!(world.pending_releases(), 0);

@@ -34,10 +34,12 @@ pub(crate) fn keep(holds: &Arc<Holds>, hold: &Hold) -> bool {
     pass_on(holds, hold, Event::Kept)
 }
 
-/// Passes the hold on with that event, and reports it. False if the store has to decide who is next.
+/// Passes the hold on with `Event::Offered` or `Event::Kept`, and reports that. False if the hold has to be released instead.
 fn pass_on(holds: &Arc<Holds>, hold: &Hold, event: Event<'_>) -> bool {
-    // Each pass raises the fence. A store without a clock only leaves room for so many fences between two grants.
+    // Each pass adds one to the fence. A store without a clock leaves room for only `max_passes` fences between two of its grants.
+    // Other stores have no such limit.
     let are_passes_used_up = holds.store.properties.max_passes.is_some_and(|max_passes| hold.passes() >= max_passes);
+    // At `pass_until` the lock goes back to the store, so that other processes get their chance.
     if are_passes_used_up || holds.store.env.now() >= hold.shared.pass_until {
         return false;
     }
@@ -47,14 +49,17 @@ fn pass_on(holds: &Arc<Holds>, hold: &Hold, event: Event<'_>) -> bool {
     true
 }
 
-/// Renews a hold that was passed on, if more than a twentieth of its ttl is used up, because a guard starts with its whole
-/// ttl. If the renewal fails, the hold is declined.
+/// Renews a hold that was passed on, so that the next guard starts with nearly its whole ttl. If that fails, the hold is
+/// declined, which releases it.
 pub(crate) async fn restore_ttl(holds: &Arc<Holds>, hold: &Hold) {
     let Terms { ttl, max_hold, keep_for, .. } = *hold.shared.terms;
+    // A fresh hold is valid for its ttl less the margin for clock drift, or for `max_hold` if that is shorter.
     let whole_time = certain_for(ttl).min(max_hold.unwrap_or(ttl));
+    // The next guard has to get at least 95 % of that time.
     let enough_time = whole_time - whole_time / 20;
     let before_renewal = holds.store.env.now();
     let time_left = hold.remaining(before_renewal);
+    // A hold without any time left is over, and cannot be renewed.
     let needs_renewal = Duration::ZERO < time_left && time_left < enough_time;
     // With `keep_for`, the user has chosen that a guard may start with less than its ttl.
     let may_start_short = !keep_for.is_zero();
@@ -62,14 +67,16 @@ pub(crate) async fn restore_ttl(holds: &Arc<Holds>, hold: &Hold) {
         return;
     }
 
-    // The renewal has a task of its own, so that it also serves the next task if this one gives up.
+    // The renewal is spawned, so that it goes on if the caller gives up. Then it serves the task that gets the hold next.
     let renewal = renew(holds.clone(), vec![hold.shared.clone()]);
     if let Some(task) = holds.store.executor().spawn(renewal) {
         let _ = task.await;
     }
 
-    // The renewal may show that the store's clock was set back. The task would have to wait until that clock has caught up.
+    // The caller may only use the hold once the store's clock has passed the fence. That wait is too long if the renewal has shown
+    // that the clock was set back.
     let is_fence_far_ahead = hold.shared.fence_usable_at() > holds.store.env.now() + whole_time / 10;
+    // The time is measured from before the renewal, so that the renewal's own round trip does not count against the hold.
     if is_fence_far_ahead || hold.remaining(before_renewal) < enough_time {
         decline(holds, hold);
     }

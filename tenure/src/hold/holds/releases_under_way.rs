@@ -43,11 +43,13 @@ pub(crate) struct ReleaseUnderWay {
 }
 
 impl ReleasesUnderWay {
+    /// Counts a release of the lock as under way. `executor` says where the release runs.
     pub(crate) fn begin(self: &Arc<Self>, key: &Key, executor: Executor) -> ReleaseUnderWay {
         let mut releases = self.releases.lock();
         releases.last_number += 1;
         let id = ReleaseId { key: key.clone(), number: releases.last_number };
         releases.ids.insert(id.clone());
+        // A process that exits only waits for releases on tenure's own thread. The caller's runtime may have ended by then.
         let delays_exit = if executor == Executor::Thread { Some(DelaysExit::new()) } else { None };
         ReleaseUnderWay { all: self.clone(), id, _delays_exit: delays_exit }
     }
@@ -56,9 +58,11 @@ impl ReleasesUnderWay {
     /// ones. `None` if no release of this lock is under way.
     pub(crate) fn answered(self: &Arc<Self>, key: &Key) -> Option<impl Future<Output = ()> + Send + use<>> {
         let releases = self.releases.lock();
+        // This shortcut saves cloning the key.
         if releases.ids.is_empty() {
             return None;
         }
+        // This range has the ids of all releases of this lock that have begun so far.
         let first = ReleaseId { key: key.clone(), number: 0 };
         let last = ReleaseId { key: key.clone(), number: releases.last_number };
         let awaited = first..=last;
@@ -68,6 +72,7 @@ impl ReleasesUnderWay {
         let all = self.clone();
         Some(async move {
             loop {
+                // The future listens before it checks, so that it cannot miss the end of a release in between.
                 let answered = all.answered.notified();
                 if !all.releases.lock().has_any(&awaited) {
                     return;

@@ -1,6 +1,9 @@
 //! Releasing in the background: holds whose guards were dropped, and requests that nobody waits for any more.
 //!
 //! A release is repeated until the store has answered it, or until what it releases has expired.
+//!
+//! The *renewal task* is the client's background task, and the *schedule* is its timetable. The *deadline* of a hold is a little
+//! before its expiry in the store. A process that exits waits a moment for its releases, but not beyond the *exit limit* of any hold.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +25,7 @@ use crate::telemetry::event::EventKind;
 use crate::telemetry::span;
 
 /// So many releases are begun by their callers. Further ones wait for the renewal task, which sends them in batches.
-const AT_ONCE: usize = 1_000;
+const MAX_SENT_BY_CALLERS: usize = 1_000;
 
 /// A release that the store has not answered yet.
 #[derive(Debug)]
@@ -54,11 +57,12 @@ impl PendingRelease {
 pub(crate) fn release_hold(holds: &Arc<Holds>, hold: &Hold, held_for: Option<Duration>, span: Trace) {
     let terms = hold.shared.terms.clone();
     let now = holds.store.env.now();
-    let (deadline, may_be_renewed) = hold.shared.read(|state| (state.deadline(), state.may_be_renewed()));
-    // Usually the store has the hold until the deadline, plus the margin for its clock. But a renewal that got no reply may have
-    // been carried out, and `max_hold` may have cut the deadline short.
-    let may_outlast_deadline = may_be_renewed || terms.max_hold.is_some();
+    let (deadline, has_open_renewals) = hold.shared.read(|state| (state.deadline(), state.has_open_renewals()));
+    // The store usually has the hold until shortly after the deadline: 2 % of the ttl allow for the margin for clock drift. But it
+    // may have the hold for a whole ttl if a renewal got no reply, or if the option `max_hold` has cut the deadline short.
+    let may_outlast_deadline = has_open_renewals || terms.max_hold.is_some();
     let expires = if may_outlast_deadline { now + terms.ttl } else { deadline + terms.ttl / 50 };
+    // This allows for a renewal that is still on its way, and extends the hold by a ttl when it arrives.
     let retry_until = now.max(deadline) + terms.ttl + terms.op_timeout;
     let pending = PendingRelease {
         terms,
@@ -79,18 +83,20 @@ pub(super) fn release_without_report(holds: &Arc<Holds>, hold: &Hold) {
     release_hold(holds, hold, None, Trace::default());
 }
 
-/// Begins a release. It is sent before this returns, unless many are under way. So the lock is free also if the
-/// caller then blocks the runtime of the renewal task.
+/// Begins a release. Usually it is sent before this returns, so that the lock becomes free even if the caller then blocks the
+/// runtime of the renewal task. If that is not possible, or many releases are pending, the renewal task sends it.
 pub(crate) fn release(holds: &Arc<Holds>, mut release: PendingRelease) {
-    // After a fork, the request is the parent's.
+    // In the child of a fork, the request belongs to the parent process.
     if holds.store.process.is_inherited() {
         return;
     }
+    // From here on, the client's new requests for this lock wait for the first attempt of the release.
     release.under_way = Some(holds.first_attempts.begin(&release.terms.key, holds.store.executor()));
     let mut schedule = holds.schedule();
     let now = holds.store.env.now();
     schedule.pending_releases += 1;
-    // The store may have the request for longer than the client knows. So `all_released` always waits for one attempt.
+    // `all_released` waits until `releases_expire` at most. That time allows for one attempt even if the request seems to have
+    // expired, because the store may have it for longer than the client knows.
     let wait_until = release.expires.max(now + release.terms.op_timeout);
     schedule.releases_expire = schedule.releases_expire.max(wait_until);
     holds.ensure_task_runs(&mut schedule);
@@ -101,7 +107,7 @@ pub(crate) fn release(holds: &Arc<Holds>, mut release: PendingRelease) {
         }
         None => {
             schedule.add_release(now, release);
-            holds.wake_at(schedule, now);
+            holds.unlock_and_wake_task_by(schedule, now);
         }
     }
 }
@@ -109,9 +115,9 @@ pub(crate) fn release(holds: &Arc<Holds>, mut release: PendingRelease) {
 /// The runtime of the renewal task, if the caller can begin a release in it. `None` if the release has to wait for that task.
 fn runtime_to_send_at_once(schedule: &Schedule) -> Option<Handle> {
     let task = schedule.task.as_ref()?;
-    // The task could not start if the present runtime is about to end. Then a request would panic.
+    // A runtime that is about to end finishes a new renewal task at once. Sending a request in that runtime would panic.
     let is_usable = !task.handle.is_finished() && env::can_start(task.executor);
-    if is_usable && schedule.pending_releases <= AT_ONCE { Some(task.runtime.clone()) } else { None }
+    if is_usable && schedule.pending_releases <= MAX_SENT_BY_CALLERS { Some(task.runtime.clone()) } else { None }
 }
 
 /// Sends a release on the caller's thread. The reply is awaited in `runtime`, because the caller's runtime may be blocked, or
@@ -125,14 +131,16 @@ fn send_at_once(holds: &Arc<Holds>, release: PendingRelease, runtime: &Handle) {
         // A release that has failed is back in the schedule, so the renewal task has to wake for it.
         let schedule = holds.schedule();
         let due = schedule.next_due();
-        holds.wake_at(schedule, due);
+        holds.unlock_and_wake_task_by(schedule, due);
     };
+    // `start` polls the future once on this thread, which sends the release, and then spawns it.
     env::start(span.around(sending));
 }
 
-/// Waits until everything that was dropped is released, or has expired.
+/// Waits until the store has answered all pending releases, or until the holds and requests that they are for have expired.
 pub(crate) async fn all_released(holds: &Arc<Holds>) {
     loop {
+        // This listens before it checks, so that it cannot miss the last answer in between.
         let released = holds.all_released.notified();
         let left = {
             let mut schedule = holds.schedule();
@@ -148,53 +156,62 @@ pub(crate) async fn all_released(holds: &Arc<Holds>) {
     }
 }
 
-/// Sends releases of one node, as many at a time as the node has room for.
+/// Makes one attempt for each of these releases, which are all for one node. The client limits its load on a node, so the batch
+/// may be sent in several parts.
 pub(super) async fn send(holds: &Holds, batch: Vec<PendingRelease>) {
     let limit = batch.iter().map(|release| release.terms.op_timeout).max().unwrap_or_default();
     let store = &holds.store;
     let mut unanswered = Unanswered { holds, batch };
     while let Some(first) = unanswered.batch.first() {
         let operations = unanswered.batch.len();
+        // All keys of the batch are at the same node, so the first one stands for all.
         let plan = Plan { purpose: Purpose::Release, key: Some(&first.terms.key), operations, limit };
-        // The attempt says for how many releases the node has room. If it fails before that, it fails for all of them.
+        // `carry_out` waits until the node has room, and calls `send_some` with the number of releases that fit. If it fails before
+        // that call, the error applies to all releases.
         let mut sent = operations;
         let send_some = |room: usize| {
             sent = room;
             let ops = unanswered.batch[..room].iter().map(PendingRelease::key_and_op).collect();
             store.apply_many(ops)
         };
+        // `in_time` turns an answer that has missed its time limit into an error.
         let replies = match attempt::carry_out(store, plan, send_some).await.in_time(store) {
             Ok(answer) => answer.value,
             Err(error) => vec![Err(error); sent],
         };
         for (release, reply) in unanswered.batch.drain(..sent).zip(replies) {
-            answered(holds, release, reply);
+            handle_reply(holds, release, reply);
         }
     }
-    // A task may leave the queue, or drop its guard, after `close`. Its release has then opened a connection again.
+    // A task may stop waiting, or drop its guard, after the client was closed. Its release has then opened a connection again, so
+    // the last release closes the store once more.
     if holds.is_closed() && holds.schedule().pending_releases == 0 {
         Box::pin(store.close()).await;
     }
 }
 
 /// Handles the result of one attempt to release: plans the next attempt, or ends the release.
-pub(super) fn answered(holds: &Holds, mut release: PendingRelease, reply: Result<Reply>) {
+pub(super) fn handle_reply(holds: &Holds, mut release: PendingRelease, reply: Result<Reply>) {
     let store = &holds.store;
     let now = store.env.now();
-    // New requests for the lock only wait for the first attempt.
+    // Dropping this lets the client's new requests for the lock go ahead. They only wait for the first attempt.
     release.under_way = None;
-    // A denial may pass too: somebody may give back a missing right, or correct a certificate.
+    // A denied login, right or certificate is also retried, because somebody may be replacing it just now.
     let may_succeed_later = reply.as_ref().is_err_and(|error| error.is_transient() || error.is_denial());
     if may_succeed_later && now < release.retry_until {
+        // `failed` counts the failure, and returns the next delay.
         let retry_at = now + release.backoff.failed(&store.env);
         holds.schedule().add_release(retry_at, release);
         return;
     }
+    // The release is over, with or without success. Its reply says whether the request still held the lock.
     let was_ours = reply.is_ok_and(|reply| reply.outcome == Outcome::NotHeld { was: Role::Holder });
-    // The hold no longer limits the exit. If the store lacked it, that is no loss: an earlier attempt may have released it.
+    // The hold's deadline no longer limits the wait of an exiting process. This is also so if the store did not have the hold any
+    // more. That does not count as a loss, because an earlier attempt may have released it.
     if let Some(hold) = &release.hold {
         hold.exit_limit.lift();
     }
+    // Without `held_for`, the release is not to be reported.
     if let Some(held) = release.held_for {
         let event = EventKind::Released { held, was_ours };
         store.telemetry.report(&release.terms.key, release.terms.permits, &release.span, event);
@@ -202,6 +219,7 @@ pub(super) fn answered(holds: &Holds, mut release: PendingRelease, reply: Result
     let mut schedule = holds.schedule();
     schedule.pending_releases -= 1;
     if schedule.pending_releases == 0 {
+        // Nothing is left that `all_released` would have to wait for.
         schedule.releases_expire = now;
         holds.all_released.notify_waiters();
     }

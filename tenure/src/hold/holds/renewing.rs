@@ -7,6 +7,9 @@
 //!
 //! Three attempts fit in even if each one times out. Attempts that fail sooner are repeated until the deadline. An answer that
 //! comes after its time limit still counts, because the new deadline is measured from when the attempt was sent.
+//!
+//! An attempt is *overdue* when its time limit has passed. It then counts as failed, and an answer that still comes is *late*.
+//! An [`Estimate`] is the measured speed of the store.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -48,7 +51,7 @@ type Replies = Vec<Result<Reply>>;
 
 /// Renews holds for which the renewal is due. It fails if none of them was renewed in time.
 pub(super) async fn send(holds: &Arc<Holds>, due: Vec<Arc<SharedHold>>, estimate: Estimate) -> Result<()> {
-    let limit = limit_of_batch(holds, &due, estimate);
+    let limit = time_limit_of_batch(holds, &due, estimate);
     let mut batch = Vec::with_capacity(due.len());
     for hold in due {
         let attempt = begin(holds, &hold, RenewalKind::Automatic);
@@ -57,10 +60,10 @@ pub(super) async fn send(holds: &Arc<Holds>, due: Vec<Arc<SharedHold>>, estimate
     renew(holds.clone(), batch, limit).await
 }
 
-/// After what time the renewals of these holds are repeated.
-fn limit_of_batch(holds: &Holds, batch: &[Arc<SharedHold>], estimate: Estimate) -> Duration {
+/// How long the answer to these renewals may take before they count as failed and are repeated.
+fn time_limit_of_batch(holds: &Holds, batch: &[Arc<SharedHold>], estimate: Estimate) -> Duration {
     let now = holds.store.env.now();
-    let usual_limit = batch.iter().map(|hold| limit_of(hold, estimate, now)).min().unwrap_or_default();
+    let usual_limit = batch.iter().map(|hold| time_limit_of_hold(hold, estimate, now)).min().unwrap_or_default();
     let time_left = batch.iter().map(|hold| hold.deadline() - now).min().unwrap_or_default();
     // On a store that is known to be slow, an early second attempt would only get in the way of the first. So the limit grows
     // there, up to half of the time that is left.
@@ -81,19 +84,21 @@ pub(crate) async fn refresh(holds: &Arc<Holds>, hold: &Arc<SharedHold>) -> Resul
     store.start(renew(holds.clone(), batch, limit).boxed()).await
 }
 
-/// Sends a batch, and passes the result on to each of its holds.
+/// Sends a batch, and gives each of its holds the result. `limit` is the time limit for the answer.
 async fn renew(holds: Arc<Holds>, batch: Vec<Renewal>, limit: Duration) -> Result<()> {
     let store = &holds.store;
+    // Other operations wait for room under the client's load limit, and name a `key` for that. Renewals never wait, so they need
+    // no key, and the whole batch is sent.
     let plan = Plan { purpose: Purpose::Renewal, key: None, operations: batch.len(), limit };
-    // Renewals never wait for room, so the whole batch is sent.
-    let send = |_room| apply(store, &batch);
+    let send = |_room| call_store(store, &batch);
     match attempt::carry_out(store, plan, send).await {
         Ending::Answered(answer) => {
+            // `unanswered` is set if the batch was sent again after a hang-up, and its first copy got no reply.
             if answer.unanswered.is_some() {
                 count_as_sent_twice(&holds, &batch);
             }
             for (renewal, reply) in batch.iter().zip(answer.value) {
-                answered(&holds, &renewal.hold, renewal.attempt, &reply);
+                handle_reply(&holds, &renewal.hold, renewal.attempt, &reply);
             }
             Ok(())
         }
@@ -103,6 +108,7 @@ async fn renew(holds: Arc<Holds>, batch: Vec<Renewal>, limit: Duration) -> Resul
         }
         Ending::Overdue { error, late } => {
             fail_all(&holds, &batch, &error);
+            // The holds now plan their retries. But the late answer could still extend them, so a task waits for it.
             if batch.iter().any(Renewal::may_await_late_answer) {
                 let overdue = Overdue::new(batch);
                 store.executor().spawn(overdue.use_late_answer(holds.clone(), late, limit));
@@ -113,8 +119,9 @@ async fn renew(holds: Arc<Holds>, batch: Vec<Renewal>, limit: Duration) -> Resul
 }
 
 /// Calls the store with the operations of a batch.
-fn apply(store: &ClientStore, batch: &[Renewal]) -> impl Future<Output = Result<Replies>> + use<> {
-    // A store may send a single operation together with other operations, and answer it alone.
+fn call_store(store: &ClientStore, batch: &[Renewal]) -> impl Future<Output = Result<Replies>> + use<> {
+    // A single renewal goes through `apply` and not `apply_many`. Then the store is free to send it together with other operations,
+    // and still answers it on its own.
     if let [renewal] = batch {
         let store = store.inner.clone();
         let key = renewal.hold.terms.key.clone();
@@ -128,8 +135,8 @@ fn apply(store: &ClientStore, batch: &[Renewal]) -> impl Future<Output = Result<
     Either::Right(store.apply_many(ops))
 }
 
-/// The batch was sent twice, and the first copy may still reach the store. So each hold begins one more renewal, which is never
-/// answered. From then on, the hold knows that the store may have it for longer than its deadline says.
+/// Notes that a first copy of the batch may still reach the store. Each hold counts one more open renewal, which is never answered.
+/// So the hold knows from now on that the store may have it for longer than its deadline says. Nothing is sent here.
 fn count_as_sent_twice(holds: &Arc<Holds>, batch: &[Renewal]) {
     for renewal in batch {
         begin(holds, &renewal.hold, RenewalKind::Automatic);
@@ -140,7 +147,7 @@ fn count_as_sent_twice(holds: &Arc<Holds>, batch: &[Renewal]) {
 fn fail_all(holds: &Arc<Holds>, batch: &[Renewal], error: &Error) {
     let reply = Err(error.clone());
     for renewal in batch {
-        answered(holds, &renewal.hold, renewal.attempt, &reply);
+        handle_reply(holds, &renewal.hold, renewal.attempt, &reply);
     }
 }
 
@@ -177,6 +184,7 @@ impl Overdue {
     /// Waits for the answer for as long as it could save a hold. `limit` is the time limit that the batch has missed.
     async fn use_late_answer(self, holds: Arc<Holds>, mut late: Late<Replies>, limit: Duration) {
         let env = &holds.store.env;
+        // The wait is cut into intervals, so that it ends soon after no hold needs the answer any more.
         let check_interval = limit.clamp(Duration::from_millis(1), LONGEST_CHECK_INTERVAL);
         let answer = loop {
             let is_needed = self.batch.iter().any(|renewal| renewal.is_needed(env));
@@ -191,12 +199,14 @@ impl Overdue {
                 None => {}
             }
         };
+        // `unanswered` is set if the batch was sent again after a hang-up, and its first copy got no reply.
         if answer.unanswered.is_some() {
             count_as_sent_twice(&holds, &self.batch);
         }
         for (renewal, reply) in self.batch.iter().zip(answer.value) {
+            // An error is skipped, because the hold has counted this renewal as failed already.
             if reply.is_ok() {
-                answered(&holds, &renewal.hold, renewal.attempt, &reply);
+                handle_reply(&holds, &renewal.hold, renewal.attempt, &reply);
             }
         }
     }
@@ -218,8 +228,8 @@ pub(crate) fn begin(holds: &Arc<Holds>, hold: &Arc<SharedHold>, kind: RenewalKin
     }
 }
 
-/// Passes the reply to a renewal on to its hold, and reports the result.
-pub(crate) fn answered(holds: &Arc<Holds>, hold: &Arc<SharedHold>, attempt: Attempt, reply: &Result<Reply>) {
+/// Gives a hold the reply to its renewal, which may extend or end the hold. Reports if the hold was renewed or became suspect.
+pub(crate) fn handle_reply(holds: &Arc<Holds>, hold: &Arc<SharedHold>, attempt: Attempt, reply: &Result<Reply>) {
     let answer = answer_from(reply, hold, &holds.store);
     let decision = holds.handle(hold, Event::RenewalAnswered(attempt, answer));
     let event = match (decision, reply) {
@@ -239,39 +249,41 @@ fn answer_from(reply: &Result<Reply>, hold: &SharedHold, store: &ClientStore) ->
                 is_wanted: waiting > 0,
                 estimate: store.health.estimate(),
             },
+            // With any other outcome, the store no longer has the hold.
             _ => Answer::Gone,
         },
-        // Somebody has replaced the record with other data.
+        // Another program has overwritten the lock's record with its own data.
         Err(error) if error.kind() == ErrorKind::Foreign => Answer::Gone,
         Err(error) => {
             let delays = if error.cause() == Cause::Silent { AFTER_SILENCE } else { Backoff::default() };
             let earlier_failures = u32::from(hold.read(State::failures));
+            // `failed` returns the delay that follows one more failure, with jitter.
             let backoff = delays.after(earlier_failures).failed(&store.env);
             Answer::Failed { may_reach_store: error.is_ambiguous(), backoff }
         }
     }
 }
 
-/// After what time the next renewal of this hold is repeated.
-fn limit_of(hold: &SharedHold, estimate: Estimate, now: Moment) -> Duration {
+/// How long the answer to the next renewal of this hold may take before the renewal counts as failed and is repeated.
+fn time_limit_of_hold(hold: &SharedHold, estimate: Estimate, now: Moment) -> Duration {
     hold.read(|state| estimate.limit(state.deadline() - now, state.failures(), hold.terms.op_timeout))
 }
 
-/// Groups renewals into batches, and keeps their order. A batch has one time limit, so no renewal joins it that would have more
-/// than twice the limit of its first one.
+/// Groups renewals into batches, and keeps their order. The renewals of a batch share its shortest time limit. So a renewal starts
+/// a new batch if its own limit is more than twice that of the batch's first renewal, or if it needs another batch size.
 pub(super) fn batches(holds: Vec<Arc<SharedHold>>, estimate: Estimate, now: Moment) -> Vec<Vec<Arc<SharedHold>>> {
     let mut batches: Vec<Vec<Arc<SharedHold>>> = Vec::new();
-    // These two describe the last batch.
+    // The size and the time limit that the last batch allows. The first hold sets them, because it finds no batch to join.
     let mut max_size = 0;
     let mut max_limit = Duration::ZERO;
     for hold in holds {
-        let size_for_hold = batch_size(hold.read(State::failures));
-        let limit = limit_of(&hold, estimate, now);
-        let is_alike = size_for_hold == max_size && limit <= max_limit;
+        let max_size_for_hold = batch_size(hold.read(State::failures));
+        let limit = time_limit_of_hold(&hold, estimate, now);
+        let suits_last_batch = max_size_for_hold == max_size && limit <= max_limit;
         match batches.last_mut() {
-            Some(batch) if is_alike && batch.len() < max_size => batch.push(hold),
+            Some(batch) if suits_last_batch && batch.len() < max_size => batch.push(hold),
             _ => {
-                max_size = size_for_hold;
+                max_size = max_size_for_hold;
                 max_limit = 2 * limit;
                 batches.push(vec![hold]);
             }

@@ -1,4 +1,8 @@
 //! What the renewal task has to do, by time, and what is under way at each node of the store.
+//!
+//! A *look* is a time at which the renewal task has to renew a hold or to end it. A *retry* is the renewal of a *suspect* hold, whose
+//! last renewal has failed. An operation that is due first waits in the lists of its [`Node`]. It is sent when the node has *room*:
+//! fewer operations of its kind are under way there than the *window* allows.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
@@ -65,7 +69,7 @@ struct Node {
     releases: VecDeque<PendingRelease>,
     under_way: UnderWay,
     /// When an operation ended last.
-    heard_at: Moment,
+    last_ended_at: Moment,
 }
 
 /// How many operations of each [`Kind`] are under way at a node, except those that take too long.
@@ -128,6 +132,7 @@ impl Schedule {
             let decision = state.handle(event, &hold.terms, now);
             (old_look, decision, state.next_look())
         });
+        // A hold without an `old_look` had ended before, and has left the schedule already.
         if old_look != new_look
             && let Some(old_look) = old_look
         {
@@ -139,7 +144,7 @@ impl Schedule {
     /// Moves a hold to another time. Without a `new_look` the hold has ended, and leaves the schedule.
     fn move_hold(&mut self, hold: &SharedHold, old_look: Moment, new_look: Option<Moment>) {
         let entry = self.holds.remove(&ByTime { time: old_look, serial: hold.serial });
-        // A guard without a lock has no entry.
+        // A guard without a lock, which a fallback handler may return, has a hold that is not in the schedule.
         let Some(entry) = entry else { return };
         if let Some(new_look) = new_look {
             self.holds.insert(ByTime { time: new_look, serial: hold.serial }, entry);
@@ -153,8 +158,8 @@ impl Schedule {
         self.releases.insert(ByTime { time: due, serial }, release);
     }
 
-    /// Moves the releases and renewals that are due to their nodes. Returns the holds that need no renewal because their time
-    /// has passed.
+    /// Moves the releases and renewals that are due to the lists of their nodes. Returns the holds whose look is not for a renewal,
+    /// because their time is over. The caller has to end these.
     pub(crate) fn take_due(&mut self, now: Moment, node_of: impl Fn(&Key) -> usize) -> Vec<Arc<SharedHold>> {
         while let Some(first) = self.releases.first_entry()
             && first.key().time <= now
@@ -165,28 +170,30 @@ impl Schedule {
         }
         let mut expired = Vec::new();
         for hold in self.due_holds(now) {
-            if !hold.read(|state| state.is_renewed_at(now)) {
+            if !hold.read(|state| state.is_look_for_renewal(now)) {
                 expired.push(hold);
                 continue;
             }
+            // The hold stays in `holds`, and this event moves its next look to its deadline.
             self.handle(&hold, Event::RenewalDue, now);
             let (failures, deadline) = hold.read(|state| (state.failures(), state.deadline()));
             let node = self.nodes.entry(node_of(&hold.terms.key)).or_default();
-            let waiting = if failures > 0 { &mut node.retries } else { &mut node.renewals };
+            let is_suspect = failures > 0;
+            let waiting = if is_suspect { &mut node.retries } else { &mut node.renewals };
             waiting.insert(ByTime { time: deadline, serial: hold.serial }, hold);
         }
         expired
     }
 
-    /// The holds that need a look now, and with them those whose renewal is due soon.
-    ///
-    /// A renewal is only early if another hold is due. Otherwise renewals would be sent in ones and twos, whenever the task
-    /// wakes.
+    /// The holds that need a look now. If there are any, the holds whose renewal is due soon are added, so that renewals are sent
+    /// in large batches.
     fn due_holds(&self, now: Moment) -> Vec<Arc<SharedHold>> {
         let mut due = Vec::new();
+        // The task also wakes for other reasons. If renewals could be early then too, they would be sent in ones and twos.
         if first_time(&self.holds) > now {
             return due;
         }
+        // With the highest serial number, the range includes every hold at that time.
         let soon = ByTime { time: now + TOGETHER, serial: u64::MAX };
         for (look, hold) in self.holds.range(..=soon) {
             if look.time <= now || may_be_early(hold, look.time, now) {
@@ -199,6 +206,7 @@ impl Schedule {
     /// Takes the most urgent operations that are due at each node, until `window` of each kind are under way there.
     /// They count as under way from here on.
     pub(crate) fn next_work(&mut self, window: usize) -> Vec<Work> {
+        // Idle nodes are forgotten.
         self.nodes.retain(|_, node| node.has_work_under_way() || node.has_work_due());
         let mut all_work = Vec::new();
         for (number, node) in &mut self.nodes {
@@ -210,15 +218,15 @@ impl Schedule {
         all_work
     }
 
-    /// So many operations at a node are no longer under way, or have been under way for too long to count.
-    pub(super) fn make_room(&mut self, node: usize, kind: Kind, operations: usize) {
+    /// Stops counting so many operations as under way at a node, because they have ended or are taking too long.
+    pub(super) fn free_room(&mut self, node: usize, kind: Kind, operations: usize) {
         let Some(node) = self.nodes.get_mut(&node) else { return };
         let under_way = match kind {
             Kind::Retries => &mut node.under_way.retries,
             Kind::Renewals => &mut node.under_way.renewals,
             Kind::Releases => &mut node.under_way.releases,
         };
-        // The count may be too small: a task that was replaced ends its operations after `resume` has forgotten them.
+        // The count may be lower than `operations`: `recover_from_ended_task` resets it, and the old task's operations may end later.
         *under_way = under_way.saturating_sub(operations);
     }
 
@@ -228,13 +236,13 @@ impl Schedule {
     }
 
     /// When an operation at that node ended last.
-    pub(crate) fn heard_at(&self, node: usize) -> Moment {
-        self.nodes.get(&node).map_or(Moment::default(), |node| node.heard_at)
+    pub(crate) fn last_ended_at(&self, node: usize) -> Moment {
+        self.nodes.get(&node).map_or(Moment::default(), |node| node.last_ended_at)
     }
 
-    pub(super) fn set_heard_at(&mut self, node: usize, now: Moment) {
+    pub(super) fn set_last_ended_at(&mut self, node: usize, now: Moment) {
         if let Some(node) = self.nodes.get_mut(&node) {
-            node.heard_at = now;
+            node.last_ended_at = now;
         }
     }
 
@@ -246,11 +254,12 @@ impl Schedule {
     /// Decides until when the renewal task sleeps, or that it ends. `is_task_idle` says that the task awaits no reply.
     pub(crate) fn plan_sleep(&mut self, is_task_idle: bool, now: Moment) -> NextStep {
         if self.client_is_gone && is_task_idle && self.is_empty() {
+            // The task ends itself, so nobody may take it for running.
             self.task = None;
             return NextStep::End;
         }
-        // If a hold ended before its renewal, the task still wakes at the time that was planned for that renewal. Then the next
-        // hold, which is renewed later, does not have to wake the task.
+        // A planned wake time that is still ahead is kept, even if the hold for which it was planned has ended. New holds are usually
+        // due after that time, so they need not wake the task to plan an earlier one.
         let due = self.next_due();
         self.wakes_at = if self.wakes_at > now { due.min(self.wakes_at) } else { due };
         NextStep::SleepUntil(self.wakes_at)
@@ -269,8 +278,9 @@ impl Schedule {
         self.by_request.get(&id.without_attempt()).cloned()
     }
 
-    /// Makes every renewal due that was under way: the task that would have seen the replies has ended.
-    pub(crate) fn resume(&mut self, now: Moment) {
+    /// Forgets the operations that were under way, and makes their renewals due again. Call it when the renewal task that would
+    /// have seen the replies has ended or panicked.
+    pub(crate) fn recover_from_ended_task(&mut self, now: Moment) {
         for node in self.nodes.values_mut() {
             node.under_way = UnderWay::default();
         }
@@ -297,7 +307,8 @@ impl Node {
         time_left < hold.terms.ttl * 3 / 5
     }
 
-    /// Takes as many operations of each kind as the `window` has room for. `number` is that of this node.
+    /// Takes as many operations of each kind as the `window` has room for, and counts them as under way. `number` is the number
+    /// of this node.
     fn take_work(&mut self, number: usize, window: usize) -> Work {
         let retries = take_most_urgent(&mut self.retries, window.saturating_sub(self.under_way.retries));
         self.under_way.retries += retries.len();
@@ -340,5 +351,5 @@ fn first_time<T>(map: &BTreeMap<ByTime, T>) -> Moment {
 /// Whether a renewal that is planned for `look` may be sent now already. A retry may not.
 fn may_be_early(hold: &SharedHold, look: Moment, now: Moment) -> bool {
     let is_due_soon = look - now <= hold.terms.renewal_leeway();
-    is_due_soon && hold.read(|state| state.is_renewed_at(look) && state.failures() == 0)
+    is_due_soon && hold.read(|state| state.is_look_for_renewal(look) && state.failures() == 0)
 }

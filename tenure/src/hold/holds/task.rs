@@ -9,6 +9,9 @@
 //!
 //! Nothing is spawned for a single hold. The task starts with the first hold, and ends when the client and all guards
 //! are gone and everything is released. It runs on tenure's own thread, unless the store needs the caller's runtime.
+//!
+//! The schedule limits how many operations are under way at each node of the store. A batch takes *room* within that limit, see
+//! [`Room`]. A *retry* is the renewal of a *suspect* hold, whose last renewal has failed.
 
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;
@@ -28,15 +31,16 @@ use crate::hold::state::Event;
 use crate::telemetry::span;
 
 /// The pause after a panic, which may come again at once.
-const AFTER_PANIC: Duration = Duration::from_millis(100);
+const PAUSE_AFTER_PANIC: Duration = Duration::from_millis(100);
 /// For how long a retry that has failed keeps its room at most. A dead node refuses at once, so the retries of its holds would
 /// take all the time of the thread, and holds at other nodes would be lost.
-const AFTER_FAILED_RETRY: Duration = Duration::from_secs(1);
+const PAUSE_AFTER_FAILED_RETRY: Duration = Duration::from_secs(1);
 
 /// The batches that the task has sent, and whose replies it awaits.
 type UnderWay<'a> = FuturesUnordered<BoxFuture<'a, ()>>;
 
-/// A store, a tracing subscriber or a metrics recorder of the program may panic here. The holds are renewed anyway.
+/// The renewal task. It starts again after a panic, because the holds must be renewed even if the program's own store, `tracing`
+/// subscriber or metrics recorder panics.
 pub(super) async fn run(holds: Arc<Holds>) {
     let env = &holds.store.env;
     loop {
@@ -44,24 +48,27 @@ pub(super) async fn run(holds: Arc<Holds>) {
         if !has_panicked {
             return;
         }
-        env.sleep(AFTER_PANIC).await;
-        holds.schedule().resume(env.now());
+        env.sleep(PAUSE_AFTER_PANIC).await;
+        holds.schedule().recover_from_ended_task(env.now());
     }
 }
 
-/// Returns when the client is gone and nothing is left to do.
+/// Sends what is due, sleeps, and repeats that. It returns when the client is gone and nothing is left to do.
 async fn send_what_is_due(holds: &Arc<Holds>) {
     let store = &holds.store;
     let mut under_way = UnderWay::new();
     loop {
+        // The renewals and releases that are due begin to wait at their nodes. The holds whose time is over are ended.
         let expired = holds.schedule().take_due(store.env.now(), |key| store.inner.node_of(key));
         for hold in &expired {
             holds.handle(hold, Event::TimePassed);
         }
 
-        let all_work = holds.schedule().next_work(store.properties.load.renewals);
+        let max_under_way = store.properties.load.renewals;
+        let all_work = holds.schedule().next_work(max_under_way);
         let estimate = store.health.estimate();
-        // New requests pause at a node that cannot keep up with the renewals.
+        // A node that cannot keep up with the renewals gets no new requests for locks for a while. `estimate.silence` is how long
+        // a working node may take without answering anything.
         let nodes_behind = holds.schedule().nodes_behind(store.env.now());
         for node in nodes_behind {
             store.pause_requests(node, 2 * estimate.silence);
@@ -71,11 +78,15 @@ async fn send_what_is_due(holds: &Arc<Holds>) {
         }
 
         let next_step = holds.schedule().plan_sleep(under_way.is_empty(), store.env.now());
+        // The only other step is `End`.
         let NextStep::SleepUntil(wakes_at) = next_step else { return };
         tokio::select! {
             biased;
+            // A batch has ended, which frees room. Polling `under_way` is also what sends the new batches.
             Some(()) = under_way.next() => {}
+            // Something has become due sooner than planned, or has got room.
             () = holds.wake.notified() => {}
+            // The next entry of the schedule is due.
             () = store.env.sleep_until(wakes_at), if wakes_at < NEVER => {}
         }
     }
@@ -96,7 +107,7 @@ fn add_batches<'a>(holds: &'a Arc<Holds>, work: Work, estimate: Estimate, under_
         let mut room = Room { holds, node, kind: Kind::Releases, operations };
         let span = span::releases(batch.iter().map(|release| release.span.clone()));
         let sending = span.around(releasing::send(holds, batch));
-        under_way.push(Box::pin(async move { room.run(sending, estimate.silence).await }));
+        under_way.push(Box::pin(async move { room.await_batch(sending, estimate.silence).await }));
     }
 }
 
@@ -111,27 +122,32 @@ struct Room<'a> {
 }
 
 impl Room<'_> {
+    /// Renews a batch, which takes this room until the function returns.
     async fn renew(mut self, batch: Vec<Arc<SharedHold>>, estimate: Estimate) {
         let shortest_ttl = batch.iter().map(|hold| hold.terms.ttl).min().unwrap_or(Duration::MAX);
-        let pause = AFTER_FAILED_RETRY.min(shortest_ttl / 10);
+        let pause_after_failure = PAUSE_AFTER_FAILED_RETRY.min(shortest_ttl / 10);
         let span = span::renewals(batch.iter().map(|hold| hold.span()));
         let sending = span.around(renewing::send(self.holds, batch, estimate));
-        let result = self.run(sending, estimate.silence).await;
-        // A retry that has failed keeps its room for a moment; see `AFTER_FAILED_RETRY`.
+        let result = self.await_batch(sending, estimate.silence).await;
+        // A retry that has failed keeps its room for a moment. Otherwise the retries at a dead node would follow each other without a
+        // pause, and leave no time for other nodes.
         let is_failed_retry = result.is_err() && self.kind == Kind::Retries;
-        if is_failed_retry && self.operations > 0 {
-            self.holds.store.env.sleep(pause).await;
+        let still_has_room = self.operations > 0;
+        if is_failed_retry && still_has_room {
+            self.holds.store.env.sleep(pause_after_failure).await;
         }
     }
 
-    /// Awaits a batch. If no operation at its node ends for as long as `silence`, the batch gives up its room and goes on.
-    async fn run<T>(&mut self, batch: impl Future<Output = T>, silence: Duration) -> T {
+    /// Awaits a batch. If no operation at its node ends for as long as `silence`, this frees the batch's room early, and goes on
+    /// waiting.
+    async fn await_batch<T>(&mut self, batch: impl Future<Output = T>, silence: Duration) -> T {
         let holds = self.holds;
         let env = &holds.store.env;
         let mut batch = pin!(batch);
         let sent = env.now();
         loop {
-            let silent_since = holds.schedule().heard_at(self.node).max(sent);
+            // Each operation that ends at the node starts the time of silence anew.
+            let silent_since = holds.schedule().last_ended_at(self.node).max(sent);
             let time_left = (silent_since + silence) - env.now();
             if time_left.is_zero() {
                 break;
@@ -140,7 +156,8 @@ impl Room<'_> {
                 return result;
             }
         }
-        holds.schedule().make_room(self.node, self.kind, self.operations);
+        // The node is silent. The room is freed now, and not again in `drop`. The renewal task wakes to send further batches.
+        holds.schedule().free_room(self.node, self.kind, self.operations);
         self.operations = 0;
         holds.wake.notify_one();
         batch.await
@@ -150,7 +167,7 @@ impl Room<'_> {
 impl Drop for Room<'_> {
     fn drop(&mut self) {
         let mut schedule = self.holds.schedule();
-        schedule.make_room(self.node, self.kind, self.operations);
-        schedule.set_heard_at(self.node, self.holds.store.env.now());
+        schedule.free_room(self.node, self.kind, self.operations);
+        schedule.set_last_ended_at(self.node, self.holds.store.env.now());
     }
 }
