@@ -33,8 +33,9 @@ impl Closing {
     pub(super) async fn until_finished(&self, env: &Env) {
         let begun = env.now();
         loop {
+            // This listens before it checks, so that it cannot miss the end of some work in between.
             let finished = self.finished.notified();
-            // It is zero when no work is left.
+            // When no work is left, the longest limit is zero, and the wait ends.
             let longest_limit = self.limits.lock().iter().copied().max().unwrap_or_default();
             let left = (begun + longest_limit) - env.now();
             if left.is_zero() {

@@ -1,4 +1,7 @@
 //! One attempt of a request. It runs on the store's executor, and ends when it is dropped.
+//!
+//! The client limits how many operations are under way at a node, so an operation may first have to wait for *room*. An operation is
+//! *overdue* when its time limit has passed. An answer that still comes after that is *late*.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -6,7 +9,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use tokio::runtime;
 
-use crate::acquire::own_releases::apply_behind;
+use crate::acquire::own_releases::apply_despite_releases;
 use crate::acquire::request::Request;
 use crate::base::env::{self, Moment, NEVER, Started};
 use crate::base::error::{Error, Result};
@@ -63,7 +66,7 @@ impl Exchange {
     }
 }
 
-/// Carries out the attempt. `first_sent` is shared with the [`Exchange`].
+/// Sends the operation, and waits for its reply until the time limit. `first_sent` is the `sent` of the [`Exchange`].
 async fn run(
     holds: Arc<Holds>,
     request: Arc<Request>,
@@ -72,21 +75,23 @@ async fn run(
     first_sent: Arc<OnceLock<Moment>>,
 ) -> Result<Progress> {
     let store = &holds.store;
-    let limit = limit(store, &request, purpose);
+    let limit = time_limit(store, &request, purpose);
     let plan = Plan { purpose, key: Some(request.key()), operations: 1, limit };
     // This is called once there is room for the operation, and once more if the connection hangs up.
     let send = |_room| {
         let now = store.env.now();
         let first_sent_at = *first_sent.get_or_init(|| now);
-        // The exchange may have been cancelled while it waited for room.
+        // `Exchange::cancel` has stored `NEVER` if it was called while the operation waited for room.
         let is_cancelled = first_sent_at == NEVER;
         let sending = Sending { holds: holds.clone(), request: request.clone(), purpose, op: op.clone(), sent: now };
-        sending.reply(is_cancelled)
+        sending.send_unless_cancelled(is_cancelled)
     };
     match attempt::carry_out(store, plan, send).await {
         Ending::Answered(answer) => Ok(Progress::Replied(answer)),
         Ending::Failed(error) => Err(error),
         Ending::Overdue { error, late } => {
+            // A late grant is still of use, so a background task awaits the answer for some more time. After that time, the task
+            // ends with the same error.
             let env = store.env.clone();
             let whole_wait = request.terms.latest_answer().max(request.terms.op_timeout);
             let rest_of_wait = whole_wait.saturating_sub(limit);
@@ -97,13 +102,14 @@ async fn run(
     }
 }
 
-/// How long the answer may take. A waiter whose connection has died has to ask again before its entry in the store's queue expires,
-/// so it may get less than the `op_timeout`.
-fn limit(store: &ClientStore, request: &Request, purpose: Purpose) -> Duration {
+/// How long the answer may take. This is the `op_timeout`, except for a request that is in the store's queue. If its connection has
+/// died, such a request has to ask again before its entry expires, so it may get less time.
+fn time_limit(store: &ClientStore, request: &Request, purpose: Purpose) -> Duration {
     if purpose != Purpose::QueuedRequest {
         return request.terms.op_timeout;
     }
     let in_time_for_entry = (request.queue_ttl / 2).max(SHORTEST_QUEUED_LIMIT);
+    // `health.limit` lengthens the time while the store is slow.
     store.health.limit(in_time_for_entry, store.env.now()).min(request.terms.op_timeout)
 }
 
@@ -118,21 +124,24 @@ struct Sending {
 
 impl Sending {
     /// Sends the operation, and waits for its reply. A cancelled one sends nothing, and waits until it is dropped.
-    async fn reply(mut self, is_cancelled: bool) -> Result<Replied> {
+    async fn send_unless_cancelled(mut self, is_cancelled: bool) -> Result<Replied> {
         if is_cancelled {
             return std::future::pending().await;
         }
         let store = &self.holds.store;
         let key = self.request.key();
+        // The operation may also be a release, which does not queue.
         let queue_ttl = if let Op::Acquire(acquire) = &self.op { acquire.queue_ttl } else { Duration::ZERO };
-        // A new request must not overtake this client's releases of the lock. A queued one has its position already.
+        // A new request must not overtake this client's releases of the same lock. For a queued request that does not matter, because
+        // it has its position in the store's queue already.
         let is_new = self.purpose == Purpose::Request;
+        // This is a future that completes when those releases are answered, or `None` if none is under way.
         let own_releases = if is_new { self.holds.first_attempts.answered(key) } else { None };
         let reply = match own_releases {
             None => store.inner.apply(key, &self.op).await?,
             Some(own_releases) => {
                 let is_queued_if_busy = !queue_ttl.is_zero();
-                apply_behind(own_releases, store, &self.request, &self.op, is_queued_if_busy, &mut self.sent)
+                apply_despite_releases(own_releases, store, &self.request, &self.op, is_queued_if_busy, &mut self.sent)
                     .boxed()
                     .await?
             }

@@ -5,6 +5,9 @@
 //!          ├─▶ the next task of this process may have it ──▶ passed on
 //!          └─▶ else the store, in the background if the guard was dropped
 //! ```
+//!
+//! A process that exits waits a moment for its releases. The *exit limit* of a hold ends that wait at the hold's deadline. `lift` removes
+//! the limit after a clean end. `note_loss` makes the process exit without waiting, because work under a lost hold may still be running.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -53,7 +56,8 @@ impl HeldLock {
         Self { client, owner, hold, task, stage: Stage::Held, lost: None, span: Trace::default() }
     }
 
-    /// A guard without a lock, as a fallback handler may choose: nothing is renewed or released.
+    /// A guard without a lock, which the program's fallback handler may choose when the store fails. Its hold is made up here: it
+    /// never expires, and is neither renewed nor released.
     pub(crate) fn unlocked(client: Arc<ClientCore>, terms: Arc<Terms>) -> Self {
         let env = &client.store.env;
         let granted = Granted {
@@ -70,7 +74,7 @@ impl HeldLock {
         Self { client, owner: None, hold, task: None, stage: Stage::Held, lost: None, span: Trace::default() }
     }
 
-    /// The same hold, for a guard that never releases it. That guard sees the end of the hold when this one is released.
+    /// A second `HeldLock` for the same hold, which only observes it. It begins as `Released`, so that it never releases the hold.
     pub(crate) fn view(&self) -> Self {
         Self {
             client: self.client.clone(),
@@ -103,27 +107,29 @@ impl HeldLock {
 
     /// Ends the hold for this guard. Returns the operation that releases it in the store; `None` if nothing has to be sent.
     pub(crate) fn begin_release(&mut self) -> Option<Op> {
-        // After a fork, the lock is the parent's.
+        // Nothing is released twice. And in the child of a fork, the lock belongs to the parent process.
         if self.stage == Stage::Released || self.client.store.process.is_inherited() {
             return None;
         }
         let client = &self.client;
-        // This stays unless the end of this function finds that the store has to release the hold.
+        // Each early return below leaves nothing to do in the store. Only the end of the function sets the stage to `Ended`.
         self.stage = Stage::Released;
         let was_last_guard = client.sharing.leave(self.owner.as_ref(), &self.hold);
         if !was_last_guard {
-            // Other guards keep the hold, so the store is not asked whether the hold was still ours.
+            // Other guards keep the hold, so the store is not asked. The hold counts as ours unless the client knows of a loss.
             self.lost = client.holds.loss(&self.hold);
             let was_ours = true;
-            self.report(was_ours);
+            self.report_release(was_ours);
             return None;
         }
+        // The holder of a mutex leaves the local queue of this process, which may pass the hold on to the next task.
         if let Some(task) = self.task {
             let stays_in_process = client.queue.release(&client.holds, task, &self.hold);
             if stays_in_process {
                 return None;
             }
         }
+        // This stops the renewals. A lost hold is released too, because the store may still have it.
         match client.holds.finish(&self.hold) {
             Ok(span) => self.span = span,
             Err(loss) => self.lost = Some(loss),
@@ -137,7 +143,7 @@ impl HeldLock {
         Some(Op::Release(self.hold.release_op()))
     }
 
-    /// What the store's reply to the release means.
+    /// Handles the store's reply to the release: it reports the release, and notes a loss if the store no longer had the hold.
     ///
     /// # Errors
     ///
@@ -146,14 +152,15 @@ impl HeldLock {
         let reply = match reply {
             Ok(reply) => reply,
             Err(store_error) => {
-                // An earlier loss matters more than a store that is away.
+                // The stage stays `Ended`, so that `drop` repeats the release. An earlier loss matters more than the store's error.
                 self.check_not_lost()?;
                 return Err(store_error);
             }
         };
+        // The reply to a release is always `NotHeld`, and says what the request was before.
         let was_ours = reply.outcome == Outcome::NotHeld { was: Role::Holder };
         self.stage = Stage::Released;
-        self.report(was_ours);
+        self.report_release(was_ours);
         if was_ours {
             self.hold.shared.exit_limit.lift();
         } else {
@@ -183,7 +190,7 @@ impl HeldLock {
     }
 
     /// Reports the release, unless the loss was reported before.
-    fn report(&self, was_ours: bool) {
+    fn report_release(&self, was_ours: bool) {
         if self.lost.is_none() {
             let event = EventKind::Released { held: self.held_for(), was_ours };
             self.client.holds.report(&self.hold.shared, &self.span, event);
@@ -202,9 +209,10 @@ impl HeldLock {
 impl Drop for HeldLock {
     fn drop(&mut self) {
         if self.stage == Stage::Held {
+            // This sets the stage to `Ended` if the store has to release the hold. `release_hold` below builds its own operation.
             self.begin_release();
         }
-        // A hold that ended by `max_hold` is being released already.
+        // The store still has to release an `Ended` hold. But if the option `max_hold` has ended it, that release has begun already.
         if self.stage == Stage::Ended && self.lost != Some(Loss::MaxHold) {
             // The release is only reported if no loss was reported before.
             let held_for = if self.lost.is_none() { Some(self.held_for()) } else { None };

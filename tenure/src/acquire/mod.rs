@@ -92,16 +92,19 @@ impl ClientCore {
         }
     }
 
-    /// Acquires nothing more from now on. Then it waits for the work that the end of the process would cut off: leaders, jobs,
-    /// releases and events.
+    /// Closes the client, so that it acquires nothing more. Then it waits for the work that the end of the process would cut off:
+    /// leaders, jobs, releases and events.
     pub(crate) async fn close(&self) {
-        // After a fork, the holds and the connections are the parent's.
+        // In the child of a fork, the holds and the connections belong to the parent process.
         if self.store.process.is_inherited() {
             return;
         }
+        // This marks the client as closed, and wakes the tasks that wait for a lock. Holds that have a guard stay valid.
         self.holds.close();
         self.closing.begun.notify_waiters();
+        // The option `keep_for` lets the process keep locks that no task uses. They are released now.
         passing::release_kept(&self.holds);
+        // Leaders and jobs finish first, because they release their locks as they end.
         self.closing.until_finished(&self.store.env).await;
         releasing::all_released(&self.holds).await;
         self.store.close().await;
@@ -112,10 +115,12 @@ impl ClientCore {
 impl Drop for ClientCore {
     fn drop(&mut self) {
         if self.store.process.is_inherited() {
-            // After a fork, dropping the store would close the parent's connections. A leaked reference keeps the store alive.
+            // In the child of a fork, dropping the store would close the parent's connections. `holds` has a reference to the store,
+            // so leaking `holds` keeps the store alive.
             std::mem::forget(self.holds.clone());
             return;
         }
+        // No task will come for the locks that the process only keeps (`keep_for`).
         passing::release_kept(&self.holds);
         self.holds.client_is_gone();
     }

@@ -6,13 +6,14 @@ use crate::base::error::Result;
 use crate::record::{Op, Outcome, Reply};
 use crate::store::ClientStore;
 
-/// Asks for a lock while releases of this client are on their way to it. `releases` completes when they are answered.
+/// Sends `op`, which asks for a lock, while this client's releases of that lock are still on their way. `releases` completes when
+/// they are answered.
 ///
-/// The request may overtake them. Usually it does not, or it is queued and granted a moment later. So it is sent at once,
-/// and sent again behind the releases only if the answer would end the acquisition.
+/// The request may overtake the releases, and find the lock busy. Usually it does not, or it is queued and granted a moment later.
+/// So it is sent at once, and sent again after the releases only if the first answer would make the task give up.
 ///
-/// It moves `sent` to the time at which it sends the operation whose reply it returns, because a hold counts from then.
-pub(super) async fn apply_behind(
+/// If the returned reply is to an operation that was sent later, this sets `sent` to that time, because a hold counts from then.
+pub(super) async fn apply_despite_releases(
     releases: impl Future<Output = ()>,
     store: &ClientStore,
     request: &Request,
@@ -25,10 +26,13 @@ pub(super) async fn apply_behind(
     // The releases get a third of the `op_timeout`, so that they and two operations fit into that time.
     let time_for_releases = request.terms.op_timeout / 3;
     let wait_until = env.now() + time_for_releases;
+    // The answer "busy" can make the task give up if the request is not queued, or if the user has limited its retries.
     let may_end_if_busy = !is_queued_if_busy || request.retries.is_some();
 
-    // Two kinds of requests wait before they ask. An owner that may enter the lock again would get the fence of its old hold.
-    // And on a quorum, which has no queue of its own, a refused attempt can stay at a slow node and block the next one.
+    // Two kinds of requests wait for the releases before they ask at all:
+    // * The request of an owner that may hold the lock several times. It would enter its old hold again, and get the old fence.
+    // * A request that may have to ask twice, on a store without a queue, such as a quorum of nodes. Its first attempt could
+    //   stay at a slow node, and block the second one.
     let could_block_itself = may_end_if_busy && !store.properties.has_queue;
     if request.may_reenter || could_block_itself {
         env.timeout(time_for_releases, releases).await;
@@ -36,24 +40,25 @@ pub(super) async fn apply_behind(
         return store.inner.apply(key, op).await;
     }
 
-    let first = store.inner.apply(key, op).await?;
-    let would_end_acquisition = match first.outcome {
+    let first_reply = store.inner.apply(key, op).await?;
+    let would_end_acquisition = match first_reply.outcome {
         Outcome::Busy { .. } => may_end_if_busy,
         Outcome::Refused(_) => true,
         Outcome::Held { .. } | Outcome::NotHeld { .. } => false,
     };
     if !would_end_acquisition || env.now() >= wait_until {
-        return Ok(first);
+        return Ok(first_reply);
     }
     let are_releases_answered = env.timeout(wait_until - env.now(), releases).await.is_some();
     if !are_releases_answered {
-        return Ok(first);
+        return Ok(first_reply);
     }
 
+    // The releases are answered, so the lock may be free now.
     let sent_again = env.now();
     match store.inner.apply(key, op).await {
-        // The store has done nothing, so the first answer stands.
-        Err(error) if !error.is_ambiguous() => Ok(first),
+        // The store has certainly not carried out the second operation, so the first answer is still right.
+        Err(error) if !error.is_ambiguous() => Ok(first_reply),
         second => {
             *sent = sent_again;
             second

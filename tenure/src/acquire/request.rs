@@ -59,12 +59,15 @@ impl Request {
         Op::Acquire(Acquire {
             id,
             permits: self.terms.permits,
+            // This is the ttl of a new hold. With the option `keep_for`, it differs from the ttl of later renewals.
             ttl: self.terms.ttl_after(Duration::ZERO),
             queue_ttl,
             owner: self.owner.clone(),
             owner_limit: self.reentry_limit,
+            // The request does not ask the store to remember the fence of a free lock.
             retention: Duration::ZERO,
             meta: self.meta.clone(),
+            // Zero lets the store choose the fence.
             fence: 0,
         })
     }
@@ -85,7 +88,7 @@ impl Request {
         let Self {
             terms,
             meta,
-            // These only decide how a task waits.
+            // These fields decide who asks and how a task waits, and not how the hold behaves.
             owner: _,
             may_reenter: _,
             reentry_limit: _,
@@ -95,6 +98,7 @@ impl Request {
             may_pass_on: _,
             may_be_kept: _,
         } = self;
+        // The callers of `is_like` compare the key and the permits themselves.
         let Terms { key: _, permits: _, ttl, max_hold, renewal, op_timeout, keep_for } = terms.as_ref();
         (ttl, max_hold, renewal, op_timeout, keep_for, meta)
     }

@@ -1,4 +1,4 @@
-//! Guards that share one hold, without the store: an owner that enters again, and a crowd of readers.
+//! Guards that share one hold, without the store: an owner that takes its lock again, and many readers of one process.
 //!
 //! The last guard releases the hold. A request for other permits than the hold has, or with other options, asks the
 //! store. So an owner that writes and reads has two holds, and keeps only the smaller one when it ends its writing.
@@ -70,14 +70,15 @@ impl Sharing {
     }
 
     /// Lets later guards share a hold that the store granted.
-    pub(crate) fn share(&self, request: &Arc<Request>, hold: &Hold) {
+    pub(crate) fn add_hold(&self, request: &Arc<Request>, hold: &Hold) {
         let Some(group) = group_of(request) else { return };
         let entry = Entry { request: request.clone(), hold: hold.clone(), guards: 1 };
         self.groups.lock().entry(group).or_insert_with(|| Vec::with_capacity(1)).push(entry);
     }
 
-    /// Removes a guard. Returns whether it was the last guard of its hold, as it is for each hold that is not shared.
+    /// Removes a guard. Returns true if no other guard has its hold: the guard was the last one, or the hold is not shared at all.
     pub(crate) fn leave(&self, owner: Option<&Owner>, hold: &Hold) -> bool {
+        // Only owners and readers share holds.
         let may_be_shared = owner.is_some() || hold.shared.terms.permits == Permits::SHARED;
         if !may_be_shared {
             return true;
@@ -100,6 +101,7 @@ impl Sharing {
 
 /// With whom a request may share a hold; `None` if it shares with nobody.
 fn group_of(request: &Request) -> Option<Group> {
+    // A reader that does not use the local queue of its process has chosen to ask the store itself.
     let is_reader = request.terms.permits == Permits::SHARED && request.local_queue;
     if is_reader || request.owner.is_some() {
         Some(Group { key: request.key().clone(), owner: request.owner.clone() })
@@ -108,7 +110,7 @@ fn group_of(request: &Request) -> Option<Group> {
     }
 }
 
-/// An owner shares the first of its holds that serves the request.
+/// Adds a guard to the first of the owner's holds that serves the request. It fails if the owner has too many guards.
 fn enter_as_owner(entries: &mut [Entry], request: &Request, now: Moment) -> Result<Option<Hold>> {
     let guards: u32 = entries.iter().filter(|entry| entry.hold.is_held(now)).map(|entry| entry.guards).sum();
     if guards >= request.reentry_limit {
@@ -119,7 +121,7 @@ fn enter_as_owner(entries: &mut [Entry], request: &Request, now: Moment) -> Resu
     Ok(Some(entry.hold.clone()))
 }
 
-/// A reader shares the latest hold, but only once the first few readers have holds of their own.
+/// Adds a guard to the latest hold of the readers, but only once the first few readers have holds of their own.
 fn enter_as_reader(entries: &mut [Entry], request: &Request, begun: Moment, now: Moment) -> Option<Hold> {
     if entries.len() < FEW_READERS {
         return None;
@@ -130,6 +132,7 @@ fn enter_as_reader(entries: &mut [Entry], request: &Request, begun: Moment, now:
         return None;
     }
     latest.guards += 1;
+    // This reader has had the lock only since now.
     Some(Hold { since: now, ..latest.hold.clone() })
 }
 
@@ -142,12 +145,12 @@ impl Entry {
 
     /// Whether a reader that has waited since `begun` comes in time to share the hold.
     fn admits_reader(&self, begun: Moment, now: Moment) -> bool {
-        // Only a small part of the ttl may be used up.
+        // A new reader expects nearly a whole ttl, so the hold is only shared shortly after its grant.
         let open_for = OPEN_TO_READERS.min(self.request.terms.ttl / 20);
         if now - self.hold.since >= open_for {
             return false;
         }
-        // If others are queued in the store, only readers that waited for this grant may share it.
+        // `is_wanted` means that others are queued in the store. A reader that came after the grant must not overtake them.
         let has_waited_for_grant = begun < self.hold.since;
         has_waited_for_grant || !self.hold.shared.is_wanted()
     }

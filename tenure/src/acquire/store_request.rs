@@ -17,6 +17,10 @@
 //! An operation is repeated when it is overdue, because its connection may be dead. But the store may only be slow, so a
 //! late reply counts too. If no reply comes at all, the operations may still arrive, and keep a lock that nobody uses. Then the
 //! request is *withdrawn*: it sends only releases, and begins again with a new id when one of them is answered.
+//!
+//! An operation is *overdue* when its time limit has passed, and *ambiguous* if it got no reply, so that the store may have carried
+//! it out. A release can leave a *tombstone*, which makes the store refuse the id for a while. A waiter's entry in the store's queue
+//! expires after its `queue_ttl`, unless the waiter asks again.
 
 use std::fmt;
 use std::pin::Pin;
@@ -131,23 +135,25 @@ impl StoreRequest {
             answer = self.send_and_receive(if_busy) => return answer,
             () = env.sleep_until(give_up_at), if give_up_at < NEVER => {}
         }
-        // The task's time is over. An operation that still waits for room says nothing about the store.
+        // The task's time is over. If the client's load limit has held the operation back so far, the store is not to blame.
         let Some(sent) = self.under_way_since() else { return Ok(Answer::TimedOut) };
         self.sent = sent;
-        // The store is only to blame if a working store would have answered by now.
+        // `cut_off` records the missing answer in the store's health. It returns an error only if a working store would have answered
+        // by now.
         match attempt::cut_off(&self.holds.store, sent) {
             Some(error) => Ok(Answer::Failed(error)),
             None => Ok(Answer::TimedOut),
         }
     }
 
+    /// Gets one answer for the task. A withdrawn request first has to be released, and then asks again under a new id.
     async fn send_and_receive(&mut self, if_busy: IfBusy) -> Result<Answer> {
         loop {
             let result = self.next_result(if_busy).await;
             // A withdrawn request sends only releases, so any reply says that the store has released it.
             let is_released = self.is_withdrawn && result.is_ok();
             if !is_released {
-                return self.answer(result);
+                return self.handle_result(result);
             }
             self.begin_again();
         }
@@ -157,8 +163,9 @@ impl StoreRequest {
     /// it sends one.
     async fn next_result(&mut self, if_busy: IfBusy) -> Result<attempt::Answer<Replied>> {
         loop {
+            // If an overdue operation has ended meanwhile, its result comes first.
             match Pin::new(&mut self.late).take_output() {
-                // That operation has counted as a failure already, when it became overdue.
+                // A transient error is ignored, because the operation was counted as failed when it became overdue.
                 Some(Err(error)) if error.is_transient() => {}
                 Some(late_result) => return late_result,
                 None => {}
@@ -170,8 +177,9 @@ impl StoreRequest {
             };
             tokio::select! {
                 biased;
-                // `self.late` keeps its result, and the next round of the loop takes it.
+                // The overdue operation has ended. `self.late` keeps its result, and the next round of the loop takes it.
                 () = &mut self.late, if awaits_late_reply => {}
+                // The present operation has got its reply, has failed, or has become overdue.
                 progress = &mut exchange.progress => return self.end_exchange(progress),
             }
         }
@@ -179,6 +187,7 @@ impl StoreRequest {
 
     /// Returns the result of the present operation. If the operation is overdue, its reply may still come as a late one.
     fn end_exchange(&mut self, progress: Result<Progress>) -> Result<attempt::Answer<Replied>> {
+        // The client's load limit may have held the operation back, so it may have been sent later than `send` has noted.
         if let Some(sent) = self.under_way_since() {
             self.sent = sent;
         }
@@ -197,18 +206,20 @@ impl StoreRequest {
 
     /// Replaces a request that the store has released by one with a new id.
     fn begin_again(&mut self) {
-        // The old request is dropped below, and must not be released once more.
-        self.stop(State::Over);
+        // The assignment to `*self` drops the old request. These three lines keep `drop` from releasing it once more.
+        self.cancel_and_enter(State::Over);
         self.ahead = None;
         self.is_ambiguous = false;
         *self = Self::new(self.holds.clone(), self.request.clone(), self.begun, self.span.clone());
     }
 
+    /// Begins the next operation. If operations have got no reply for too long, this withdraws the request first.
     fn send(&mut self, if_busy: IfBusy) {
         let store = &self.holds.store;
         self.sent = store.env.now();
         if !self.is_withdrawn && self.is_unanswered_for_too_long() {
             self.is_withdrawn = true;
+            // A late grant must not be used any more, because the request is about to be released.
             self.late = MaybeDone::Gone;
         }
         // The request listens before it asks, because the notification of a grant may arrive before the reply.
@@ -227,7 +238,7 @@ impl StoreRequest {
         match if_busy {
             // With a `queue_ttl` of zero, the store does not queue the request.
             IfBusy::Leave => self.request.op(self.id, Duration::ZERO),
-            IfBusy::Queue => self.request.op(self.id, self.queue_ttl()),
+            IfBusy::Queue => self.request.op(self.id, self.next_queue_ttl()),
         }
     }
 
@@ -235,6 +246,7 @@ impl StoreRequest {
     fn is_unanswered_for_too_long(&self) -> bool {
         let Some(unanswered_since) = self.unanswered_since else { return false };
         let terms = &self.request.terms;
+        // The limit allows for a late reply, for the life of an entry in the queue, and for two whole attempts.
         let limit = terms.latest_answer().max(self.request.queue_ttl).max(2 * terms.op_timeout);
         self.sent - unanswered_since > limit
     }
@@ -252,10 +264,13 @@ impl StoreRequest {
     pub(crate) async fn rest(&mut self, latest: Moment) {
         let State::Resting { until } = self.state else { return };
         let awaits_late_reply = self.awaits_late_reply();
+        // Only a request that wanted to queue listens for notifications. Any other request does not rest, and is due at once.
         if let Some(notifications) = &mut self.notifications {
             self.was_notified = tokio::select! {
                 biased;
+                // The store says that the request may have been granted.
                 _ = notifications.next() => true,
+                // An overdue operation has ended. `self.late` keeps its result for `next_result`.
                 () = &mut self.late, if awaits_late_reply => false,
                 () = self.holds.store.env.sleep_until(latest.min(until)) => false,
             };
@@ -275,8 +290,9 @@ impl StoreRequest {
         if let State::Sent(exchange) = &self.state { exchange.sent() } else { None }
     }
 
-    /// Ends the operations that are under way, and goes to the state `next`.
-    fn stop(&mut self, next: State) {
+    /// Cancels the operations that are under way, and goes to the state `next`. An operation that was already sent makes the
+    /// request ambiguous.
+    fn cancel_and_enter(&mut self, next: State) {
         self.late = MaybeDone::Gone;
         let old_state = std::mem::replace(&mut self.state, next);
         if let State::Sent(exchange) = old_state {
@@ -291,14 +307,14 @@ impl StoreRequest {
     }
 
     /// Whether the store may have an entry for it, so that another task can inherit it.
-    pub(crate) fn is_open(&self) -> bool {
+    pub(crate) fn may_be_in_store(&self) -> bool {
         if matches!(self.state, State::Over) {
             return false;
         }
         self.is_queued() || self.is_ambiguous || self.under_way_since().is_some()
     }
 
-    /// Another task inherits it.
+    /// Gives the request to the task that inherits it. `request` and `span` are those of that task.
     pub(crate) fn adopt(&mut self, request: Arc<Request>, span: Trace) {
         self.request = request;
         self.span = span;
@@ -306,30 +322,34 @@ impl StoreRequest {
         if let State::Sent(exchange) = &self.state
             && exchange.runtime != env::runtime_id()
         {
-            self.stop(State::Due);
+            self.cancel_and_enter(State::Due);
         }
     }
 
     /// Changes the state according to the result of an operation, and says what that result means for the task.
-    fn answer(&mut self, result: Result<attempt::Answer<Replied>>) -> Result<Answer> {
+    fn handle_result(&mut self, result: Result<attempt::Answer<Replied>>) -> Result<Answer> {
         let now = self.holds.store.env.now();
         match result {
-            Err(error) if error.is_transient() => return Ok(self.failed(error, now)),
-            // The request is over, unless one of the cases below gives it another state.
-            _ => self.stop(State::Over),
+            // After a failure that may pass, the request rests and asks again.
+            Err(error) if error.is_transient() => return Ok(self.rest_after_failure(error, now)),
+            // Any other result ends the request, unless the match on the outcome below gives it a new state.
+            _ => self.cancel_and_enter(State::Over),
         }
         let attempt::Answer { value: Replied { reply, sent, queue_ttl }, unanswered } = result?;
         self.sent = sent;
+        // `unanswered` is set if the operation was sent again after a hang-up, and its first copy got no reply.
         self.is_ambiguous |= unanswered.is_some();
         match reply.outcome {
-            Outcome::Held { fence, waiting, .. } => Ok(self.granted(&reply, Fence::new(fence), waiting, now)),
+            Outcome::Held { fence, waiting, .. } => Ok(self.accept_grant(&reply, Fence::new(fence), waiting, now)),
             Outcome::Busy { ahead, retry_in } => {
+                // The store works, so earlier failures no longer count.
                 self.backoff = Backoff::default();
                 self.unanswered_since = None;
+                // The store only queues a request that has asked with a `queue_ttl`.
                 let was_queued = !queue_ttl.is_zero();
                 if was_queued {
                     self.ahead = Some(ahead);
-                    self.state = State::Resting { until: now + self.pause(queue_ttl, ahead, retry_in) };
+                    self.state = State::Resting { until: now + self.time_to_rest(queue_ttl, ahead, retry_in) };
                 } else {
                     self.ahead = None;
                     self.state = State::Due;
@@ -349,15 +369,17 @@ impl StoreRequest {
     }
 
     /// Accepts a grant, unless its reply has come too late. `waiting` is the length of the store's queue.
-    fn granted(&mut self, reply: &Reply, fence: Fence, waiting: u32, now: Moment) -> Answer {
+    fn accept_grant(&mut self, reply: &Reply, fence: Fence, waiting: u32, now: Moment) -> Answer {
+        // This is the ttl that the request has asked for.
         let first_ttl = self.request.terms.ttl_after(Duration::ZERO);
-        // The time counts from when the request was sent: the store cannot have granted it earlier.
+        // The deadline counts from when the request was sent, because the store cannot have granted it earlier.
         let deadline = certain_until(self.sent, first_ttl);
         if deadline <= now {
-            // This counts as if there had been no reply, so that the request is released if the task gives up.
+            // The hold is over before it could be used. `NoReply` makes the request ambiguous, so that `drop` releases it if the task
+            // gives up.
             let key = self.request.key();
             let message = format!("the store took longer than the ttl to grant the lock {key:?}");
-            return self.failed(Error::new(ErrorKind::NoReply, message), now);
+            return self.rest_after_failure(Error::new(ErrorKind::NoReply, message), now);
         }
         let granted = Granted {
             id: self.id,
@@ -368,14 +390,14 @@ impl StoreRequest {
             store_clock: ClockReading::of(reply, now),
             is_wanted: waiting > 0,
         };
-        // From here on the hold has to release the request, and `drop` must not.
+        // From here on, the hold is responsible for the release. These two lines keep `drop` from releasing the request.
         self.ahead = None;
         self.is_ambiguous = false;
         Answer::Granted(granted)
     }
 
     /// Notes a failure that may pass, and lets the request rest before it asks again.
-    fn failed(&mut self, error: Error, now: Moment) -> Answer {
+    fn rest_after_failure(&mut self, error: Error, now: Moment) -> Answer {
         if error.is_ambiguous() {
             self.is_ambiguous = true;
             if self.unanswered_since.is_none() {
@@ -383,9 +405,11 @@ impl StoreRequest {
             }
         }
         let store = &self.holds.store;
+        // `backoff.failed` counts the failure, and returns the next delay.
         let mut until = now + self.backoff.failed(&store.env);
         // On a store that is known to be slow, an early second operation would only get in the way of the first.
         if self.awaits_late_reply() {
+            // With zero as the usual limit, this is only the time that the store's recent slow answers call for.
             let time_for_slow_answer = store.health.limit(Duration::ZERO, now);
             until = until.max(self.sent + time_for_slow_answer);
         }
@@ -393,20 +417,19 @@ impl StoreRequest {
         Answer::Failed(error)
     }
 
-    /// How long its entry in the store's queue is to last. Far back in a slow queue it lasts longer, so that the waiter
-    /// can ask rarely. But if the waiter dies, others may have to wait for that time.
-    ///
-    /// It never lasts longer than the ttl, because a grant lasts as long as the entry would have, and nothing shortens
-    /// a hold.
-    fn queue_ttl(&self) -> Duration {
+    /// How long the request's entry in the store's queue is to last after the next operation.
+    fn next_queue_ttl(&self) -> Duration {
         let usual = self.request.queue_ttl;
+        // Far back in the queue, the entry lasts longer the longer the request has waited, so that the waiter can ask rarely. That
+        // time is capped, because others may have to wait for it if the waiter dies.
         let is_far_back = self.ahead.is_some_and(|ahead| ahead >= FAR_BACK);
-        let for_position = if is_far_back { (usual + self.waited()).min(4 * usual) } else { usual };
+        let time_for_position = if is_far_back { (usual + self.waited()).min(4 * usual) } else { usual };
         // On a slow store, the entry must not expire between two operations. Otherwise each grant would come too late.
         let slowest = self.slowest_answer();
         let is_store_slow = slowest > usual / 3;
-        let for_slowness = if is_store_slow { 3 * slowest } else { Duration::ZERO };
-        (for_position + for_slowness).min(self.request.terms.ttl)
+        let extra_for_slow_store = if is_store_slow { 3 * slowest } else { Duration::ZERO };
+        // The entry never lasts longer than the ttl. A grant lasts as long as the entry would have, and nothing shortens a hold.
+        (time_for_position + extra_for_slow_store).min(self.request.terms.ttl)
     }
 
     /// How long the request had waited when its last operation was sent.
@@ -419,11 +442,11 @@ impl StoreRequest {
         self.holds.store.health.slowest(self.sent)
     }
 
-    /// The pause before a queued request is sent again. Its entry lasts for `queue_ttl`, and nothing in the lock expires before
-    /// `retry_in` has passed.
-    fn pause(&self, queue_ttl: Duration, ahead: u32, retry_in: Duration) -> Duration {
+    /// How long a queued request rests before it is sent again. Its entry lasts for `queue_ttl`, and `ahead` waiters are before it.
+    /// The store has said that no holder or waiter expires before `retry_in` has passed.
+    fn time_to_rest(&self, queue_ttl: Duration, ahead: u32, retry_in: Duration) -> Duration {
         let store = &self.holds.store;
-        // A waiter usually refreshes its entry after a third of the entry's time.
+        // A waiter usually refreshes its entry after a third of the configured `queue_ttl`, or of a shorter one that it has asked for.
         let refresh = queue_ttl.min(self.request.queue_ttl) / 3;
         if !store.inner.capabilities().notifications {
             // The waiter has to poll. It polls less often the longer it has waited, and the further back it is.
@@ -433,10 +456,11 @@ impl StoreRequest {
             return refresh.min(poll * factor_for_position);
         }
         match ahead {
-            // The first waiter also asks when the holder's ttl ends, because a holder that has died causes no notification.
+            // The first waiter also asks just after the holder's ttl has ended, because a holder that has died causes no notification.
             0 => refresh.min(retry_in + Duration::from_millis(1)),
             1..FAR_BACK => refresh,
-            // This entry lasts longer. The waiter asks when only the usual two thirds are left, plus time for slow answers.
+            // A waiter far back has an entry that lasts longer (see `next_queue_ttl`). It rests until the entry has as much time
+            // left as that of other waiters when they ask, which is twice `refresh`, plus time for slow answers.
             FAR_BACK.. => {
                 let reserve = 2 * refresh + 3 * self.slowest_answer();
                 queue_ttl.saturating_sub(reserve).max(refresh)
@@ -448,19 +472,21 @@ impl StoreRequest {
 impl Drop for StoreRequest {
     /// Releases the request in the background, if the store may have it or may still get it.
     fn drop(&mut self) {
-        self.stop(State::Over);
+        self.cancel_and_enter(State::Over);
         let may_reach_store = self.is_ambiguous;
         let needs_release = self.is_queued() || may_reach_store;
         if !needs_release {
             return;
         }
+        // The request stops listening for its grant.
         self.notifications = None;
         let terms = &self.request.terms;
         let now = self.holds.store.env.now();
         let longest_stay = self.longest_stay();
         // An operation that is still on its way may arrive after the release. The tombstone makes the store refuse it.
         let tombstone = if may_reach_store { longest_stay } else { Duration::ZERO };
-        let expires_in = if may_reach_store { longest_stay } else { self.queue_ttl() };
+        // Without an operation on its way, the request is only a waiter, whose entry expires with its `queue_ttl`.
+        let expires_in = if may_reach_store { longest_stay } else { self.next_queue_ttl() };
         let pending = PendingRelease {
             terms: terms.clone(),
             op: Release { id: self.id, tombstone, fence: 0 },

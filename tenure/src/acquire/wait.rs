@@ -5,8 +5,13 @@
 //! * once, as soon as it is at the front of its local queue (an owner also asks before that, see `ask_early`);
 //! * when the store notifies it of its grant;
 //! * before its entry in the store's queue expires, and, if it is the first waiter, when the holder's ttl ends;
-//! * every 5 to 100 ms if the store has no notifications (`StoreRequest::pause` has all these times);
+//! * every 5 to 100 ms if the store has no notifications (`StoreRequest::time_to_rest` has all these times);
 //! * after a short backoff if the store has failed, and when the user's policy for retries says so.
+//!
+//! The *local queue* holds the tasks of this process that want the same lock. Only the few at its *front* ask the store. When one of
+//! them gives up, the next task *inherits* its request. The holder of a mutex may *pass on* its hold to the next task without the
+//! store. With the option `keep_for`, a process *keeps* a hold that no task uses. An *owner* is a name whose requests do not exclude
+//! each other. An *outage* is a time in which the store fails. A *fence* is the number that rises with each grant.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,7 +40,7 @@ pub(crate) async fn wait(
     longest_outage: Option<Duration>,
 ) -> Result<HeldLock> {
     client.check_open()?;
-    // A process that has begun to exit gets no further lock.
+    // A process that has begun to exit gets no further lock. `unless_exiting` returns its argument only if the process goes on.
     unless_exiting(()).await?;
     let mut acquisition = Acquisition::new(client, request);
     let result = acquisition.report.span().around(acquisition.wait(give_up_at, longest_outage)).await;
@@ -52,7 +57,7 @@ pub(crate) async fn wait(
 /// Takes the lock if it is free now.
 pub(crate) async fn try_lock(client: &Arc<ClientCore>, request: &Arc<Request>) -> Result<Option<HeldLock>> {
     client.check_open()?;
-    // A process that has begun to exit gets no further lock.
+    // A process that has begun to exit gets no further lock. `unless_exiting` returns its argument only if the process goes on.
     unless_exiting(()).await?;
     let mut acquisition = Acquisition::new(client, request);
     let result = acquisition.report.span().around(acquisition.try_lock()).await;
@@ -102,11 +107,12 @@ impl<'a> Acquisition<'a> {
         }
     }
 
-    /// The steps that a free lock does not need are in boxes, because `malloc` is slower for futures of more than a
-    /// kilobyte.
+    /// Waits for the lock in three steps.
+    ///
+    /// `Box::pin` keeps the futures that only a busy lock needs out of this one, because `malloc` is slower for more than a kilobyte.
     async fn wait(&mut self, give_up_at: Moment, longest_outage: Option<Duration>) -> Result<HeldLock> {
-        // 1. An owner that holds the lock already shares its hold, and so does a crowd of readers.
-        if let Some(held) = self.share()? {
+        // 1. The task may share a hold that this process has already, as the same owner or as one of many readers.
+        if let Some(held) = self.join_shared_hold()? {
             return Ok(held);
         }
         // 2. The task queues behind the other tasks of this process. One of them may pass its hold on.
@@ -114,7 +120,8 @@ impl<'a> Acquisition<'a> {
         if self.request.local_queue {
             self.join_local_queue();
         }
-        let may_ask_now = self.asks_from().is_some_and(|from| from <= self.now);
+        // `may_ask_from` is `None` while the task is behind other tasks.
+        let may_ask_now = self.may_ask_from().is_some_and(|from| from <= self.now);
         if !may_ask_now {
             let held = Box::pin(self.wait_in_process(&mut limits)).await?;
             if let Some(held) = held {
@@ -133,15 +140,17 @@ impl<'a> Acquisition<'a> {
                     Answer::Failed(_) | Answer::TimedOut => {}
                 }
             }
+            // This also ends the wait with an error, once the time or the retries are used up.
             Box::pin(self.rest(&mut limits)).await?;
         }
     }
 
-    /// The same steps without waiting.
+    /// Takes the lock if it is free now. It has the steps of [`wait`](Self::wait), but waits in no queue.
     async fn try_lock(&mut self) -> Result<Option<HeldLock>> {
-        if let Some(held) = self.share()? {
+        if let Some(held) = self.join_shared_hold()? {
             return Ok(Some(held));
         }
+        // Only a mutex whose hold may be passed on joins the local queue. There it finds a kept hold, or a task that is ahead of it.
         if self.request.may_pass_on {
             self.join_local_queue();
         }
@@ -149,11 +158,12 @@ impl<'a> Acquisition<'a> {
             return Ok(Some(held));
         }
         // Another task of this process has the mutex or asks for it, so there is no need to ask the store.
-        if self.position.as_ref().is_some_and(Position::is_excluded) {
-            self.check_store_works()?;
+        if self.position.as_ref().is_some_and(Position::waits_behind_mutex_task) {
+            self.check_front_has_no_outage()?;
             return Ok(None);
         }
         let answer = match self.ask(IfBusy::Leave, NEVER).await? {
+            // Another process may only be keeping the lock, and releases it now that we have asked.
             Answer::Busy { .. } if self.request.may_be_kept => self.ask_again_for_kept_lock().await?,
             answer => answer,
         };
@@ -166,7 +176,8 @@ impl<'a> Acquisition<'a> {
 
     // -- 1. sharing a hold -----------------------------------------------------------------------------------------------
 
-    fn share(&mut self) -> Result<Option<HeldLock>> {
+    /// Returns the lock if this process has a hold that the task may share, as the same owner or as one more reader.
+    fn join_shared_hold(&mut self) -> Result<Option<HeldLock>> {
         let hold = self.client.sharing.enter(self.request, self.report.begun, self.now)?;
         let Some(hold) = hold else { return Ok(None) };
         Ok(Some(self.acquired_in_process(hold)))
@@ -179,7 +190,7 @@ impl<'a> Acquisition<'a> {
     }
 
     /// From when on the task may ask the store; `None` while it has to wait for other tasks.
-    fn asks_from(&self) -> Option<Moment> {
+    fn may_ask_from(&self) -> Option<Moment> {
         match &self.position {
             Some(position) => position.asks_from(),
             None => Some(self.now),
@@ -188,10 +199,11 @@ impl<'a> Acquisition<'a> {
 
     /// Waits until the task may ask the store. Returns the lock if the task gets it before that.
     async fn wait_in_process(&mut self, limits: &mut WaitLimits) -> Result<Option<HeldLock>> {
-        // Only an owner asks the store before it is at the front.
+        // An owner may hold the lock already, so it also asks the store before it is at the front. Other tasks never ask early.
         let mut ask_early_at = if self.request.may_reenter { self.now } else { NEVER };
-        while self.asks_from().is_none() {
+        while self.may_ask_from().is_none() {
             let NextRetry::At(retry_at) = limits.next_retry(self.now) else {
+                // The user's retries are used up.
                 let held = self.ask_before_giving_up(limits.give_up_at).await?;
                 return Ok(Some(held));
             };
@@ -199,27 +211,30 @@ impl<'a> Acquisition<'a> {
                 if let Some(held) = self.ask_early(limits.give_up_at).await? {
                     return Ok(Some(held));
                 }
-                // The intervals grow with the wait.
+                // The owner asks again after as long as it has waited so far, but no sooner than after a `queue_ttl`.
                 let waited = self.now - self.report.begun;
                 ask_early_at = self.now + self.request.queue_ttl.max(waited);
             }
             let wake_at = retry_at.min(ask_early_at).min(limits.give_up_at);
             if let Some(hold) = self.wait_for_front(wake_at).await {
-                return Ok(Some(self.take(hold).await));
+                return Ok(Some(self.take_passed_hold(hold).await));
             }
             self.client.check_open()?;
-            if let Some(held) = self.share()? {
+            // Another task may have got a hold meanwhile that this one can share.
+            if let Some(held) = self.join_shared_hold()? {
                 return Ok(Some(held));
             }
+            // This task is not asking the store, so it goes by the failures of the tasks at the front.
             self.outage = self.outage_of_the_front();
             self.check_limits(limits)?;
         }
+        // The task is at the front now, but the process may be leaving the lock free for a moment.
         self.wait_for_end_of_pause(limits.give_up_at).await;
         Ok(None)
     }
 
-    /// The process may be leaving the lock free for other libraries. This waits until that pause is over. A task that cannot wait
-    /// for so long asks at once.
+    /// After a process has had a mutex for long, it leaves the lock free for a moment, so that other libraries can take it. This
+    /// waits until that pause is over. A task that would have to give up before then does not wait.
     async fn wait_for_end_of_pause(&mut self, give_up_at: Moment) {
         let Some(pause_end) = self.position.as_ref().and_then(Position::asks_from) else { return };
         if pause_end < give_up_at {
@@ -228,7 +243,8 @@ impl<'a> Acquisition<'a> {
         }
     }
 
-    /// Waits until the task is at the front, at the latest until `latest`. Returns the hold if one was passed on to it.
+    /// Waits until the task is at the front, at the latest until `latest`. Returns the hold if one was passed on to the task. If the
+    /// task inherits a request instead, that becomes its `store_request`.
     async fn wait_for_front(&mut self, latest: Moment) -> Option<Hold> {
         let client = self.client;
         let request = self.request;
@@ -240,6 +256,7 @@ impl<'a> Acquisition<'a> {
         let wake_at = latest.min(self.now + request.queue_ttl);
         let next = tokio::select! {
             biased;
+            // The task has reached the front, and learns what it is to do there.
             next = client.queue.next(&client.holds, request, position) => next,
             () = client.store.env.sleep_until(wake_at) => None,
             () = client.closed() => None,
@@ -252,15 +269,17 @@ impl<'a> Acquisition<'a> {
                 store_request.adopt(request.clone(), self.report.span());
             }
             Some(Next::Ask { inherited: None }) => {}
-            None => client.queue.expire(request.key(), self.now),
+            // The task is not at the front yet, and the tasks there may be stuck.
+            None => client.queue.remove_stale_front(request.key(), self.now),
         }
         None
     }
 
     /// Takes a hold that was passed on.
-    async fn take(&mut self, hold: Hold) -> HeldLock {
+    async fn take_passed_hold(&mut self, hold: Hold) -> HeldLock {
         let held = self.acquired_in_process(hold);
-        // The store's later grants must have later fences, so its clock has to pass this one.
+        // The store takes its fences from its clock, and its next grant must get a higher fence than this hold. So the task waits
+        // until that clock has passed the hold's fence.
         let ready_at = held.hold.shared.fence_usable_at();
         self.client.store.env.sleep_until(ready_at).await;
         held
@@ -268,14 +287,14 @@ impl<'a> Acquisition<'a> {
 
     fn leave_local_queue(&mut self) {
         if let Some(position) = self.position.take() {
-            let mut unused = self.take_open_request();
-            self.client.queue.leave(&self.client.holds, self.request.key(), position, &mut unused);
+            let mut unused_request = self.take_open_request();
+            self.client.queue.leave(&self.client.holds, self.request.key(), position, &mut unused_request);
         }
     }
 
     /// Takes the task's request to the store if the next task could inherit it. If no task does, dropping it releases it.
     fn take_open_request(&mut self) -> Option<Box<StoreRequest>> {
-        self.store_request.take_if(|request| request.is_open())
+        self.store_request.take_if(|request| request.may_be_in_store())
     }
 
     // -- 3. at the store -------------------------------------------------------------------------------------------------
@@ -312,17 +331,19 @@ impl<'a> Acquisition<'a> {
     async fn rest(&mut self, limits: &mut WaitLimits) -> Result<()> {
         let client = self.client;
         let env = &client.store.env;
-        // The task stays at the front of its local queue only if it says when it will ask again.
+        // The local queue removes a task from the front if it hears nothing of it. So the task says when it will ask again.
         if let Some(position) = &self.position
             && let Some(store_request) = &self.store_request
         {
             let asks_again_at = store_request.rests_until().unwrap_or(self.now);
-            client.queue.not_granted(position, store_request, asks_again_at, &self.outage);
+            client.queue.note_not_granted(position, store_request, asks_again_at, &self.outage);
         }
         self.check_limits(limits)?;
+        // The wait ends here if the user's retries are used up.
         let NextRetry::At(retry_at) = limits.next_retry(self.now) else { return Err(self.final_error()) };
         tokio::select! {
             biased;
+            // It is time to ask again, or the store has sent a notification.
             () = self.ensure_store_request().rest(retry_at) => {}
             () = env.sleep_until(limits.give_up_at), if limits.give_up_at < NEVER => {}
             () = client.closed() => {}
@@ -334,7 +355,7 @@ impl<'a> Acquisition<'a> {
     /// Begins the hold that the store has granted. The renewal task renews it from now on.
     fn begin_hold(&mut self, granted: Granted) -> HeldLock {
         let hold = self.client.holds.begin(self.request.terms.clone(), granted);
-        self.client.sharing.share(self.request, &hold);
+        self.client.sharing.add_hold(self.request, &hold);
         let was_notified = self.ensure_store_request().was_notified;
         self.acquired(hold, was_notified)
     }
@@ -350,10 +371,13 @@ impl<'a> Acquisition<'a> {
     /// Ends the acquisition with a hold. `was_notified` says that a notification of the store has ended the wait.
     fn acquired(&mut self, hold: Hold, was_notified: bool) -> HeldLock {
         self.report.acquired(&hold, was_notified, self.now);
+        // The holder of a mutex stays at the front of the local queue. Its guard needs the task's number to leave the queue later.
         let mut task_at_front = None;
         if let Some(position) = self.position.take() {
-            let mut unused = self.take_open_request();
-            task_at_front = self.client.queue.granted(position, self.request, &hold, &mut unused, self.now);
+            // A task that has shared a hold may still have a request in the store, which the next task can inherit.
+            let mut unused_request = self.take_open_request();
+            task_at_front =
+                self.client.queue.note_granted(position, self.request, &hold, &mut unused_request, self.now);
         }
         HeldLock::new(self.client.clone(), self.request.owner.clone(), hold, task_at_front)
     }
@@ -369,7 +393,7 @@ impl<'a> Acquisition<'a> {
     fn final_error(&self) -> Error {
         let key = self.request.key();
         let is_behind_a_holder =
-            self.position.as_ref().is_some_and(|position| self.client.queue.is_busy(key, position));
+            self.position.as_ref().is_some_and(|position| self.client.queue.waits_for_holder(key, position));
         let waited = self.now - self.report.begun;
         let reason = if let Some(error) = self.outage.last_error() {
             GaveUp::Outage { lasted: self.outage.lasted(self.now), error }
@@ -383,21 +407,21 @@ impl<'a> Acquisition<'a> {
 
     // -- special cases, which an ordinary wait does not need -------------------------------------------------------------
 
-    /// Owners: asks the store although the task is not at the front.
+    /// Asks the store for an owner, although the task is not at the front. Returns the lock if the store grants it.
     ///
-    /// An owner may hold the lock already, also in another process, and must not wait behind tasks that wait for it.
+    /// The owner may hold the lock already, also in another process. Then it must not wait behind tasks that wait for that owner.
     async fn ask_early(&mut self, give_up_at: Moment) -> Result<Option<HeldLock>> {
         match self.ask(IfBusy::Leave, give_up_at).await? {
             Answer::Granted(granted) => return Ok(Some(self.begin_hold(granted))),
-            // The store would queue this request ahead of all others, as it does if the owner reads and now wants to
-            // write. So the task does not wait in the local queue either.
+            // The store would put this request at the head of its queue, as it does for an owner that reads and now wants to write.
+            // Such a request must not wait behind other tasks here, so the task leaves the local queue and asks the store itself.
             Answer::Busy { ahead: 0 } => self.leave_local_queue(),
             Answer::Busy { .. } | Answer::Failed(_) | Answer::TimedOut => {}
         }
         Ok(None)
     }
 
-    /// Retries: a task whose retries are used up asks the store once before it gives up, although it is not at the front.
+    /// A task whose retries are used up asks the store once before it gives up, although it is not at the front.
     async fn ask_before_giving_up(&mut self, give_up_at: Moment) -> Result<HeldLock> {
         match self.ask(IfBusy::Leave, give_up_at).await? {
             Answer::Granted(granted) => Ok(self.begin_hold(granted)),
@@ -405,32 +429,37 @@ impl<'a> Acquisition<'a> {
         }
     }
 
-    /// `keep_for`: takes the hold that this process keeps, if there is one.
+    /// Takes the hold that this process keeps (`keep_for`), if there is one.
     async fn take_kept_hold(&mut self) -> Option<HeldLock> {
         let position = self.position.as_mut()?;
         if !position.is_offered_a_hold() {
             return None;
         }
         match Box::pin(self.client.queue.next(&self.client.holds, self.request, position)).await? {
-            Next::Take(hold) => Some(self.take(hold).await),
+            Next::Take(hold) => Some(self.take_passed_hold(hold).await),
+            // This does not occur for a task that is offered a hold.
             Next::Ask { .. } => None,
         }
     }
 
-    /// `keep_for`: another process might just be keeping the lock. The store has notified it that we want the lock.
+    /// Asks once more after a short pause. Another process might just be keeping the lock (`keep_for`), and our first request has
+    /// made the store notify that process.
     async fn ask_again_for_kept_lock(&mut self) -> Result<Answer> {
         self.client.store.env.sleep(KEPT_PAUSE).await;
         self.ask(IfBusy::Leave, NEVER).await
     }
 
-    /// Outages: notes whether the store has answered.
+    /// Updates the outage after an attempt. An answer of the store ends the outage, and a failure begins or continues it. An outage
+    /// that has become long is reported.
     fn track_outage(&mut self, answer: &Answer, give_up_at: Moment) {
         if matches!(answer, Answer::Granted(_) | Answer::Busy { .. }) {
             self.outage = Outage::default();
             return;
         }
+        // The outage may have begun before this task reached the front.
         self.outage.inherit(self.outage_of_the_front());
         let sent = self.ensure_store_request().sent;
+        // `TimedOut` is not the store's fault, so it adds nothing to the outage.
         let Answer::Failed(error) = answer else { return };
         // If our own timeout has cut the request off, an earlier error says more about the cause.
         let was_cut_off = self.now >= give_up_at;
@@ -442,9 +471,9 @@ impl<'a> Acquisition<'a> {
         }
     }
 
-    /// Outages: a task that does not ask the store fails if the tasks at the front have failed for longer than one
-    /// request may take.
-    fn check_store_works(&self) -> Result<()> {
+    /// Returns the store's last error if the requests of the tasks at the front have failed for longer than one request may take.
+    /// So a task that does not ask the store itself still learns of an outage.
+    fn check_front_has_no_outage(&self) -> Result<()> {
         let outage = self.outage_of_the_front();
         match outage.last_error() {
             Some(error) if outage.lasted(self.now) >= self.request.terms.op_timeout => Err(error.clone()),

@@ -46,7 +46,7 @@ impl WaitLimits {
         now >= self.give_up_at || is_outage_too_long
     }
 
-    /// Takes the next delay from the user's policy if the last one has passed.
+    /// When the user's policy asks the store again. Once the planned time has passed, this uses up the policy's next delay.
     pub(crate) fn next_retry(&mut self, now: Moment) -> NextRetry {
         let Some(delays) = &mut self.delays else { return NextRetry::At(NEVER) };
         if self.retry_at <= now {

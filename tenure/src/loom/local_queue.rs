@@ -74,7 +74,7 @@ fn held_lock(world: &World) -> HeldLock {
     let position = client.queue.join(world.request(), world.now());
     assert!(position.asks_from().is_some());
     let mut no_request = None;
-    let task = client.queue.granted(position, world.request(), &hold, &mut no_request, world.now());
+    let task = client.queue.note_granted(position, world.request(), &hold, &mut no_request, world.now());
     HeldLock::new(client.clone(), None, hold, task)
 }
 
@@ -175,7 +175,7 @@ fn model_only_one_task_has_the_turn_to_ask() {
         let count = at_front.clone();
         // The third task finds that the second one has been silent for too long, while the second one accepts its turn.
         let impatient = thread::spawn(move || {
-            client.queue.expire(&key, later);
+            client.queue.remove_stale_front(&key, later);
             if third.has_turn() {
                 assert_eq!(count.fetch_add(1, SeqCst), 0, "two are at the front");
                 thread::yield_now();
@@ -199,7 +199,7 @@ fn model_a_task_that_gets_a_lost_hold_learns_of_the_loss() {
         let attempt = renewing::begin(&client.holds, &shared, RenewalKind::Manual);
         let renewal = thread::spawn(move || {
             let reply = Reply { outcome: Outcome::NotHeld { was: Role::None }, now: 1_000_000_001 };
-            renewing::answered(&client.holds, &shared, attempt, &Ok(reply));
+            renewing::handle_reply(&client.holds, &shared, attempt, &Ok(reply));
         });
         let release = thread::spawn(move || drop(held));
         let turn = block_on(next.turn());

@@ -9,6 +9,11 @@
 //!
 //! A lock has up to two local queues. The exclusive requests that may pass a hold to each other are in the *mutex*
 //! queue. All other requests are in the second one.
+//!
+//! The *front* of a queue is the few tasks that ask the store. The holder of a mutex also stays there. A task that reaches the front
+//! has to *accept* its step in time, and to report when it asks again. Otherwise it counts as *abandoned*, and loses its position.
+//! With the option `keep_for`, the process *keeps* a hold for a task that has not come yet. A *pause* is a moment for which the
+//! process leaves a mutex free for other libraries, after a long *streak* in which its tasks have passed the hold on.
 
 mod pause;
 mod queue;
@@ -84,7 +89,7 @@ pub(crate) enum Next {
     Take(Hold),
 }
 
-/// A task's position in a queue. It ends with [`LocalQueue::granted`] or [`LocalQueue::leave`].
+/// A task's position in a queue. It ends with [`LocalQueue::note_granted`] or [`LocalQueue::leave`].
 #[derive(Debug)]
 pub(crate) struct Position {
     task: Task,
@@ -120,7 +125,7 @@ impl Position {
     }
 
     /// Whether another task of this process has the whole lock or waits for it.
-    pub(crate) fn is_excluded(&self) -> bool {
+    pub(crate) fn waits_behind_mutex_task(&self) -> bool {
         self.kind == Kind::Mutex && self.asks_from().is_none()
     }
 }
@@ -148,18 +153,21 @@ impl LocalQueue {
         position: &mut Position,
     ) -> Option<Next> {
         let mut next = match &mut position.stage {
+            // If the sender is dropped without a message, the task tries to ask the store. The check below decides whether it may.
             Stage::Waiting { receiver, .. } => receiver.await.unwrap_or(Next::Ask { inherited: None }),
             Stage::Offered(hold) => Next::Take(hold.clone()),
+            // The task has accepted its step already.
             Stage::AtFront { .. } => return None,
         };
         if let Next::Take(hold) = &next {
-            // The position keeps the hold, in case this future is dropped during the renewal.
+            // `restore_ttl` may renew the hold. The position keeps the hold meanwhile, in case this future is dropped.
             position.stage = Stage::Offered(hold.clone());
             passing::restore_ttl(holds, hold).await;
         }
 
         let now = holds.store.env.now();
         let mut queues = self.queues.lock();
+        // The task accepts its step, unless it has lost the hold or its position by now.
         let is_in_time = match &mut next {
             Next::Take(hold) => passing::accept(holds, hold),
             Next::Ask { .. } => queues.accept_to_ask(request, position, now),
@@ -175,8 +183,9 @@ impl LocalQueue {
         if is_in_time { Some(next) } else { None }
     }
 
-    /// A task at the front did not get the lock with `store_request`, and asks the store again at `asks_at`.
-    pub(crate) fn not_granted(
+    /// Notes that a task at the front did not get the lock with `store_request`, and asks the store again at `asks_at`. The tasks
+    /// behind it learn from this whether the lock is busy or the store fails.
+    pub(crate) fn note_not_granted(
         &self,
         position: &Position,
         store_request: &StoreRequest,
@@ -184,46 +193,49 @@ impl LocalQueue {
         outage: &Outage,
     ) {
         let request = &store_request.request;
-        let event = Event::NotGranted { task: position.task, until: request.abandoned_at(asks_at) };
+        let event = Event::NotGranted { task: position.task, abandoned_at: request.abandoned_at(asks_at) };
         let mut queues = self.queues.lock();
-        let Some(queue) = queues.with_task_at_front(request.key(), position) else { return };
+        let Some(queue) = queues.queue_if_at_front(request.key(), position) else { return };
         queue.handle_asking(event, asks_at);
         queue.was_busy |= store_request.is_queued();
         queue.outage = outage.clone();
     }
 
-    /// A task got the lock. For a mutex, this returns the number with which the task has to call
+    /// Notes that a task got the lock. For a mutex, this returns the number with which the task has to call
     /// [`release`](Self::release).
     ///
-    /// If the task has shared a hold, it may have an `unused` request to the store. The next task takes that if it can.
-    pub(crate) fn granted(
+    /// If the task has shared a hold, it may have an `unused_request` in the store. The next task takes that if it can.
+    pub(crate) fn note_granted(
         &self,
         position: Position,
         request: &Request,
         hold: &Hold,
-        unused: &mut Option<Box<StoreRequest>>,
+        unused_request: &mut Option<Box<StoreRequest>>,
         now: Moment,
     ) -> Option<u64> {
         let Position { task, kind, stage } = position;
-        // Dropping a request calls the store. This is declared before `queues`, so it is dropped after they are unlocked.
+        // Dropping a request calls the store, which must not happen while the queues are locked. This variable takes a request that is
+        // replaced below. It is declared before `queues`, so it is dropped after them.
         let _replaced_request;
         let mut queues = self.queues.lock();
-        // The task may just have inherited a request, which it no longer needs either.
+        // The task may just have inherited a request that it does not need now. That request goes to the next task instead.
         let unaccepted = queues.stop_waiting(task, stage);
         if let Some(Next::Ask { inherited: Some(inherited) }) = unaccepted {
-            _replaced_request = unused.replace(inherited);
+            _replaced_request = unused_request.replace(inherited);
         }
 
-        // If nobody is queued in the store, more tasks may ask at once. A mutex has room for one only.
+        // A hold is wanted if others are queued in the store. If nobody is, more tasks may ask at once, except for a mutex.
         let may_widen_front = kind == Kind::Others && !hold.shared.is_wanted();
         let room = if may_widen_front { Some(room_for(request)) } else { None };
         if let Some(queue) = queues.get_mut(hold.key(), kind) {
+            // The grant ends an outage.
             queue.outage = Outage::default();
             if may_widen_front && queue.state.is_at_front(task) {
+                // This task has asked the store, and has found the store's queue empty.
                 queue.was_busy = false;
             }
             let effects = queue.handle(Event::Granted { task, hold: hold.shared.clone(), room }, now);
-            queues.carry_out_with_request(hold.key(), kind, effects, unused);
+            queues.carry_out_with_request(hold.key(), kind, effects, unused_request);
         }
         if kind == Kind::Mutex { Some(task) } else { None }
     }
@@ -242,9 +254,12 @@ impl LocalQueue {
             return false;
         }
         let stays_in_process = match queue.state.next_accepts_within() {
+            // A task waits, so it is offered the hold.
             Some(accept_within) => passing::offer(holds, hold, accept_within),
+            // No task waits. The process keeps the hold if the lock has the option `keep_for`.
             None => passing::keep(holds, hold),
         };
+        // These two values are read now, because the event below changes the queue and may remove it.
         let has_several_tasks = queue.state.waiting() > 0 || hold.passes() > 0;
         let streak_began = queue.streak_began;
 
@@ -252,29 +267,31 @@ impl LocalQueue {
         let effects = queue.handle(event, now);
         queues.carry_out(hold.key(), Kind::Mutex, effects);
 
-        // A pause lets other libraries, which poll, find the lock free. It is only needed if several tasks follow each other,
-        // because a task that is alone releases the lock in the store each time.
+        // On a `polled` store, other libraries take the same locks by polling, and need a pause to find the lock free. One task alone
+        // needs no pause, because it releases the lock in the store each time.
         if has_several_tasks && !stays_in_process && holds.store.inner.capabilities().polled {
             queues.pauses.begin_if_due(hold.key(), streak_began, now);
         }
         stays_in_process
     }
 
-    /// A task gives up. The next task gets its `unused` request, and the hold that it was just offered.
+    /// A task gives up. The next task gets its `unused_request`, and the hold that it was just offered.
     pub(crate) fn leave(
         &self,
         holds: &Arc<Holds>,
         key: &Key,
         position: Position,
-        unused: &mut Option<Box<StoreRequest>>,
+        unused_request: &mut Option<Box<StoreRequest>>,
     ) {
         let Position { task, kind, stage } = position;
-        // Dropping a request calls the store. This is declared before `queues`, so it is dropped after they are unlocked.
+        // Dropping a request calls the store, which must not happen while the queues are locked. This variable takes a request that is
+        // replaced below. It is declared before `queues`, so it is dropped after them.
         let _replaced_request;
         let mut queues = self.queues.lock();
         match queues.stop_waiting(task, stage) {
             Some(Next::Take(hold)) => {
-                // The task leaves as a holder does. Both calls below lock the queues themselves.
+                // The task was offered a hold, so it leaves as a holder does: it passes the hold on, or else declines it, which
+                // releases it. Both calls lock the queues themselves.
                 drop(queues);
                 let stays_in_process = self.release(holds, task, &hold);
                 if !stays_in_process {
@@ -282,19 +299,20 @@ impl LocalQueue {
                 }
                 return;
             }
-            Some(Next::Ask { inherited: Some(inherited) }) => _replaced_request = unused.replace(inherited),
+            // The task has just inherited a request. That request goes to the next task instead.
+            Some(Next::Ask { inherited: Some(inherited) }) => _replaced_request = unused_request.replace(inherited),
             Some(Next::Ask { inherited: None }) | None => {}
         }
         let now = holds.store.env.now();
         if let Some(queue) = queues.get_mut(key, kind) {
             let effects = queue.handle(Event::Left(task), now);
-            queues.carry_out_with_request(key, kind, effects, unused);
+            queues.carry_out_with_request(key, kind, effects, unused_request);
         }
     }
 
     /// Removes the tasks from the front that nobody seems to poll, or whose hold has expired.
-    pub(crate) fn expire(&self, key: &Key, now: Moment) {
-        self.queues.lock().expire(key, now);
+    pub(crate) fn remove_stale_front(&self, key: &Key, now: Moment) {
+        self.queues.lock().remove_stale_front(key, now);
     }
 
     /// `Some(true)` if a task of this process holds the mutex, and `Some(false)` if the process only keeps it. `None` if only
@@ -311,7 +329,7 @@ impl LocalQueue {
     }
 
     /// Whether a task waits for another holder, and not only for the store's answers to the tasks before it.
-    pub(crate) fn is_busy(&self, key: &Key, position: &Position) -> bool {
+    pub(crate) fn waits_for_holder(&self, key: &Key, position: &Position) -> bool {
         let mut queues = self.queues.lock();
         let Some(queue) = queues.get_mut(key, position.kind) else { return false };
         queue.was_busy || queue.state.hold().is_some()
@@ -326,6 +344,7 @@ impl LocalQueue {
 }
 
 impl OnEnd for LocalQueue {
+    /// Removes a hold that has ended from the front of its mutex queue, so that the next task asks the store.
     fn ended(&self, hold: &SharedHold, now: Moment) {
         let key = &hold.terms.key;
         let mut queues = self.queues.lock();
@@ -351,13 +370,14 @@ impl Queues {
     }
 
     /// The queue of a task; `None` if the task has lost its position at the front.
-    fn with_task_at_front(&mut self, key: &Key, position: &Position) -> Option<&mut LockQueue> {
+    fn queue_if_at_front(&mut self, key: &Key, position: &Position) -> Option<&mut LockQueue> {
         self.get_mut(key, position.kind).filter(|queue| queue.state.is_at_front(position.task))
     }
 
+    /// Adds a task to the queue for its request, and creates that queue if needed. The task may be at the front at once.
     fn join(&mut self, request: &Arc<Request>, task: Task, now: Moment) -> Position {
         let key = request.key();
-        self.expire(key, now);
+        self.remove_stale_front(key, now);
         let kind = self.kind_for(request);
         let pause_end = self.pause_end(key, kind);
         let asks_at = now.max(pause_end);
@@ -369,7 +389,8 @@ impl Queues {
             streak_began: asks_at,
         });
         let ahead = queue.state.waiting() as u32;
-        let joined = Event::Joined { task, accepts_within: request.queue_ttl, until: request.abandoned_at(asks_at) };
+        let joined =
+            Event::Joined { task, accepts_within: request.queue_ttl, abandoned_at: request.abandoned_at(asks_at) };
         // No other task reaches the front because this one joins. So an action is for this task.
         let own_action = queue.state.handle(joined, now).pop();
         let stage = match own_action {
@@ -384,12 +405,14 @@ impl Queues {
         Position { task, kind, stage }
     }
 
-    /// The tasks in a mutex queue pass one hold on. So a request only joins them if their hold would serve it too.
+    /// Which of the lock's two queues a request joins. The tasks in a mutex queue pass one hold on, so a request only joins them
+    /// if their hold would serve it too.
     fn kind_for(&self, request: &Request) -> Kind {
         if !request.may_pass_on {
             return Kind::Others;
         }
         match self.mutexes.get(request.key()) {
+            // The tasks that are there have other options for their hold.
             Some(queue) if !queue.request.is_like(request) => Kind::Others,
             _ => Kind::Mutex,
         }
@@ -401,13 +424,14 @@ impl Queues {
         self.carry_out_with_request(key, kind, effects, &mut no_request);
     }
 
-    /// The same as [`carry_out`](Self::carry_out). The first of those tasks that asks for the same inherits the `unused` request.
+    /// Removes a queue that has become empty, and wakes the tasks that have reached its front. The first of them that wants the
+    /// same from the store as `unused_request` inherits that request.
     fn carry_out_with_request(
         &mut self,
         key: &Key,
         kind: Kind,
         effects: Effects,
-        unused: &mut Option<Box<StoreRequest>>,
+        unused_request: &mut Option<Box<StoreRequest>>,
     ) {
         if effects.is_queue_empty {
             self.of_kind(kind).remove(key);
@@ -416,7 +440,7 @@ impl Queues {
             let Some(waiter) = self.waiters.remove(&action.task()) else { continue };
             let next = match action {
                 Action::Ask(_) => {
-                    let inherited = unused.take_if(|unused| unused.request.asks_the_same(&waiter.request));
+                    let inherited = unused_request.take_if(|unused| unused.request.asks_the_same(&waiter.request));
                     Next::Ask { inherited }
                 }
                 Action::Take(_, hold) => Next::Take(hold.current()),
@@ -426,7 +450,7 @@ impl Queues {
         }
     }
 
-    /// Sends a task nothing more. Returns what it was sent and has not accepted.
+    /// Stops waking a task. Returns the step that the task was given and has not accepted yet, if there is one.
     fn stop_waiting(&mut self, task: Task, stage: Stage) -> Option<Next> {
         match stage {
             Stage::Waiting { mut receiver, .. } => {
@@ -440,17 +464,20 @@ impl Queues {
 
     /// A task accepts that it is to ask the store. False if it comes too late, and has lost its position at the front.
     fn accept_to_ask(&mut self, request: &Request, position: &Position, now: Moment) -> bool {
-        let Some(queue) = self.with_task_at_front(request.key(), position) else { return false };
-        queue.handle_asking(Event::Accepted { task: position.task, until: request.abandoned_at(now) }, now);
+        let Some(queue) = self.queue_if_at_front(request.key(), position) else { return false };
+        queue.handle_asking(Event::Accepted { task: position.task, abandoned_at: request.abandoned_at(now) }, now);
         true
     }
 
-    fn expire(&mut self, key: &Key, now: Moment) {
+    /// Removes abandoned tasks and an expired hold from the fronts of the lock's two queues, and wakes the tasks that move up.
+    fn remove_stale_front(&mut self, key: &Key, now: Moment) {
         if let Some(queue) = self.get_mut(key, Kind::Mutex) {
             let event = match queue.state.hold() {
-                // The renewal task reports the end of a hold, but its runtime may have ended.
+                // The hold has expired. Usually the client's renewal task reports that, but its runtime may have ended.
                 Some(hold) if hold.deadline() <= now => Some(Event::HoldEnded),
+                // The holder stays at the front for as long as its hold is valid.
                 Some(_) => None,
+                // The task at the front asks the store, and may be abandoned.
                 None => Some(Event::TimePassed),
             };
             if let Some(event) = event {
@@ -480,6 +507,7 @@ impl LockQueue {
     /// gets there, and the event has no [`Effects`].
     fn handle_asking(&mut self, event: Event, asks_at: Moment) {
         self.state.handle(event, asks_at);
+        // A task that asks the store begins a new streak.
         self.streak_began = asks_at;
     }
 }
@@ -487,7 +515,7 @@ impl LockQueue {
 /// How many tasks with this request need a grant of their own before the lock is full.
 fn room_for(request: &Request) -> u32 {
     let permits = request.terms.permits;
-    // Further readers share the holds of the first ones.
+    // Only the first few readers need a grant. Further readers share their holds.
     let is_sharing_reader = permits == Permits::SHARED && request.owner.is_none() && request.can_be_shared();
     if is_sharing_reader { FEW_READERS as u32 } else { permits.limit() / permits.count() }
 }

@@ -20,8 +20,8 @@ pub(super) struct Pauses {
 }
 
 impl Pauses {
-    /// Begins a pause if it is due. Several tasks have had the lock one after the other since `streak_began`, and now
-    /// release it.
+    /// Begins a pause if the tasks of this process have passed the lock to each other for long enough. They began at
+    /// `streak_began`, and are releasing the lock in the store now.
     pub(super) fn begin_if_due(&mut self, key: &Key, streak_began: Moment, now: Moment) {
         if now - streak_began < LONGEST_PASSING {
             return;

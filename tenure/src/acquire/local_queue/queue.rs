@@ -72,29 +72,29 @@ enum Width {
 
 #[derive(Debug)]
 enum Front<H> {
-    Asking { task: Task, until: Moment },
+    Asking { task: Task, abandoned_at: Moment },
     Holding { task: Task, hold: H },
     Idle(H),
 }
 
-/// `until` is the time by which a task has to be heard of again, because its future might never be polled again.
+/// `abandoned_at` is the time by which a task has to be heard of again, because its future might never be polled again.
 #[derive(Debug)]
 pub(super) enum Event<H> {
-    /// A task wants the lock. `until` applies if it may ask the store at once.
+    /// A task wants the lock. `abandoned_at` applies if it may ask the store at once.
     Joined {
         task: Task,
         accepts_within: Duration,
-        until: Moment,
+        abandoned_at: Moment,
     },
     /// A task has accepted [`Action::Ask`].
     Accepted {
         task: Task,
-        until: Moment,
+        abandoned_at: Moment,
     },
     /// A task did not get the lock, and will ask again.
     NotGranted {
         task: Task,
-        until: Moment,
+        abandoned_at: Moment,
     },
     /// A task got the lock. If nobody is queued in the store, `room` says how many such tasks can hold the lock
     /// together.
@@ -129,23 +129,27 @@ impl<H: Clone> Queue<H> {
     /// Changes the queue. Returns the actions of the tasks that reach the front.
     pub(super) fn handle(&mut self, event: Event<H>, now: Moment) -> Actions<H> {
         match event {
-            Event::Joined { task, accepts_within, until } => {
+            Event::Joined { task, accepts_within, abandoned_at } => {
                 if self.has_room() {
-                    self.front.push(Front::Asking { task, until });
+                    self.front.push(Front::Asking { task, abandoned_at });
                     return smallvec![Action::Ask(task)];
                 }
                 self.waiting.insert(task, accepts_within);
             }
-            Event::Accepted { task, until } => self.set(task, Front::Asking { task, until }),
-            Event::NotGranted { task, until } => {
+            Event::Accepted { task, abandoned_at } => self.set_if_at_front(task, Front::Asking { task, abandoned_at }),
+            Event::NotGranted { task, abandoned_at } => {
                 if self.is_at_front(task) {
-                    self.set(task, Front::Asking { task, until });
+                    self.set_if_at_front(task, Front::Asking { task, abandoned_at });
+                    // The lock is busy or the store fails, so only a few tasks should ask.
                     self.width = Width::Narrow;
                 }
             }
             Event::Granted { task, hold, room } => match self.kind {
-                Kind::Mutex => self.set(task, Front::Holding { task, hold }),
+                // The holder of a mutex stays at the front until it has finished.
+                Kind::Mutex => self.set_if_at_front(task, Front::Holding { task, hold }),
+                // Any other task leaves the queue with its grant.
                 Kind::Others => {
+                    // The task has asked the store and found nobody queued there, so more tasks may ask at once.
                     if let Some(room) = room
                         && self.is_at_front(task)
                     {
@@ -154,18 +158,20 @@ impl<H: Clone> Queue<H> {
                     self.remove(task);
                 }
             },
+            // `advance` gives the idle hold to the first task that waits.
             Event::PassedOn(hold) => self.front = smallvec![Front::Idle(hold)],
             Event::Left(task) => self.remove(task),
+            // This removes the holder or the idle hold, and keeps a task that asks.
             Event::HoldEnded => self.front.retain(|front| front.hold().is_none()),
             Event::TimePassed => self.front.retain(|front| !front.is_abandoned(now)),
         }
         self.advance(now)
     }
 
-    /// Moves the next tasks to the front.
+    /// Moves the next tasks to the front, and returns what each of them is to do there.
     fn advance(&mut self, now: Moment) -> Actions<H> {
         let mut actions = Actions::new();
-        // The first task that waits takes an idle hold.
+        // An idle hold goes to the first task that waits. No task asks the store while the process has that hold.
         if let [Front::Idle(hold)] = &self.front[..] {
             if let Some((task, _)) = self.waiting.pop_first() {
                 let hold = hold.clone();
@@ -176,7 +182,7 @@ impl<H: Clone> Queue<H> {
         }
         while self.has_room() {
             let Some((task, accepts_within)) = self.waiting.pop_first() else { break };
-            self.front.push(Front::Asking { task, until: now + accepts_within });
+            self.front.push(Front::Asking { task, abandoned_at: now + accepts_within });
             actions.push(Action::Ask(task));
         }
         actions
@@ -222,7 +228,7 @@ impl<H: Clone> Queue<H> {
     }
 
     /// Changes the state of a task, unless it has lost its position at the front.
-    fn set(&mut self, task: Task, state: Front<H>) {
+    fn set_if_at_front(&mut self, task: Task, state: Front<H>) {
         if let Some(front) = self.front.iter_mut().find(|front| front.is_of(task)) {
             *front = state;
         }
@@ -249,7 +255,7 @@ impl<H> Front<H> {
 
     /// Whether this is a task that asks the store and has not been heard of in time.
     fn is_abandoned(&self, now: Moment) -> bool {
-        matches!(self, Self::Asking { until, .. } if *until <= now)
+        matches!(self, Self::Asking { abandoned_at, .. } if *abandoned_at <= now)
     }
 
     fn hold(&self) -> Option<&H> {

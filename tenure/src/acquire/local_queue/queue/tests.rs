@@ -19,7 +19,7 @@ fn second(second: u64) -> Moment {
 
 /// The task has 3 s to accept an action. If it may ask at once, it has until second 5.
 fn joined(task: Task) -> Event<char> {
-    Event::Joined { task, accepts_within: Duration::from_secs(3), until: second(5) }
+    Event::Joined { task, accepts_within: Duration::from_secs(3), abandoned_at: second(5) }
 }
 
 fn granted(task: Task, room: Option<u32>) -> Event<char> {
@@ -108,12 +108,12 @@ fn a_silent_task_leaves_the_front_and_comes_back_ahead_of_later_ones() {
         crowd(Kind::Mutex, 4),
         [
             (4, TimePassed, &[], "1? | 2 3 4"),
-            (4, Event::NotGranted { task: 1, until: second(10) }, &[], "1? | 2 3 4"),
+            (4, Event::NotGranted { task: 1, abandoned_at: second(10) }, &[], "1? | 2 3 4"),
             (9, TimePassed, &[], "1? | 2 3 4"),
             (10, TimePassed, &[Ask(2)], "2? | 3 4"),
             (10, granted(1, None), &[], "2? | 3 4"),
             (13, TimePassed, &[Ask(3)], "3? | 4"),
-            (14, Event::Accepted { task: 3, until: second(20) }, &[], "3? | 4"),
+            (14, Event::Accepted { task: 3, abandoned_at: second(20) }, &[], "3? | 4"),
             (14, joined(2), &[], "3? | 2 4"),
             (19, TimePassed, &[], "3? | 2 4"),
         ],
@@ -128,7 +128,7 @@ fn the_front_opens_for_a_free_lock_and_narrows_for_a_busy_one() {
             (0, granted(1, None), &[Ask(5)], "2? 3? 4? 5? | 6 7 8 9 10"),
             (0, granted(10, Some(9)), &[], "2? 3? 4? 5? | 6 7 8 9"),
             (0, granted(2, Some(6)), &[Ask(6), Ask(7), Ask(8)], "3? 4? 5? 6? 7? 8? | 9"),
-            (0, Event::NotGranted { task: 3, until: second(9) }, &[], "3? 4? 5? 6? 7? 8? | 9"),
+            (0, Event::NotGranted { task: 3, abandoned_at: second(9) }, &[], "3? 4? 5? 6? 7? 8? | 9"),
             (0, Left(4), &[], "3? 5? 6? 7? 8? | 9"),
             (0, Left(5), &[], "3? 6? 7? 8? | 9"),
             (0, granted(6, Some(1)), &[Ask(9)], "3? 7? 8? 9? |"),
