@@ -42,24 +42,26 @@ struct State {
     /// A fence for an unknown resource has to be at least this new.
     floor: Fence,
     known: HashMap<Arc<str>, Known>,
-    /// The known resources by their last turns, so the one that was unused for the longest time comes first.
-    by_turn: BTreeMap<u64, Arc<str>>,
-    /// Each use of a resource gets a rising number, its *turn*.
-    next_turn: u64,
+    /// The names of the known resources, by the number of their last use. The least recently used one comes first.
+    by_last_use: BTreeMap<u64, Arc<str>>,
+    /// Each use of a resource gets the next number from this counter, as its *turn*.
+    next_use_number: u64,
 }
 
 /// What the gate remembers of a resource.
 struct Known {
     newest: Fence,
-    last_turn: u64,
+    /// The number of its last use, which is its key in `by_last_use`.
+    last_use: u64,
 }
 
-const RESOURCE_MAX: usize = 1024;
+const MAX_NAME_BYTES: usize = 1024;
 
 impl FenceGate {
     /// An empty gate that remembers up to `capacity` resources, at least one. Each takes about 150 bytes and its name.
     pub fn new(capacity: usize) -> Self {
-        let state = State { floor: Fence::NONE, known: HashMap::new(), by_turn: BTreeMap::new(), next_turn: 0 };
+        let state =
+            State { floor: Fence::NONE, known: HashMap::new(), by_last_use: BTreeMap::new(), next_use_number: 0 };
         Self { state: Mutex::new(state), capacity: capacity.max(1) }
     }
 
@@ -75,15 +77,16 @@ impl FenceGate {
     /// * [`ErrorKind::Invalid`]: the resource's name is empty or longer than 1,024 bytes.
     pub fn admit<T>(&self, resource: &str, fence: Fence, write: impl FnOnce(bool) -> T) -> Result<T> {
         if fence == Fence::NONE {
-            return Err(no_fence(resource));
+            return Err(no_fence_error(resource));
         }
-        if resource.is_empty() || resource.len() > RESOURCE_MAX {
-            let message = format!("invalid resource name of {} bytes: expected 1 to {RESOURCE_MAX}", resource.len());
+        if resource.is_empty() || resource.len() > MAX_NAME_BYTES {
+            let message = format!("invalid resource name of {} bytes: expected 1 to {MAX_NAME_BYTES}", resource.len());
             return Err(Error::new(ErrorKind::Invalid, message));
         }
-        let mut state = self.state();
+        let mut state = self.lock_state();
         let newest = state.known.get(resource).map(|known| known.newest);
         let floor = state.floor;
+        // For a known resource, the limit is its newest fence. For an unknown one, the limit is the floor.
         match newest {
             Some(newest) if fence < newest => {
                 let message =
@@ -117,7 +120,7 @@ impl FenceGate {
 
     /// Registers a fence that was accepted elsewhere or before. Older ones are refused from now on.
     pub fn learn(&self, resource: &str, fence: Fence) {
-        let mut state = self.state();
+        let mut state = self.lock_state();
         // An unknown resource is protected by the floor. Remembering an older fence for it would let the gate accept more.
         if state.known.contains_key(resource) || fence >= state.floor {
             state.remember(resource, fence, self.capacity);
@@ -126,41 +129,43 @@ impl FenceGate {
 
     /// Refuses fences older than `floor` for unknown resources. The floor never gets lower.
     pub fn raise_floor(&self, floor: Fence) {
-        self.state().raise_floor(floor);
+        self.lock_state().raise_floor(floor);
     }
 
     /// Locks the state, even if a write has panicked. The fence of that write then counts as accepted, which is safe.
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn lock_state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl State {
-    /// Marks the resource as the one that was used last, and stores `fence` for it if that is newer.
+    /// Marks the resource as the most recently used one, and stores `fence` for it if that is newer. If the gate then has more than
+    /// `capacity` resources, this forgets the least recently used ones.
     fn remember(&mut self, resource: &str, fence: Fence, capacity: usize) {
-        let turn = self.next_turn;
-        self.next_turn += 1;
+        let this_use = self.next_use_number;
+        self.next_use_number += 1;
+        // Both maps share one allocation of the name. For a known resource, it moves to a new key in `by_last_use`.
         let name = match self.known.get_mut(resource) {
             Some(known) => {
-                let previous_turn = known.last_turn;
+                let previous_use = known.last_use;
                 known.newest = known.newest.max(fence);
-                known.last_turn = turn;
-                self.by_turn.remove(&previous_turn).expect("each known resource has a turn")
+                known.last_use = this_use;
+                self.by_last_use.remove(&previous_use).expect("each known resource has a turn")
             }
             None => {
                 let name: Arc<str> = Arc::from(resource);
-                self.known.insert(name.clone(), Known { newest: fence, last_turn: turn });
+                self.known.insert(name.clone(), Known { newest: fence, last_use: this_use });
                 name
             }
         };
-        self.by_turn.insert(turn, name);
+        self.by_last_use.insert(this_use, name);
         self.shrink_to(capacity);
     }
 
     /// Forgets the resources that were unused for the longest time. The floor rises to their fences, so older ones stay refused.
     fn shrink_to(&mut self, capacity: usize) {
-        while self.by_turn.len() > capacity {
-            let (_, resource) = self.by_turn.pop_first().expect("there are more than `capacity`");
+        while self.by_last_use.len() > capacity {
+            let (_, resource) = self.by_last_use.pop_first().expect("there are more than `capacity`");
             let forgotten = self.known.remove(&resource).expect("each turn has a known resource");
             self.raise_floor(forgotten.newest);
         }
@@ -171,16 +176,17 @@ impl State {
     }
 }
 
-pub(crate) fn no_fence(resource: &str) -> Error {
+/// The error for `Fence::NONE`. A hold has no fence if it is *degraded*: its holder has chosen to go on without the store.
+pub(crate) fn no_fence_error(resource: &str) -> Error {
     let message = format!("{resource:?} cannot be written without a fence: the hold is degraded, or has none");
     Error::new(ErrorKind::Stale, message)
 }
 
 impl fmt::Debug for FenceGate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let state = self.state();
+        let state = self.lock_state();
         let mut debug = f.debug_struct("FenceGate");
-        debug.field("resources", &state.by_turn.len()).field("capacity", &self.capacity).field("floor", &state.floor);
-        debug.finish()
+        debug.field("resources", &state.by_last_use.len()).field("capacity", &self.capacity);
+        debug.field("floor", &state.floor).finish()
     }
 }

@@ -121,6 +121,7 @@ impl FenceTable {
     /// [`ErrorKind::Invalid`] for any other name.
     pub fn named(name: &str) -> Result<Self> {
         let parts: Vec<&str> = name.split('.').collect();
+        // There is either only a table, or a schema and a table.
         let is_valid = parts.len() <= 2 && parts.iter().all(|part| is_identifier(part));
         if !is_valid {
             let message = format!(
@@ -172,32 +173,34 @@ fn is_identifier(text: &str) -> bool {
 /// What the checks of all databases have in common.
 #[cfg(any(feature = "rusqlite", feature = "tokio-postgres", feature = "sqlx", feature = "sqlx-09"))]
 mod shared {
-    use crate::gate::no_fence;
+    use crate::gate::no_fence_error;
     use crate::{Error, ErrorKind, Fence, Result};
 
-    const RESOURCE_MAX: usize = 1024;
+    const MAX_RESOURCE_BYTES: usize = 1024;
 
     /// Checks the resource's name and the fence. Returns the fence as the number that the database stores.
-    pub(super) fn validate(resource: &str, fence: Fence) -> Result<i64> {
-        if resource.is_empty() || resource.len() > RESOURCE_MAX || resource.contains('\0') {
+    pub(super) fn validate_and_convert_fence(resource: &str, fence: Fence) -> Result<i64> {
+        if resource.is_empty() || resource.len() > MAX_RESOURCE_BYTES || resource.contains('\0') {
             // The name may be very long, so the message shows only its start.
-            let start: String = resource.chars().take(24).collect();
+            const CHARS_SHOWN: usize = 24;
+            let start: String = resource.chars().take(CHARS_SHOWN).collect();
             let length = resource.len();
             let message = format!(
-                "invalid resource name {start:?} of {length} bytes: expected 1 to {RESOURCE_MAX}, without a zero byte"
+                "invalid resource name {start:?} of {length} bytes: expected 1 to {MAX_RESOURCE_BYTES}, without a zero byte"
             );
             return Err(Error::new(ErrorKind::Invalid, message));
         }
         if fence == Fence::NONE {
-            return Err(no_fence(resource));
+            return Err(no_fence_error(resource));
         }
+        // Postgres and SQLite have only signed 64-bit integers.
         i64::try_from(fence.get()).map_err(|_| {
             Error::new(ErrorKind::Invalid, format!("invalid fence {fence}: no store grants such a large one"))
         })
     }
 
     /// The error for a fence that is too old. `newest` is the accepted fence, if it could be read.
-    pub(super) fn stale(resource: &str, fence: Fence, newest: Option<i64>) -> Error {
+    pub(super) fn stale_error(resource: &str, fence: Fence, newest: Option<i64>) -> Error {
         let accepted = match newest {
             Some(number) => format!("fence {number}"),
             None => "a newer fence".to_owned(),

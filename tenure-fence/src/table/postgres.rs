@@ -1,5 +1,10 @@
+//! The check of a fence in Postgres.
+//!
+//! The check is one statement, which inserts or updates the row of the resource. It changes that row if the fence is at least as
+//! new as the stored one, and changes no row if the fence is too old.
+
 use super::FenceTable;
-use super::shared::{stale, validate};
+use super::shared::{stale_error, validate_and_convert_fence};
 use crate::{Error, ErrorKind, Fence, Result};
 
 /// Runs after a refused check. It fails on purpose: from then on the transaction can only be rolled back, even by a
@@ -7,13 +12,16 @@ use crate::{Error, ErrorKind, Fence, Result};
 const FAIL_TRANSACTION: &str = "DO $$ BEGIN RAISE EXCEPTION USING ERRCODE = 'TF409', \
     MESSAGE = 'tenure: a fencing token was too old, so this transaction cannot be committed'; END $$";
 
-/// The check for each version of sqlx. `$core` is that version's core crate, and `$sql` is the function that turns a `&str`
-/// into what its `query` accepts.
+/// The body of the check, for each version of sqlx.
+///
+/// * `$core` is that version's core crate.
+/// * `$to_sql` is the function that turns a `&str` into what that version's `query` accepts.
+/// * The other arguments are the `self` and the parameters of the calling method.
 #[cfg(any(feature = "sqlx", feature = "sqlx-09"))]
 macro_rules! check_sqlx {
-    ($core:ident, $sql:path, $table:ident, $tx:ident, $resource:ident, $fence:ident) => {{
+    ($core:ident, $to_sql:path, $table:ident, $tx:ident, $resource:ident, $fence:ident) => {{
         use $core::{connection::Connection, executor::Executor, query::query, row::Row};
-        let fence_number = validate($resource, $fence)?;
+        let fence_number = validate_and_convert_fence($resource, $fence)?;
         if !$tx.is_in_transaction() {
             let message = "the fence was not checked, because the connection is not in a transaction: pass `&mut tx`";
             return Err(Error::new(ErrorKind::Invalid, message));
@@ -23,22 +31,25 @@ macro_rules! check_sqlx {
             $table.explain_postgres(sqlstate.as_deref(), error)
         };
         let statement = $table.postgres_statement();
-        // `persistent(false)` gives the statement no name. Behind a pooler, a named one would stay on a connection that others use.
-        let check = query($sql(statement.as_str())).persistent(false).bind($resource).bind(fence_number);
-        // This calls `execute` on the connection. With `check.execute(…)`, the compiler cannot prove that this future is `Send`.
+        // `persistent(false)` keeps sqlx from caching the prepared statement on the server. Behind a connection pooler, a cached
+        // statement would stay on a connection that other programs use.
+        let check = query($to_sql(statement.as_str())).persistent(false).bind($resource).bind(fence_number);
+        // `execute` is called on the connection and not on the query, because otherwise the compiler cannot prove that this future
+        // is `Send`.
         let changed_rows = $tx.execute(check).await.map_err(explain)?.rows_affected();
         if changed_rows == 1 {
             return Ok(());
         }
         // The fence is too old. The newest one is read only for the message, so a failure to read it is ignored.
-        let newest_statement = $table.newest_statement();
-        let select_newest = query($sql(newest_statement.as_str())).persistent(false).bind($resource);
+        let newest_statement = $table.select_newest_fence_statement();
+        let select_newest = query($to_sql(newest_statement.as_str())).persistent(false).bind($resource);
         let newest = match $tx.fetch_optional(select_newest).await {
             Ok(Some(row)) => row.try_get(0).ok(),
             Ok(None) | Err(_) => None,
         };
+        // This statement fails on purpose, so that the caller can no longer commit the transaction.
         let _ = $tx.execute(FAIL_TRANSACTION).await;
-        Err(stale($resource, $fence, newest))
+        Err(stale_error($resource, $fence, newest))
     }};
 }
 
@@ -81,22 +92,24 @@ impl FenceTable {
         fence: Fence,
     ) -> Result<()> {
         use tokio_postgres::types::{ToSql, Type};
-        let fence_number = validate(resource, fence)?;
+        let fence_number = validate_and_convert_fence(resource, fence)?;
         let explain = |error: tokio_postgres::Error| {
             let sqlstate = error.code().map(|state| state.code().to_owned());
             self.explain_postgres(sqlstate.as_deref(), error)
         };
-        // With their types given, the statement needs no round trip to be prepared.
+        // The parameters come with their types, which saves the round trip that would prepare the statement.
         let parameters: [(&(dyn ToSql + Sync), Type); 2] = [(&resource, Type::TEXT), (&fence_number, Type::INT8)];
         let changed_rows = tx.execute_typed(&self.postgres_statement(), &parameters).await.map_err(explain)?;
         if changed_rows == 1 {
             return Ok(());
         }
         // The fence is too old. The newest one is read only for the message, so a failure to read it is ignored.
-        let rows = tx.query_typed(&self.newest_statement(), &[(&resource, Type::TEXT)]).await.unwrap_or_default();
+        let rows =
+            tx.query_typed(&self.select_newest_fence_statement(), &[(&resource, Type::TEXT)]).await.unwrap_or_default();
         let newest = rows.first().and_then(|row| row.try_get(0).ok());
+        // This statement fails on purpose, so that the caller can no longer commit the transaction.
         let _ = tx.batch_execute(FAIL_TRANSACTION).await;
-        Err(stale(resource, fence, newest))
+        Err(stale_error(resource, fence, newest))
     }
 
     /// Accepts `fence` for `resource`, unless a newer one was committed, as part of the transaction. It waits while
@@ -150,26 +163,36 @@ impl FenceTable {
         check_sqlx!(sqlx_core_09, sqlx_core_09::sql_str::AssertSqlSafe, self, tx, resource, fence)
     }
 
-    fn newest_statement(&self) -> String {
+    fn select_newest_fence_statement(&self) -> String {
         format!("SELECT fence FROM {} WHERE resource = $1", self.quoted)
     }
 
-    /// Explains a failed check by its SQLSTATE, if the server has answered. The fence was not accepted in any case,
-    /// because nobody commits after an error.
-    fn explain_postgres(&self, state: Option<&str>, error: impl std::error::Error + Send + Sync + 'static) -> Error {
+    /// Turns the error of a failed check into one that says what the caller should do. `sqlstate` is Postgres' error code, or
+    /// `None` if the server has not answered.
+    ///
+    /// Even without an answer, the fence counts as not accepted, because the caller must not commit after an error.
+    fn explain_postgres(&self, sqlstate: Option<&str>, error: impl std::error::Error + Send + Sync + 'static) -> Error {
         let table = &self.quoted;
-        let state = state.unwrap_or("no answer");
-        let again = "roll back and run the whole transaction again";
-        let (kind, message) = match state {
+        // This text matches no code below, so it appears in the message of the last arm.
+        let sqlstate = sqlstate.unwrap_or("no answer");
+        let retry_advice = "roll back and run the whole transaction again";
+        let (kind, message) = match sqlstate {
+            // A serialization failure, which occurs at the isolation levels above `READ COMMITTED`.
             "40001" => (
                 ErrorKind::Retry,
-                format!("another transaction's fence was accepted since this one began (SQLSTATE 40001): {again}"),
+                format!(
+                    "another transaction's fence was accepted since this one began (SQLSTATE 40001): {retry_advice}"
+                ),
             ),
-            "40P01" => (ErrorKind::Retry, format!("a deadlock with another transaction (SQLSTATE 40P01): {again}")),
+            "40P01" => {
+                (ErrorKind::Retry, format!("a deadlock with another transaction (SQLSTATE 40P01): {retry_advice}"))
+            }
             // The time limit for a lock or for the statement has passed.
             "55P03" | "57014" => (
                 ErrorKind::Retry,
-                format!("the wait for another transaction on the same resource timed out (SQLSTATE {state}): {again}"),
+                format!(
+                    "the wait for another transaction on the same resource timed out (SQLSTATE {sqlstate}): {retry_advice}"
+                ),
             ),
             // The table or its schema does not exist.
             "42P01" | "3F000" => (
@@ -179,7 +202,7 @@ impl FenceTable {
             // A column or the primary key is missing, a column has another type, or the name is not that of a table.
             "42703" | "42P10" | "42804" | "42809" => (
                 ErrorKind::Invalid,
-                format!("{table} is not the table of FenceTable::postgres_migration (SQLSTATE {state})"),
+                format!("{table} is not the table of FenceTable::postgres_migration (SQLSTATE {sqlstate})"),
             ),
             "42501" => {
                 (ErrorKind::Invalid, format!("this user may not write {table}: grant it SELECT, INSERT and UPDATE"))
@@ -191,7 +214,7 @@ impl FenceTable {
             "25P02" => {
                 (ErrorKind::Invalid, "the transaction had already failed, so the fence was not checked".to_owned())
             }
-            _ => (ErrorKind::Retry, format!("the fence could not be checked ({error}; {state}): {again}")),
+            _ => (ErrorKind::Retry, format!("the fence could not be checked ({error}; {sqlstate}): {retry_advice}")),
         };
         Error::with_source(kind, message, error)
     }

@@ -1,7 +1,12 @@
+//! The check of a fence in SQLite.
+//!
+//! The check is one statement, which inserts or updates the row of the resource. It changes that row if the fence is at least as
+//! new as the stored one, and changes no row if the fence is too old.
+
 use rusqlite::{Connection, ErrorCode, params};
 
 use super::FenceTable;
-use super::shared::{stale, validate};
+use super::shared::{stale_error, validate_and_convert_fence};
 use crate::{Error, ErrorKind, Fence, Result};
 
 impl FenceTable {
@@ -41,7 +46,8 @@ impl FenceTable {
     ///
     /// After any error, do not commit the transaction.
     pub fn check_rusqlite(&self, tx: &Connection, resource: &str, fence: Fence) -> Result<()> {
-        let fence_number = validate(resource, fence)?;
+        let fence_number = validate_and_convert_fence(resource, fence)?;
+        // SQLite is in autocommit mode exactly if no transaction is open.
         if tx.is_autocommit() {
             let message = "the fence was not checked, because the connection is not in a transaction: begin one";
             return Err(Error::new(ErrorKind::Invalid, message));
@@ -56,9 +62,10 @@ impl FenceTable {
         // The fence is too old. The newest one is read only for the message, so a failure to read it is ignored.
         let select_newest = format!("SELECT fence FROM {} WHERE resource = ?1", self.quoted);
         let newest = tx.query_row(&select_newest, [resource], |row| row.get(0)).ok();
-        Err(stale(resource, fence, newest))
+        Err(stale_error(resource, fence, newest))
     }
 
+    /// Turns the error of a failed check into one that says what the caller should do.
     fn explain_sqlite(&self, error: rusqlite::Error) -> Error {
         use ErrorCode::{DatabaseBusy, DatabaseLocked, PermissionDenied, ReadOnly};
         let table = &self.quoted;
@@ -71,10 +78,12 @@ impl FenceTable {
                 ),
             ),
             Some(ReadOnly | PermissionDenied) => (ErrorKind::Invalid, format!("{table} cannot be written: {error}")),
+            // SQLite has no error code of its own for a missing table, so only the text shows this case.
             _ if error.to_string().contains("no such table") => {
                 (ErrorKind::Invalid, format!("there is no table {table}: create it with FenceTable::sqlite_migration"))
             }
-            // `Unknown` is SQLite's general error, as for a missing column. `None` is an error of rusqlite itself.
+            // The statement does not fit the table. rusqlite calls SQLite's general error `Unknown`, and a missing column causes
+            // that error. `None` means that rusqlite itself has failed, without an error code from SQLite.
             Some(ErrorCode::Unknown) | None => {
                 (ErrorKind::Invalid, format!("{table} is not the table of FenceTable::sqlite_migration: {error}"))
             }
