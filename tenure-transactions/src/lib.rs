@@ -73,6 +73,7 @@ impl TryFrom<String> for TransactionId {
     }
 }
 
+/// An error of the kind `Invalid`.
 fn invalid(message: impl Into<String>) -> Error {
     Error::new(ErrorKind::Invalid, message)
 }

@@ -1,4 +1,7 @@
 //! The spans and events of transactions and sagas.
+//!
+//! A field of a span that begins as `Empty` is filled in by `record_end`. The fields `otel.*` and `error.type` are those of
+//! OpenTelemetry.
 
 use tenure::internals::{self, Trace};
 use tenure::{EventKind, Guard};
@@ -41,7 +44,7 @@ pub(crate) fn record_end(trace: &Trace, outcome: &str, error_type: Option<&str>)
 
 /// Sends an [`EventKind::Transaction`] to the client of `guard`. Without a guard, it writes to the log, with a
 /// warning for the states in which the transaction could not be settled.
-pub(crate) fn report(guard: Option<&Guard>, id: &str, state: &'static str, message: String) {
+pub(crate) fn report_event(guard: Option<&Guard>, id: &str, state: &'static str, message: String) {
     match guard {
         Some(guard) => internals::emit(guard, EventKind::Transaction { id: id.to_owned(), state, message }),
         None if matches!(state, "unknown" | "unreadable") => {

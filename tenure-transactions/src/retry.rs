@@ -5,22 +5,23 @@ use std::time::Duration;
 use tenure::internals::{Backoff, Cause, Env, because};
 use tenure::{Error, ErrorKind, Result};
 
-/// The time limit of one call. [`retry`] allows a call half of its whole time, if that is longer.
+/// The time limit of one call. [`retry`] may allow more.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// The pauses between attempts: the first, and the longest.
-pub(crate) const PAUSE: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
+/// The backoff before any failure. Its pauses double from the first of these times up to the second.
+pub(crate) const INITIAL_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
 
-/// Repeats `call` until it succeeds, fails for good, or `within` is over. Returns the last answer.
-pub(crate) async fn retry<T, F>(env: &Env, within: Duration, mut call: impl FnMut() -> F) -> Result<T>
+/// Repeats `call` until it succeeds, fails with an error that is not transient, or `total_time` is over. Returns the last answer.
+pub(crate) async fn retry<T, F>(env: &Env, total_time: Duration, mut call: impl FnMut() -> F) -> Result<T>
 where
     F: Future<Output = Result<T>>,
 {
-    let deadline = env.now() + within;
-    let call_limit = CALL_TIMEOUT.max(within / 2);
-    let mut backoff = PAUSE;
+    let deadline = env.now() + total_time;
+    // One call may take half of the total time, but at least `CALL_TIMEOUT`.
+    let call_limit = CALL_TIMEOUT.max(total_time / 2);
+    let mut backoff = INITIAL_BACKOFF;
     loop {
-        let answer = limited_to(env, call_limit, call()).await;
-        // The pause before the next attempt, in case one is needed.
+        let answer = with_timeout(env, call_limit, call()).await;
+        // The pause is drawn after every call, but it is used only after a transient error.
         let pause = backoff.failed(env);
         let error = match answer {
             Err(error) if error.is_transient() => error,
@@ -33,14 +34,15 @@ where
     }
 }
 
-/// Limits the time of one call.
-pub(crate) async fn limited<T>(env: &Env, call: impl Future<Output = Result<T>>) -> Result<T> {
-    limited_to(env, CALL_TIMEOUT, call).await
+/// Waits for one call, without retries. After `CALL_TIMEOUT`, it fails with `ErrorKind::NoReply`.
+pub(crate) async fn with_call_timeout<T>(env: &Env, call: impl Future<Output = Result<T>>) -> Result<T> {
+    with_timeout(env, CALL_TIMEOUT, call).await
 }
 
-async fn limited_to<T>(env: &Env, limit: Duration, call: impl Future<Output = Result<T>>) -> Result<T> {
+async fn with_timeout<T>(env: &Env, limit: Duration, call: impl Future<Output = Result<T>>) -> Result<T> {
     let Some(answer) = env.timeout(limit, call).await else {
         let message = format!("no answer within {limit:?}: the request may have been carried out");
+        // `Cause::Silent` marks the error as a timeout, for code that treats timeouts differently.
         return Err(because(Error::new(ErrorKind::NoReply, message), Cause::Silent));
     };
     answer

@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use tenure::Guard;
 use tenure::internals::{Mutex, client_address};
 
-static ALL: Mutex<BTreeSet<Key>> = Mutex::new(BTreeSet::new());
+static RUNNING: Mutex<BTreeSet<Key>> = Mutex::new(BTreeSet::new());
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Key {
-    /// The address of the client that holds the lock.
+    /// The memory address of the client that holds the lock. It distinguishes the clients of this process.
     client: usize,
     /// The id of the transaction, or of the saga's run.
     id: String,
@@ -21,24 +21,24 @@ impl Key {
     }
 }
 
-/// Marks a transaction or the run of a saga as running, until this is dropped.
+/// The mark that a transaction or the run of a saga is running. Dropping it removes the mark.
 pub(crate) struct Running(Key);
 
 impl Running {
-    pub(crate) fn new(guard: &Guard, id: String) -> Self {
+    pub(crate) fn mark(guard: &Guard, id: String) -> Self {
         let key = Key::new(guard, id);
-        ALL.lock().insert(key.clone());
+        RUNNING.lock().insert(key.clone());
         Self(key)
     }
 
     /// Whether the client of `guard` is running the transaction or the saga's run with this id.
-    pub(crate) fn includes(guard: &Guard, id: String) -> bool {
-        ALL.lock().contains(&Key::new(guard, id))
+    pub(crate) fn is_marked(guard: &Guard, id: String) -> bool {
+        RUNNING.lock().contains(&Key::new(guard, id))
     }
 }
 
 impl Drop for Running {
     fn drop(&mut self) {
-        ALL.lock().remove(&self.0);
+        RUNNING.lock().remove(&self.0);
     }
 }

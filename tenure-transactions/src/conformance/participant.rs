@@ -1,4 +1,14 @@
 //! Checks the contract of a [`Participant`].
+//!
+//! The participant under test has a stock of items, and the work of each transaction takes some of them.
+//!
+//! * A *hold* is one grant of a lock. A later hold has a higher fence.
+//! * A prepare *stages* the work and reserves the items, until a commit or a rollback arrives.
+//! * A *tombstone* is the stored outcome of a rollback. It makes the participant refuse a prepare that arrives late.
+//! * `forget` allows the participant to delete the outcome of a transaction, once the lock has seen a newer fence.
+//! * A *heuristic* answer says that the participant cannot follow a decision, and what has happened to the work instead.
+//!
+//! Each check uses locks of its own, so the checks do not see each other's fences.
 
 use async_trait::async_trait;
 use tenure::Fence;
@@ -40,10 +50,10 @@ pub async fn check(participant: &dyn Participant, bench: &dyn Bench, run: &str) 
 const OLD_FENCE: Fence = Fence::new(9);
 const NEW_FENCE: Fence = Fence::new(10);
 
-/// The numbers of the transactions under one lock.
-const FIRST: u128 = 1;
-const SECOND: u128 = 2;
-const THIRD: u128 = 3;
+/// These numbers give the transactions under one lock different ids.
+const FIRST_TX: u128 = 1;
+const SECOND_TX: u128 = 2;
+const THIRD_TX: u128 = 3;
 
 const ALL_LOCKS: Option<&str> = None;
 
@@ -55,10 +65,12 @@ struct Subject<'a> {
 }
 
 impl Subject<'_> {
-    /// A transaction under the lock `run/lock`. Its id is a hash of `run`, `lock` and `number`.
-    fn transaction(&self, lock: &str, number: u128, fence: Fence) -> Branch {
+    /// Names a transaction under the lock `run/lock`, without calling the participant. Its id is a hash of `run`, `lock` and
+    /// `number`.
+    fn new_branch(&self, lock: &str, number: u128, fence: Fence) -> Branch {
         let mut hash = number;
         for byte in self.run.bytes().chain(lock.bytes()) {
+            // This is a polynomial hash. Its factor is the smallest prime above all values of a byte.
             hash = hash.wrapping_mul(257).wrapping_add(u128::from(byte));
         }
         Branch { id: TransactionId(hash), lock: format!("{}/{lock}", self.run), fence }
@@ -74,7 +86,7 @@ impl Subject<'_> {
     }
 
     /// Sends a prepare that has to be refused, and returns the refusal.
-    async fn refusal(&self, tx: &Branch) -> Vote {
+    async fn prepare_expecting_refusal(&self, tx: &Branch) -> Vote {
         match self.prepare_taking(tx, 1).await {
             Vote::Prepared => panic!("it prepared a transaction that it has to refuse"),
             refusal => refusal,
@@ -94,133 +106,157 @@ impl Subject<'_> {
     }
 
     /// The state of a transaction in the list for `lock`, or for all locks. `None` if it is not in that list.
-    async fn listed(&self, tx: &Branch, lock: Option<&str>) -> Option<ShareState> {
+    async fn listed_state(&self, tx: &Branch, lock: Option<&str>) -> Option<ShareState> {
         let shares = self.participant.list(lock).await.expect("list is answered");
         shares.into_iter().find(|share| share.branch == *tx).map(|share| share.state)
     }
 }
 
 async fn prepared_work_is_reserved_and_committed_once(subject: &Subject<'_>) {
-    let before = subject.stock().await;
-    let tx = subject.transaction("once", FIRST, NEW_FENCE);
+    let stock_before = subject.stock().await;
+    let tx = subject.new_branch("once", FIRST_TX, NEW_FENCE);
+    // The prepare, and later the commit, are sent twice, as after a lost reply. The repetition must change nothing.
     for _ in 0..2 {
         assert_eq!(subject.prepare_taking(&tx, 5).await, Vote::Prepared);
-        assert_eq!(subject.stock().await, before - 5, "prepared work has to be reserved once");
+        assert_eq!(subject.stock().await, stock_before - 5, "prepared work has to be reserved once");
     }
     let staged = Some(ShareState::Staged);
+    // The transaction has to be in the list for its own lock and in that for all locks, but not in the list for another lock.
     for (lock, expected) in [(Some(tx.lock.as_str()), staged), (ALL_LOCKS, staged), (Some("another"), None)] {
-        assert_eq!(subject.listed(&tx, lock).await, expected, "the list for {lock:?} is wrong");
+        assert_eq!(subject.listed_state(&tx, lock).await, expected, "the list for {lock:?} is wrong");
     }
     for _ in 0..2 {
         assert_eq!(subject.commit(&tx).await, Ack::Done);
-        assert_eq!(subject.stock().await, before - 5, "the commit has to happen once");
+        assert_eq!(subject.stock().await, stock_before - 5, "the commit has to happen once");
     }
     assert_eq!(subject.prepare_taking(&tx, 5).await, Vote::Prepared, "a late prepare changes nothing");
-    assert_eq!(subject.stock().await, before - 5, "a prepare after the commit has reserved again");
+    assert_eq!(subject.stock().await, stock_before - 5, "a prepare after the commit has reserved again");
 }
 
 async fn a_rollback_returns_the_reservation_and_refuses_a_later_prepare(subject: &Subject<'_>) {
-    let before = subject.stock().await;
+    let stock_before = subject.stock().await;
     // The rollback arrives after the prepare in the first round, and before it in the second.
     for (lock, is_prepared) in [("rollback", true), ("tombstone", false)] {
-        let tx = subject.transaction(lock, FIRST, NEW_FENCE);
+        let tx = subject.new_branch(lock, FIRST_TX, NEW_FENCE);
         if is_prepared {
             subject.prepare_taking(&tx, 5).await;
         }
+        // The rollback is sent twice, as after a lost reply.
         for _ in 0..2 {
             assert_eq!(subject.rollback(&tx).await, Ack::Done);
-            assert_eq!(subject.stock().await, before, "the reservation has to be returned once");
+            assert_eq!(subject.stock().await, stock_before, "the reservation has to be returned once");
         }
-        assert_eq!(subject.refusal(&tx).await, Vote::RolledBack);
-        // The lock has not seen a newer fence, so the tombstone has to stay.
+        assert_eq!(subject.prepare_expecting_refusal(&tx).await, Vote::RolledBack);
+        // Even after `forget`, the tombstone has to stay, because the lock has not seen a newer fence.
         subject.forget(&tx).await;
-        assert_eq!(subject.refusal(&tx).await, Vote::RolledBack);
+        assert_eq!(subject.prepare_expecting_refusal(&tx).await, Vote::RolledBack);
     }
-    assert_eq!(subject.stock().await, before);
+    assert_eq!(subject.stock().await, stock_before);
 }
 
 async fn an_older_fence_is_refused(subject: &Subject<'_>) {
-    let new = subject.transaction("fence", FIRST, NEW_FENCE);
-    let old = subject.transaction("fence", SECOND, OLD_FENCE);
-    let same_hold = subject.transaction("fence", THIRD, NEW_FENCE);
-    let before = subject.stock().await;
+    let new = subject.new_branch("fence", FIRST_TX, NEW_FENCE);
+    let old = subject.new_branch("fence", SECOND_TX, OLD_FENCE);
+    let same_hold = subject.new_branch("fence", THIRD_TX, NEW_FENCE);
+    let stock_before = subject.stock().await;
+    // This prepare makes the participant store the new fence, which has to outlast the rollback.
     subject.prepare_taking(&new, 1).await;
-    assert_eq!(subject.refusal(&old).await, Vote::Stale { newest: new.fence });
+    assert_eq!(subject.prepare_expecting_refusal(&old).await, Vote::Stale { newest: new.fence });
     subject.rollback(&new).await;
-    assert_eq!(subject.refusal(&old).await, Vote::Stale { newest: new.fence }, "the rollback has deleted the fence");
+    assert_eq!(
+        subject.prepare_expecting_refusal(&old).await,
+        Vote::Stale { newest: new.fence },
+        "the rollback has deleted the fence"
+    );
     assert_eq!(subject.prepare_taking(&same_hold, 1).await, Vote::Prepared, "a hold can have several transactions");
     subject.rollback(&same_hold).await;
 
-    // The participant also has to refuse an older fence after it has only learned the newer one.
-    let early = subject.transaction("learn", FIRST, OLD_FENCE);
-    let late = subject.transaction("learn", SECOND, NEW_FENCE);
+    // Under a second lock, the participant gets the new fence from `learn_fence` instead of a prepare. It has to refuse the old
+    // fence all the same.
+    let of_old_hold = subject.new_branch("learn", FIRST_TX, OLD_FENCE);
+    let of_new_hold = subject.new_branch("learn", SECOND_TX, NEW_FENCE);
     // The older fence comes last, and must not replace the newer one.
-    for fence in [late.fence, early.fence] {
-        subject.participant.learn_fence(&late.lock, fence).await.expect("learn_fence is answered");
+    for fence in [of_new_hold.fence, of_old_hold.fence] {
+        subject.participant.learn_fence(&of_new_hold.lock, fence).await.expect("learn_fence is answered");
     }
-    assert_eq!(subject.refusal(&early).await, Vote::Stale { newest: late.fence }, "it has not learned the fence");
-    assert_eq!(subject.prepare_taking(&late, 1).await, Vote::Prepared);
-    subject.rollback(&late).await;
-    assert_eq!(subject.stock().await, before);
+    assert_eq!(
+        subject.prepare_expecting_refusal(&of_old_hold).await,
+        Vote::Stale { newest: of_new_hold.fence },
+        "it has not learned the fence"
+    );
+    assert_eq!(subject.prepare_taking(&of_new_hold, 1).await, Vote::Prepared);
+    subject.rollback(&of_new_hold).await;
+    assert_eq!(subject.stock().await, stock_before);
 }
 
 async fn unsettled_work_blocks_later_holders(subject: &Subject<'_>) {
-    let old = subject.transaction("doubt", FIRST, OLD_FENCE);
-    let new = subject.transaction("doubt", SECOND, NEW_FENCE);
-    let before = subject.stock().await;
+    let old = subject.new_branch("doubt", FIRST_TX, OLD_FENCE);
+    let new = subject.new_branch("doubt", SECOND_TX, NEW_FENCE);
+    let stock_before = subject.stock().await;
+    // While the old hold's work is staged, the new hold gets the refusal `InDoubt`, which names that transaction.
     subject.prepare_taking(&old, 1).await;
-    assert_eq!(subject.refusal(&new).await, Vote::InDoubt { id: old.id });
+    assert_eq!(subject.prepare_expecting_refusal(&new).await, Vote::InDoubt { id: old.id });
+    // Learning the new fence must not drop the staged work.
     subject.participant.learn_fence(&new.lock, new.fence).await.expect("learn_fence is answered");
     assert_eq!(
-        subject.refusal(&new).await,
+        subject.prepare_expecting_refusal(&new).await,
         Vote::InDoubt { id: old.id },
         "it knows the fence, and forgot the staged work"
     );
     assert_eq!(subject.prepare_taking(&old, 1).await, Vote::Prepared, "the older transaction is still staged");
+    // Once the old work is rolled back, the new hold may prepare.
     subject.rollback(&old).await;
     assert_eq!(subject.prepare_taking(&new, 1).await, Vote::Prepared);
     subject.rollback(&new).await;
-    assert_eq!(subject.stock().await, before);
+    assert_eq!(subject.stock().await, stock_before);
 }
 
 async fn a_forgotten_transaction_is_refused_by_its_fence(subject: &Subject<'_>) {
-    let tx = subject.transaction("forget", FIRST, OLD_FENCE);
-    let next = subject.transaction("forget", SECOND, NEW_FENCE);
-    let before = subject.stock().await;
+    let tx = subject.new_branch("forget", FIRST_TX, OLD_FENCE);
+    let next = subject.new_branch("forget", SECOND_TX, NEW_FENCE);
+    let stock_before = subject.stock().await;
     let lock = Some(tx.lock.as_str());
+    // `forget` must do nothing while the work is staged.
     subject.prepare_taking(&tx, 1).await;
     subject.forget(&tx).await;
-    assert_eq!(subject.listed(&tx, lock).await, Some(ShareState::Staged), "staged work was forgotten");
+    assert_eq!(subject.listed_state(&tx, lock).await, Some(ShareState::Staged), "staged work was forgotten");
     subject.rollback(&tx).await;
-    assert_eq!(subject.listed(&tx, lock).await, Some(ShareState::RolledBack), "the outcome was forgotten too early");
+    assert_eq!(
+        subject.listed_state(&tx, lock).await,
+        Some(ShareState::RolledBack),
+        "the outcome was forgotten too early"
+    );
+    // After the rollback, `forget` removes the transaction from the list, but its tombstone still refuses a prepare.
     subject.forget(&tx).await;
-    assert_eq!(subject.listed(&tx, lock).await, None, "a forgotten transaction is listed");
-    assert_eq!(subject.refusal(&tx).await, Vote::RolledBack);
+    assert_eq!(subject.listed_state(&tx, lock).await, None, "a forgotten transaction is listed");
+    assert_eq!(subject.prepare_expecting_refusal(&tx).await, Vote::RolledBack);
     // The prepare of a newer hold may delete the tombstone. Then the fence has to refuse the old transaction.
     subject.prepare_taking(&next, 1).await;
-    let refusal = subject.refusal(&tx).await;
+    let refusal = subject.prepare_expecting_refusal(&tx).await;
     assert!(matches!(refusal, Vote::Stale { .. } | Vote::RolledBack), "wrong refusal: {refusal}");
     subject.rollback(&next).await;
     subject.forget(&next).await;
-    // Late messages after everything is over leave nothing.
+    // A rollback and a `forget` that arrive late must leave nothing in the list.
     assert_eq!(subject.rollback(&tx).await, Ack::Done);
     subject.forget(&tx).await;
-    for tx in [&tx, &next] {
-        assert_eq!(subject.listed(tx, lock).await, None, "a late rollback has left something");
+    for finished in [&tx, &next] {
+        assert_eq!(subject.listed_state(finished, lock).await, None, "a late rollback has left something");
     }
-    assert_eq!(subject.stock().await, before);
+    assert_eq!(subject.stock().await, stock_before);
 }
 
 async fn heuristics_are_reported(subject: &Subject<'_>) {
-    let tx = subject.transaction("heuristic", FIRST, NEW_FENCE);
-    let unprepared = subject.transaction("heuristic", SECOND, NEW_FENCE);
-    let before = subject.stock().await;
+    let tx = subject.new_branch("heuristic", FIRST_TX, NEW_FENCE);
+    let unprepared = subject.new_branch("heuristic", SECOND_TX, NEW_FENCE);
+    let stock_before = subject.stock().await;
     subject.prepare_taking(&tx, 1).await;
     subject.rollback(&tx).await;
+    // A commit after a rollback has to report that rollback. A commit without a prepare has to report that the work is lost.
     assert_eq!(subject.commit(&tx).await, Ack::Heuristic(HeuristicAction::RollBack));
     assert_eq!(subject.commit(&unprepared).await, Ack::Heuristic(HeuristicAction::Lose));
-    assert_eq!(subject.stock().await, before, "a commit without staged work has changed the stock");
-    // This transaction takes no items, because it is committed and the stock must stay as it is.
+    assert_eq!(subject.stock().await, stock_before, "a commit without staged work has changed the stock");
+    // The last case is a rollback after a commit. It reuses `unprepared`, which also shows that the failed commit has stored
+    // nothing. The work takes 0 items, so that the commit leaves the stock as it is.
     assert_eq!(
         subject.prepare_taking(&unprepared, 0).await,
         Vote::Prepared,
@@ -231,12 +267,12 @@ async fn heuristics_are_reported(subject: &Subject<'_>) {
 }
 
 async fn impossible_work_is_refused_and_leaves_nothing(subject: &Subject<'_>) {
-    let before = subject.stock().await;
-    let tx = subject.transaction("unable", FIRST, NEW_FENCE);
-    let vote = subject.prepare_taking(&tx, before + 1).await;
+    let stock_before = subject.stock().await;
+    let tx = subject.new_branch("unable", FIRST_TX, NEW_FENCE);
+    let vote = subject.prepare_taking(&tx, stock_before + 1).await;
     assert!(matches!(vote, Vote::Unable(_)), "more was reserved than the stock has");
     let vote = subject.participant.prepare(&tx, b"not its work").await.expect("prepare is answered");
     assert!(matches!(vote, Vote::Unable(_)), "invalid work was accepted");
-    assert_eq!(subject.stock().await, before);
-    assert_eq!(subject.listed(&tx, ALL_LOCKS).await, None, "refused work is staged");
+    assert_eq!(subject.stock().await, stock_before);
+    assert_eq!(subject.listed_state(&tx, ALL_LOCKS).await, None, "refused work is staged");
 }

@@ -58,6 +58,10 @@ use crate::journal::Journal;
 use crate::participant::Participant;
 use crate::{TransactionId, invalid};
 
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Seven days.
+const DEFAULT_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
+
 /// Runs two-phase transactions, and recovers those that others left unfinished.
 ///
 /// ```
@@ -87,6 +91,7 @@ pub struct Coordinator {
     journal: Arc<dyn Journal>,
     participants: Vec<Arc<dyn Participant>>,
     moves: Vec<Move>,
+    /// The clock and the source of randomness.
     env: Env,
     timeout: Duration,
     retention: Duration,
@@ -118,8 +123,8 @@ impl Coordinator {
             participants: Vec::new(),
             moves: Vec::new(),
             env: Env::system(),
-            timeout: Duration::from_secs(10),
-            retention: Duration::from_secs(7 * 24 * 3600),
+            timeout: DEFAULT_TIMEOUT,
+            retention: DEFAULT_RETENTION,
         })
     }
 

@@ -1,7 +1,12 @@
-//! The order of the transactions under one hold. They have the same fence, so a participant cannot tell which is the later one.
+//! Keeps the transactions of one hold in order. A *hold* is one grant of a lock. All its transactions have the same fence, so a
+//! participant cannot tell which of two is the later one.
 //!
 //! The coordinator therefore prepares nothing at a participant while another transaction of the hold is staged there. It waits
 //! for those that this process is running, and settles those that were left unfinished.
+//!
+//! * A transaction is *staged* at a participant from its prepare until its commit or rollback there.
+//! * To *settle* a transaction is to roll it back if it is undecided, and to tell its participants the decision.
+//! * A `Branch` names a transaction, with its lock and fence. A *share* is one participant's part of a transaction.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -19,7 +24,7 @@ use crate::retry::retry;
 /// One participant, as it is used by one hold.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Key {
-    /// The address of the client that has the hold.
+    /// The memory address of the client that has the hold. It distinguishes the clients of this process.
     client: usize,
     lock: String,
     fence: Fence,
@@ -29,10 +34,11 @@ struct Key {
 /// A running transaction holds one of these mutexes for each of its participants.
 static MUTEXES: Mutex<BTreeMap<Key, Weak<tokio::sync::Mutex<()>>>> = Mutex::new(BTreeMap::new());
 
-/// Waits for the hold's other transactions at those participants. Later ones wait until the result is dropped.
+/// Locks a mutex of this process for each participant, and so waits until no other transaction of the guard's hold uses these
+/// participants. The mutexes stay locked until the result is dropped.
 pub(super) async fn lock_participants(guard: &Guard, participants: BTreeSet<&str>) -> Vec<OwnedMutexGuard<()>> {
     let mut locked = Vec::new();
-    // The names are sorted, so two transactions never wait for each other.
+    // A `BTreeSet` is sorted, so all transactions lock in the same order and cannot deadlock.
     for name in participants {
         let key = Key {
             client: client_address(guard),
@@ -51,29 +57,31 @@ fn mutex_of(key: Key) -> Arc<tokio::sync::Mutex<()>> {
     // Forget the mutexes that no transaction holds or waits for.
     mutexes.retain(|_, mutex| mutex.strong_count() > 0);
     let in_use = mutexes.get(&key).and_then(Weak::upgrade);
-    let mutex = in_use.unwrap_or_default();
+    let mutex = in_use.unwrap_or_else(|| Arc::new(tokio::sync::Mutex::new(())));
     mutexes.insert(key, Arc::downgrade(&mutex));
     mutex
 }
 
 impl Coordinator {
-    /// Settles the other transactions that the hold has staged at the participant. It fails if one of them stays staged.
-    pub(super) async fn settle_earlier(
+    /// Runs before `branch` is prepared at the participant, and settles the earlier transactions that the same hold has left staged
+    /// there. Fails if one of them stays staged.
+    pub(super) async fn settle_earlier_of_same_hold(
         &self,
         participant: &dyn Participant,
         branch: &Branch,
         guard: &Guard,
     ) -> Result<()> {
         let name = participant.name();
-        for id in self.others_staged(participant, branch).await? {
-            let failure = match self.settle(id, Some(guard)).await {
-                Ok(outcome) => failure_at(name, outcome),
+        for id in self.other_staged_ids(participant, branch).await? {
+            let settle_error = match self.settle(id, Some(guard)).await {
+                Ok(outcome) => error_at_participant(name, outcome),
                 Err(error) => Some(error),
             };
-            // Only the participant's list decides whether the transaction is settled there. The failure just explains it.
-            let still_staged = self.others_staged(participant, branch).await?;
+            // The participant is asked again, because only its answer shows whether the transaction is settled there.
+            // `settle_error` is used only for the message.
+            let still_staged = self.other_staged_ids(participant, branch).await?;
             if still_staged.contains(&id) {
-                let cause = match failure {
+                let cause = match settle_error {
                     Some(error) => format!(": {error}"),
                     None => String::new(),
                 };
@@ -87,7 +95,8 @@ impl Coordinator {
     }
 
     /// The transactions other than `branch` that the same hold has staged at the participant.
-    async fn others_staged(&self, participant: &dyn Participant, branch: &Branch) -> Result<Vec<TransactionId>> {
+    async fn other_staged_ids(&self, participant: &dyn Participant, branch: &Branch) -> Result<Vec<TransactionId>> {
+        // A participant may need long to list its shares, so this first asks a cheaper question.
         let ask = || participant.may_have_staged(&branch.lock);
         let may_have_staged = retry(&self.env, self.timeout, ask).boxed().await?;
         if !may_have_staged {
@@ -107,9 +116,10 @@ impl Coordinator {
 }
 
 /// The error that kept the decision from reaching this participant, if there was one.
-fn failure_at(participant: &str, outcome: TransactionOutcome) -> Option<Error> {
+fn error_at_participant(participant: &str, outcome: TransactionOutcome) -> Option<Error> {
     match outcome {
         TransactionOutcome::Committed { pending, .. } | TransactionOutcome::RolledBack { pending, .. } => {
+            // `pending` has the participants that have not acknowledged the decision, each with its last error.
             let (_, error) = pending.into_iter().find(|(name, _)| name == participant)?;
             Some(error)
         }

@@ -4,7 +4,7 @@ use tenure::{Error, Guard};
 
 use crate::TransactionId;
 use crate::participant::{Branch, HeuristicAction};
-use crate::report::report;
+use crate::report::report_event;
 
 /// The outcome of a two-phase transaction.
 #[derive(Clone, Debug)]
@@ -56,7 +56,7 @@ impl TransactionOutcome {
     }
 
     /// One word for events and spans.
-    pub(super) fn state(&self) -> &'static str {
+    pub(super) fn state_name(&self) -> &'static str {
         match self {
             Self::Committed { .. } => "committed",
             Self::RolledBack { .. } => "rolled_back",
@@ -64,19 +64,20 @@ impl TransactionOutcome {
         }
     }
 
-    /// Reports it as an event, whose message begins with `prefix`.
-    pub(super) fn report(&self, guard: Option<&Guard>, prefix: &str) {
+    /// Sends the outcome as an event to the client of `guard`, or writes it to the log if there is no guard. The message begins
+    /// with `prefix`.
+    pub(super) fn report_as_event(&self, guard: Option<&Guard>, prefix: &str) {
         let summary = match self {
             Self::Committed { .. } => "committed".to_owned(),
             Self::RolledBack { reason, .. } => format!("rolled back: {reason}"),
             Self::Unknown { error, .. } => format!("the decision may or may not have been written: {error}"),
         };
         let mut message = format!("{prefix}{summary}");
-        let pending = self.pending_names();
-        if !pending.is_empty() {
-            message += &format!("; not yet acknowledged by {}", pending.join(", "));
+        let unacknowledged = self.pending_names();
+        if !unacknowledged.is_empty() {
+            message += &format!("; not yet acknowledged by {}", unacknowledged.join(", "));
         }
-        report(guard, &self.id().to_string(), self.state(), message);
+        report_event(guard, &self.id().to_string(), self.state_name(), message);
     }
 
     /// The names of the participants that have not acknowledged the decision, if the decision is known.
@@ -111,12 +112,14 @@ pub struct Recovered {
 impl Recovered {
     /// Whether everything is settled at every participant.
     pub fn is_complete(&self) -> bool {
+        // A transaction is settled if its decision is known and every participant has acknowledged that decision.
         let is_settled = |outcome: &TransactionOutcome| match outcome {
             TransactionOutcome::Committed { pending, .. } | TransactionOutcome::RolledBack { pending, .. } => {
                 pending.is_empty()
             }
             TransactionOutcome::Unknown { .. } => false,
         };
+        // `orphans` are staged transactions without a record, and `away` are participants that could not be asked.
         let Self { outcomes, orphans, away, unreadable } = self;
         orphans.is_empty() && away.is_empty() && unreadable.is_empty() && outcomes.iter().all(is_settled)
     }

@@ -7,11 +7,13 @@ use crate::TransactionId;
 use crate::journal::{Entry, Head};
 use crate::participant::{Branch, HeuristicAction};
 
+/// Distinguishes these records from those of sagas, which may be in the same journal.
 const KIND: &str = "two-phase";
 
 /// A two-phase transaction as it is written in the journal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TransactionRecord {
+    /// The kind of the record, and the version of its format.
     #[serde(flatten)]
     head: Head,
     /// The transaction, its lock and its fence.
@@ -44,6 +46,7 @@ pub enum Decision {
 }
 
 impl TransactionRecord {
+    /// The record of a transaction that has just begun, and has no decision yet.
     pub(super) fn new(branch: Branch, since: u64, participants: BTreeMap<String, String>) -> Self {
         Self {
             head: Head::new(KIND),
@@ -81,14 +84,17 @@ pub(super) struct Records<'a> {
 }
 
 impl<'a> Records<'a> {
+    /// Decodes the entries that contain transactions, and skips all others.
     pub(super) fn read(entries: &'a [Entry]) -> Self {
         let mut readable = Vec::new();
         let mut unreadable = Vec::new();
         for entry in entries {
             match TransactionRecord::read(entry) {
                 Ok(Some(record)) => readable.push(record),
+                // The content cannot be read, but the id shows that the entry belongs to a transaction.
                 Err(error) if entry.id.parse::<TransactionId>().is_ok() => unreadable.push((entry, error)),
-                // The entry belongs to a saga, or to another program.
+                // The entry is of another kind, or it is unreadable and lacks the id of a transaction. It belongs to a saga, or to
+                // another program.
                 Ok(None) | Err(_) => {}
             }
         }

@@ -1,4 +1,11 @@
 //! Recovery: settling the transactions that other coordinators have left unfinished.
+//!
+//! * To *settle* a transaction is to roll it back if it is undecided, and to tell its participants the decision.
+//! * The journal has one *record* for each transaction. The record is *done* when all participants have acknowledged the decision.
+//! * A *share* is one participant's part of a transaction. It is *staged* from the prepare until the commit or rollback. Afterwards
+//!   the participant keeps the share's outcome until a coordinator tells it to *forget* the share.
+//! * A `Branch` names a transaction, with its lock and fence.
+//! * A *hold* is one grant of a lock. A later hold has a higher fence.
 
 use std::time::Duration;
 
@@ -11,8 +18,8 @@ use super::settle::Snapshot;
 use super::{Coordinator, Recovered, TransactionOutcome};
 use crate::journal::Entry;
 use crate::participant::{Branch, Participant, Share, ShareState};
-use crate::report::report;
-use crate::retry::{limited, retry};
+use crate::report::report_event;
+use crate::retry::{retry, with_call_timeout};
 use crate::running::Running;
 use crate::{TransactionId, invalid, micros};
 
@@ -33,25 +40,31 @@ impl<'a> Scope<'a> {
         }
     }
 
-    /// Whether the recovery concerns this transaction, whose record may be missing.
+    /// Whether the recovery has to handle this transaction. `record` is `None` if the transaction has no readable record.
     fn includes(self, branch: &Branch, record: Option<&TransactionRecord>) -> bool {
         match self {
             Self::LockOf(guard) => {
                 if branch.lock != guard.name() {
                     return false;
                 }
-                // A process that takes over a hold, as the same owner or by a ticket, has the fence of the process before it. So a
-                // transaction with our own fence is included too, unless this process is still running it.
+                // A transaction with our own fence may have been left by another process, because a process that takes a hold over
+                // keeps its fence. So such a transaction is included, unless this process is running it right now.
                 if branch.fence == guard.fence() {
-                    return !Running::includes(guard, branch.id.to_string());
+                    return !Running::is_marked(guard, branch.id.to_string());
                 }
+                // Transactions of earlier holds are included, and those of later holds are not.
                 branch.fence < guard.fence()
             }
-            Self::BegunBy(time) => record.is_none_or(|record| record.since <= time),
+            Self::BegunBy(time) => match record {
+                Some(record) => record.since <= time,
+                // Without a record, the age of the transaction is unknown, so it is included.
+                None => true,
+            },
         }
     }
 
-    /// Whether the recovery may concern the transaction in an entry that cannot be read. Only another lock rules that out.
+    /// Whether an unreadable entry may belong to this recovery. The answer is yes, unless the recovery is for one lock and the
+    /// entry names a different lock.
     fn may_include_unreadable(self, entry: &Entry) -> bool {
         match (self.guard(), entry.lock()) {
             (Some(guard), Some(lock_of_entry)) => guard.name() == lock_of_entry,
@@ -90,11 +103,14 @@ impl Coordinator {
         self.recover_in(Scope::BegunBy(time)).await
     }
 
+    /// Recovers the transactions in `scope`. It first settles the unfinished records of the journal, and then compares the shares
+    /// that the participants have listed with the journal.
     async fn recover_in(&self, scope: Scope<'_>) -> Result<Recovered> {
         let mut recovered = Recovered::default();
-        // A coordinator writes the record before it stages work. So the participants are read before the journal: then the journal
-        // has the record of everything that they list.
-        let shares_of_each = self.list_shares(scope.guard()).await;
+        // The participants are asked before the journal is read. A coordinator writes a record before it stages any work, so the
+        // record of each listed share has been written by the time the journal is read.
+        let shares_per_participant = self.announce_fence_and_list_shares(scope.guard()).await;
+        // `unsettled` returns the entries without an expiry.
         let entries = retry(&self.env, self.timeout, || self.journal.unsettled()).await?;
         let records = Records::read(&entries);
 
@@ -104,39 +120,43 @@ impl Coordinator {
             }
         }
         for record in &records.readable {
+            // A record that is done can be among these entries: it does not expire if a participant has acted against the decision.
             if record.done || !scope.includes(&record.branch, Some(record)) {
                 continue;
             }
             match self.settle(record.branch.id, scope.guard()).await {
                 Ok(outcome) => recovered.outcomes.push(outcome),
-                // Somebody else has settled it meanwhile.
+                // The record is gone, so somebody else has settled the transaction meanwhile.
                 Err(error) if error.kind() == ErrorKind::Missing => {}
                 Err(error) => return Err(error),
             }
         }
-        for (participant, listed) in self.participants.iter().zip(shares_of_each) {
+        for (participant, listed) in self.participants.iter().zip(shares_per_participant) {
             match listed {
                 Ok(shares) => {
                     for share in shares {
-                        self.recover_share(participant.as_ref(), share, scope, &mut recovered).await?;
+                        self.reconcile_share(participant.as_ref(), share, scope, &mut recovered).await?;
                     }
                 }
+                // `away` collects the participants that could not be asked.
                 Err(error) => recovered.away.push((participant.name().to_owned(), error)),
             }
         }
         for (id, error) in &recovered.unreadable {
-            report(scope.guard(), id, "unreadable", format!("the journal record cannot be read: {error}"));
+            report_event(scope.guard(), id, "unreadable", format!("the journal record cannot be read: {error}"));
         }
         Ok(recovered)
     }
 
     /// Asks all participants at once for their shares, and returns the answers in the order of the participants.
     ///
-    /// With a guard, each participant first learns its fence, and lists only the shares of its lock.
-    async fn list_shares(&self, guard: Option<&Guard>) -> Vec<Result<Vec<Share>>> {
+    /// With a guard, each participant first stores the guard's fence, and from then on refuses prepares of earlier holds. It lists
+    /// only the shares of the guard's lock. Without a guard, it lists the shares of all locks.
+    async fn announce_fence_and_list_shares(&self, guard: Option<&Guard>) -> Vec<Result<Vec<Share>>> {
         let lock = guard.map(Guard::name);
         let mut calls: Vec<BoxFuture<'_, _>> = Vec::new();
         for participant in &self.participants {
+            // `retry` calls this closure for each attempt.
             let list = move || async move {
                 if let Some(guard) = guard {
                     participant.learn_fence(guard.name(), guard.fence()).await?;
@@ -148,23 +168,27 @@ impl Coordinator {
         join_all(calls).await
     }
 
-    /// Compares a participant's share of a transaction with the journal, whose unfinished records are settled already.
-    async fn recover_share(
+    /// Compares one share with the record of its transaction, after the recovery has settled the unfinished records.
+    ///
+    /// * If the record is unreadable, or a staged share has no record, this notes the problem in `recovered`.
+    /// * If the record is done and the share is still staged, this tells the participant the decision again.
+    /// * If the record is done and the share has its outcome, this lets the participant forget the share.
+    async fn reconcile_share(
         &self,
         participant: &dyn Participant,
         Share { branch, state }: Share,
         scope: Scope<'_>,
         recovered: &mut Recovered,
     ) -> Result<()> {
-        let find = || self.find(branch.id).boxed();
+        let find = || self.load_record(branch.id).boxed();
         let record = match retry(&self.env, self.timeout, find).await {
             Ok(found) => found.map(|snapshot| snapshot.record),
-            // The record is damaged, or a later version has written it.
+            // The record is damaged, or a later version of this crate has written it.
             Err(error) if matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::Unsupported) => {
                 let id = branch.id.to_string();
-                let is_listed = recovered.unreadable.iter().any(|(listed, _)| *listed == id);
+                let is_already_noted = recovered.unreadable.iter().any(|(noted_id, _)| *noted_id == id);
                 let no_record = None;
-                if scope.includes(&branch, no_record) && !is_listed {
+                if scope.includes(&branch, no_record) && !is_already_noted {
                     recovered.unreadable.push((id, error));
                 }
                 return Ok(());
@@ -175,29 +199,33 @@ impl Coordinator {
             return Ok(());
         }
         let name = participant.name();
-        // A share without a record stays as it is. It may belong to another journal, whose recovery will ask for it.
+        // A share without a record is not touched, because its record may be in another journal. If the share is staged, the caller
+        // learns of it as an *orphan*.
         let Some(record) = record else {
             if state == ShareState::Staged {
                 recovered.orphans.push((name.to_owned(), branch));
             }
             return Ok(());
         };
+        // The recovery has already tried to settle the unfinished records, so nothing more can be done for this share.
         if !record.done {
             return Ok(());
         }
         match state {
             // The work is staged although the transaction is done. The participant was restored from a backup, for example.
             ShareState::Staged => {
+                // The decision can be repeated only if the record names this participant and has a decision.
                 let Some(location) = record.participants.get(name) else { return Ok(()) };
                 let Some(decision) = record.decision else { return Ok(()) };
-                let told = self.tell(name, location, &branch, decision).await;
+                let told = self.tell_decision(name, location, &branch, decision).await;
                 if let Err(error) = told {
                     recovered.away.push((name.to_owned(), error));
                 }
             }
-            // A coordinator died before it could tell the participant to forget. If this call fails, the next recovery repeats it.
+            // The share is finished, but its coordinator has not told the participant to forget it. An error is ignored, because
+            // the next recovery repeats the call.
             ShareState::Committed | ShareState::RolledBack => {
-                let _ = limited(&self.env, participant.forget(&branch)).await;
+                let _ = with_call_timeout(&self.env, participant.forget(&branch)).await;
             }
         }
         Ok(())
@@ -222,23 +250,27 @@ impl Coordinator {
         }
     }
 
-    /// Settles a transaction, and reports its outcome: as an event of the guard's client if the guard has the transaction's lock,
-    /// otherwise in the log.
+    /// Rolls a transaction back if it is undecided, tells its participants the decision, and reports the outcome.
+    ///
+    /// `guard` is used only for the report. If it holds the transaction's lock, its client gets an event. Otherwise the outcome
+    /// goes to the log.
     pub(super) async fn settle(&self, id: TransactionId, guard: Option<&Guard>) -> Result<TransactionOutcome> {
         let missing = || {
             let journal = self.journal.location();
             let message = format!("{journal} has no record of the transaction {id}: it never began, or ended long ago");
             Error::new(ErrorKind::Missing, message)
         };
-        let find = || self.find(id).boxed();
+        let find = || self.load_record(id).boxed();
         let snapshot = retry(&self.env, self.timeout, find).await?.ok_or_else(missing)?;
         let guard_of_its_lock = guard.filter(|guard| guard.name() == snapshot.record.branch.lock);
         let outcome = match self.roll_back_if_undecided(snapshot).await {
-            Ok(Some(decided)) => self.carry_out(decided).await,
+            Ok(Some(decided)) => self.tell_all_and_finish(decided).await,
+            // The record was deleted after it was read.
             Ok(None) => return Err(missing()),
             Err(error) => TransactionOutcome::Unknown { id, error },
         };
-        outcome.report(guard_of_its_lock, "recovered: ");
+        let message_prefix = "recovered: ";
+        outcome.report_as_event(guard_of_its_lock, message_prefix);
         Ok(outcome)
     }
 
@@ -263,7 +295,7 @@ impl Coordinator {
     ///
     /// It may be deleted or not. Call it again.
     pub async fn remove(&self, id: TransactionId) -> Result<()> {
-        let Some(snapshot) = limited(&self.env, self.find(id)).await? else {
+        let Some(snapshot) = with_call_timeout(&self.env, self.load_record(id)).await? else {
             return Err(Error::new(ErrorKind::Missing, format!("there is no record of the transaction {id}")));
         };
         if !snapshot.record.done {
@@ -272,7 +304,8 @@ impl Coordinator {
             )));
         }
         let entry_id = id.to_string();
-        limited(&self.env, self.journal.forget(&entry_id, snapshot.version)).await?;
+        // `forget` deletes the entry if it still has this version.
+        with_call_timeout(&self.env, self.journal.forget(&entry_id, snapshot.version)).await?;
         Ok(())
     }
 }

@@ -1,4 +1,11 @@
 //! Deciding a transaction in the journal, and telling the decision to its participants.
+//!
+//! * The journal has one *record* for each transaction. A write names the version that it expects, and *conflicts* if the record
+//!   has another version. Several coordinators may work on one record at once, because any of them may recover the transaction.
+//! * An error is *ambiguous* if no reply came, so the write may have been carried out, or may yet be.
+//! * A *heuristic* is what a participant did against the decision, usually because an operator intervened.
+//! * A record is *done* when all participants have acknowledged the decision.
+//! * A `Branch` names a transaction, with its lock and fence.
 
 use std::collections::BTreeMap;
 
@@ -11,9 +18,9 @@ use super::{Coordinator, TransactionOutcome};
 use crate::TransactionId;
 use crate::journal::{Keep, Written};
 use crate::participant::{Ack, Branch, HeuristicAction};
-use crate::retry::{PAUSE, limited, retry};
+use crate::retry::{INITIAL_BACKOFF, retry, with_call_timeout};
 
-/// A record as it was read from the journal.
+/// A record, with the version that it had in the journal when it was read or written.
 #[derive(Clone, Debug)]
 pub(super) struct Snapshot {
     pub(super) record: TransactionRecord,
@@ -29,22 +36,27 @@ impl Coordinator {
     /// # Errors
     ///
     /// When the journal failed. The record may exist, or appear later.
-    pub(super) async fn write_first(&self, record: TransactionRecord) -> Result<Snapshot> {
+    pub(super) async fn write_first_record(&self, record: TransactionRecord) -> Result<Snapshot> {
         let id = record.branch.id.to_string();
         let value = record.encode();
         let no_entry_yet = None;
         let write = || self.journal.write(&id, no_entry_yet, &value, Keep::UntilForgotten);
         match retry(&self.env, self.timeout, write).await? {
             Written::Done(version) => Ok(Snapshot { record, version }),
-            // An earlier attempt has written the record, but its reply was lost. If somebody has recovered the transaction since,
-            // the record has a later version, and our write of a decision will conflict.
+            // The id is new, so a conflict means that an earlier attempt of this `retry` has written the record, and its reply was
+            // lost. That attempt has created the first version. If a recovery has changed the record since, our next write
+            // conflicts, and `decide` then reads the record again.
             Written::Conflict => Ok(Snapshot { record, version: FIRST_VERSION }),
         }
     }
 
-    /// Writes the decision: to roll back if `reason_to_roll_back` gives a reason, otherwise to commit. Returns the decided record,
-    /// which may have somebody else's decision. Returns `None` if the record is gone and all our writes were answered: somebody
-    /// has rolled the transaction back some time ago.
+    /// Writes a decision into the record, and retries until the coordinator's timeout. The decision is to roll back if
+    /// `reason_to_roll_back` gives a reason, and otherwise to commit.
+    ///
+    /// Returns the decided record. If another coordinator has decided first, the record has that coordinator's decision.
+    ///
+    /// Returns `None` if the record is gone and none of our writes can have reached it. Then another coordinator has rolled the
+    /// transaction back some time ago.
     ///
     /// # Errors
     ///
@@ -56,14 +68,15 @@ impl Coordinator {
     ) -> Result<Option<Snapshot>> {
         let id = snapshot.record.branch.id;
         let deadline = self.env.now() + self.timeout;
-        let mut backoff = PAUSE;
+        let mut backoff = INITIAL_BACKOFF;
         // The error of our last write that got no reply. The journal may have carried that write out, or may yet do so.
         let mut unanswered_write = None;
         loop {
             let proposal = with_decision(&snapshot.record, reason_to_roll_back());
             let failure = match self.try_to_decide(id, &mut snapshot, proposal, &mut unanswered_write).await {
                 Ok(Some(decided)) => return Ok(Some(decided)),
-                // The record is gone. If a write of ours is unanswered, the transaction may have ended with our decision.
+                // The record is gone. After an unanswered write, our decision may have been stored and carried out before the
+                // record was deleted, so the outcome is unknown.
                 Ok(None) => match unanswered_write {
                     Some(error) => return Err(error),
                     None => return Ok(None),
@@ -80,8 +93,11 @@ impl Coordinator {
         }
     }
 
-    /// One attempt of [`decide`](Self::decide). Returns the decided record, or `None` if the record is gone. For the next attempt,
-    /// it updates `snapshot` and `unanswered_write`.
+    /// One attempt of [`decide`](Self::decide): writes `proposal`, and reads the record if that write is not confirmed. Returns the
+    /// decided record, or `None` if the record is gone. Fails if the record is still undecided.
+    ///
+    /// For the next attempt, it stores the record that it has read in `snapshot`, and the error of a write without a reply in
+    /// `unanswered_write`.
     async fn try_to_decide(
         &self,
         id: TransactionId,
@@ -89,19 +105,22 @@ impl Coordinator {
         proposal: TransactionRecord,
         unanswered_write: &mut Option<Error>,
     ) -> Result<Option<Snapshot>> {
-        match self.replace(snapshot, &proposal, Keep::UntilForgotten).await {
+        match self.replace_if_unchanged(snapshot, &proposal, Keep::UntilForgotten).await {
             Ok(Written::Done(version)) => return Ok(Some(Snapshot { record: proposal, version })),
+            // The record has changed since `snapshot`. The read below shows how.
             Ok(Written::Conflict) => {}
+            // No reply came. The read below may show that the write has succeeded.
             Err(error) if error.is_ambiguous() => *unanswered_write = Some(error),
-            // This write has certainly failed, but an earlier one may have succeeded.
+            // This write has certainly failed, but an earlier unanswered one may have succeeded, so the record is read below.
             Err(_) if unanswered_write.is_some() => {}
             Err(error) => return Err(error),
         }
         // The journal may have a decision by now, ours or somebody else's.
-        let Some(found) = limited(&self.env, self.find(id)).await? else { return Ok(None) };
+        let Some(found) = with_call_timeout(&self.env, self.load_record(id)).await? else { return Ok(None) };
         if found.record.decision.is_some() {
             return Ok(Some(found));
         }
+        // The record is still undecided. Both errors below are transient, so `decide` tries again with this newer snapshot.
         *snapshot = found;
         if let Some(error) = unanswered_write {
             return Err(error.clone());
@@ -110,22 +129,24 @@ impl Coordinator {
         Err(Error::new(ErrorKind::Unavailable, message))
     }
 
-    /// Tells the decision to all participants, and closes the record when all have acknowledged it.
-    pub(super) async fn carry_out(&self, decided: Snapshot) -> TransactionOutcome {
+    /// Tells the decision to all participants, and stores their answers in the record. If that makes the record done, it lets the
+    /// participants forget the transaction. For a record that is done already, it only builds the outcome.
+    pub(super) async fn tell_all_and_finish(&self, decided: Snapshot) -> TransactionOutcome {
         let TransactionRecord { branch, participants, mut heuristics, reason, decision, done, .. } =
             decided.record.clone();
         let decision = decision.expect("only decided transactions are driven");
+        // The participants that have not acknowledged the decision, each with its last error.
         let mut pending = Vec::new();
         if !done {
             let mut calls: Vec<BoxFuture<'_, _>> = Vec::new();
             for (name, location) in &participants {
-                calls.push(Box::pin(self.tell(name, location, &branch, decision)));
+                calls.push(Box::pin(self.tell_decision(name, location, &branch, decision)));
             }
             let answers = join_all(calls).await;
             for (name, answer) in participants.keys().zip(answers) {
                 match answer {
                     Ok(Ack::Done) => {}
-                    // The participant has done something else than what was decided.
+                    // The participant has acted against the decision, and cannot undo that.
                     Ok(Ack::Heuristic(action)) => {
                         heuristics.insert(name.clone(), action);
                     }
@@ -136,15 +157,15 @@ impl Coordinator {
                 }
             }
             let all_acknowledged = pending.is_empty();
-            match self.close(decided, &heuristics, all_acknowledged).await {
+            match self.store_answers(decided, &heuristics, all_acknowledged).await {
                 Ok(record) => {
-                    // The record also has the heuristics that other coordinators have found.
+                    // The stored record has our heuristics, and also those that other coordinators have found.
                     heuristics = record.heuristics;
                     if record.done {
                         self.let_participants_forget(&participants, &branch).await;
                     }
                 }
-                // Recovery will find the record, and do all this again.
+                // The record stays unfinished, so a later recovery tells the participants again.
                 Err(error) => {
                     tracing::warn!(id = %branch.id, %error, "the record of a transaction could not be closed")
                 }
@@ -154,24 +175,34 @@ impl Coordinator {
         match decision {
             Decision::Commit => TransactionOutcome::Committed { id, pending, heuristics },
             Decision::RollBack => {
+                // The record stores only the text of the reason. If it has none, the message is empty.
                 let reason = Error::new(ErrorKind::RolledBack, reason.unwrap_or_default());
                 TransactionOutcome::RolledBack { id, reason, pending, heuristics }
             }
         }
     }
 
-    /// Tells the decision to one participant, until it acknowledges. `location` is where the transaction's record says it is.
-    pub(super) async fn tell(&self, name: &str, location: &str, branch: &Branch, decision: Decision) -> Result<Ack> {
+    /// Tells the decision to one participant, and retries until the coordinator's timeout. `location` is the participant's address
+    /// according to the transaction's record.
+    pub(super) async fn tell_decision(
+        &self,
+        name: &str,
+        location: &str,
+        branch: &Branch,
+        decision: Decision,
+    ) -> Result<Ack> {
         let Some(participant) = self.participant_named(name) else {
             let message =
                 format!("this coordinator has no participant {name:?} ({location}): recover where there is one");
             return Err(Error::new(ErrorKind::Missing, message));
         };
-        let here = participant.location();
-        let is_same_participant = here == location || self.has_moved(name, location);
+        let own_location = participant.location();
+        // Another service may have a participant with the same name. So the locations must match too, unless the user has declared
+        // that the participant has moved away from `location`.
+        let is_same_participant = own_location == location || self.has_moved(name, location);
         if !is_same_participant {
             let message = format!(
-                "the participant {name:?} of this transaction is at {location}, but this coordinator's is at {here}: recover with \
+                "the participant {name:?} of this transaction is at {location}, but this coordinator's is at {own_location}: recover with \
                  the right one, or declare that it has moved"
             );
             return Err(Error::new(ErrorKind::Mismatch, message));
@@ -183,35 +214,39 @@ impl Coordinator {
         retry(&self.env, self.timeout, tell).await
     }
 
-    /// Writes down new heuristics, and that the transaction is done if all participants have acknowledged it. Returns
-    /// the record as it is then.
-    async fn close(
+    /// Adds `heuristics` to the record in the journal, and marks the record as done if all participants have acknowledged the
+    /// decision. Returns the resulting record.
+    async fn store_answers(
         &self,
         mut snapshot: Snapshot,
         heuristics: &BTreeMap<String, HeuristicAction>,
         all_acknowledged: bool,
     ) -> Result<TransactionRecord> {
+        // Each round is one compare-and-set. After a conflict, the next round begins with the record as it is then.
         while !snapshot.record.done {
             let mut next = snapshot.record.clone();
             next.heuristics.extend(heuristics.clone());
             next.done = all_acknowledged;
-            if next == snapshot.record {
+            let has_nothing_to_write = next == snapshot.record;
+            if has_nothing_to_write {
                 break;
             }
-            // Somebody has to look at heuristics, so their record does not expire.
+            // A record with heuristics never expires, because an operator has to look at it.
             let may_expire = next.done && next.heuristics.is_empty();
             let keep = if may_expire { Keep::For(self.retention) } else { Keep::UntilForgotten };
-            let replace = || self.replace(&snapshot, &next, keep).boxed();
+            let replace = || self.replace_if_unchanged(&snapshot, &next, keep).boxed();
             let written = retry(&self.env, self.timeout, replace).await?;
             if let Written::Done(_) = written {
                 log_new_heuristics(&snapshot.record, &next);
                 return Ok(next);
             }
-            // The write has conflicted: another coordinator carries the decision out too, or an earlier attempt has succeeded.
-            let find = || self.find(next.branch.id).boxed();
+            // The write has conflicted. Either another coordinator has changed the record, or an earlier attempt of ours has
+            // succeeded and its reply was lost.
+            let find = || self.load_record(next.branch.id).boxed();
             match retry(&self.env, self.timeout, find).await? {
                 Some(found) => snapshot = found,
-                // The record is gone. It is returned as not done, so that the caller does not tell the participants to forget.
+                // The record has been deleted meanwhile. The caller lets the participants forget the transaction only if `done` is
+                // set, so this clears `done` to skip that step.
                 None => {
                     next.done = false;
                     return Ok(next);
@@ -225,21 +260,21 @@ impl Coordinator {
     async fn let_participants_forget(&self, participants: &BTreeMap<String, String>, branch: &Branch) {
         let mut calls: Vec<BoxFuture<'_, _>> = Vec::new();
         for participant in participants.keys().filter_map(|name| self.participant_named(name)) {
-            calls.push(Box::pin(limited(&self.env, participant.forget(branch))));
+            calls.push(Box::pin(with_call_timeout(&self.env, participant.forget(branch))));
         }
         join_all(calls).await;
     }
 
     /// Writes `next` if the journal still has the version of `snapshot`.
-    async fn replace(&self, snapshot: &Snapshot, next: &TransactionRecord, keep: Keep) -> Result<Written> {
+    async fn replace_if_unchanged(&self, snapshot: &Snapshot, next: &TransactionRecord, keep: Keep) -> Result<Written> {
         let id = next.branch.id.to_string();
         let value = next.encode();
         let write = self.journal.write(&id, Some(snapshot.version), &value, keep);
-        limited(&self.env, write).await
+        with_call_timeout(&self.env, write).await
     }
 
     /// Reads the record of a transaction from the journal.
-    pub(super) async fn find(&self, id: TransactionId) -> Result<Option<Snapshot>> {
+    pub(super) async fn load_record(&self, id: TransactionId) -> Result<Option<Snapshot>> {
         let Some(entry) = self.journal.load(&id.to_string()).await? else { return Ok(None) };
         let record = TransactionRecord::read(&entry)?;
         Ok(record.map(|record| Snapshot { record, version: entry.version }))
@@ -257,6 +292,7 @@ fn with_decision(record: &TransactionRecord, reason_to_roll_back: Option<Error>)
     decided
 }
 
+/// Logs an error for each participant that has a heuristic in `after` but not in `before`.
 fn log_new_heuristics(before: &TransactionRecord, after: &TransactionRecord) {
     let id = after.branch.id;
     let decision = after.decision;

@@ -1,3 +1,11 @@
+//! One two-phase transaction, from its first record in the journal to its outcome.
+//!
+//! * A *hold* is one grant of a lock, and the `Guard` proves it. A *degraded* hold goes on without the store, and has no fence.
+//! * The transaction's *record* in the journal stores the decision: to commit or to roll back.
+//! * A participant *prepares* by *staging* its work: it stores the work durably, and waits for the decision.
+//! * To *settle* a transaction is to roll it back if it is undecided, and to tell its participants the decision.
+//! * A *recovery* settles the transactions that others have left unfinished. Any process may run one at any time.
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
@@ -59,14 +67,16 @@ impl<'a> TwoPhase<'a> {
         self.check()?;
         let guard = self.guard;
         let span = report::transaction_span(self.id, guard, self.work.len());
+        // `around` runs the future inside the span.
         let outcome = span.clone().around(self.run()).await;
+        // The span counts only an unknown outcome as an error, and not a rollback.
         let error_type = match outcome {
             TransactionOutcome::Unknown { .. } => Some("unknown"),
             _ => None,
         };
-        report::record_end(&span, outcome.state(), error_type);
-        let no_prefix = "";
-        span.in_scope(|| outcome.report(Some(guard), no_prefix));
+        report::record_end(&span, outcome.state_name(), error_type);
+        let message_prefix = "";
+        span.in_scope(|| outcome.report_as_event(Some(guard), message_prefix));
         Ok(outcome)
     }
 
@@ -97,42 +107,48 @@ impl<'a> TwoPhase<'a> {
     /// Writes the record, prepares the participants, decides, and tells them the decision.
     async fn run(self) -> TransactionOutcome {
         let Self { coordinator, guard, id, .. } = self;
-        // The hold's other transactions at these participants wait until this function returns.
-        let names = self.work.iter().map(|(name, _)| name.as_str()).collect();
+        let participant_names = self.work.iter().map(|(name, _)| name.as_str()).collect();
+        // The transactions of one hold take turns at each participant. This waits for the earlier ones, unless the lock is lost
+        // first. Later ones wait until this function returns.
         let _locked_participants = tokio::select! {
             biased;
-            locked = order::lock_participants(guard, names) => locked,
-            _ = guard.lost() => return self.rolled_back(lock_lost()),
+            locked = order::lock_participants(guard, participant_names) => locked,
+            _ = guard.lost() => return self.rolled_back_outcome(lock_lost_error()),
         };
+        // The `select!` prefers its first arm, so it can finish although the lock is already lost.
         if !guard.is_held() {
-            return self.rolled_back(lock_lost());
+            return self.rolled_back_outcome(lock_lost_error());
         }
+        // A `Branch` is what the participants learn about the transaction.
         let branch = Branch { id, lock: guard.name().to_owned(), fence: guard.fence() };
-        // A recovery under this hold leaves the transaction alone until this function returns.
-        let _running = Running::new(guard, id.to_string());
+        // Until this function returns, the mark keeps a recovery under the same hold from rolling the transaction back.
+        let _running_mark = Running::mark(guard, id.to_string());
 
         let locations = self.locations();
         let record = TransactionRecord::new(branch.clone(), coordinator.env.wall(), locations);
-        let snapshot = match coordinator.write_first(record).await {
+        // The snapshot is the record together with its version in the journal.
+        let snapshot = match coordinator.write_first_record(record).await {
             Ok(snapshot) => snapshot,
-            // Nobody has prepared. If the record arrives late, recovery aborts it.
-            Err(error) => return self.rolled_back(journal_failed(error)),
+            // No participant has prepared yet, so there is nothing to undo. If the failed write still reaches the journal, a
+            // recovery rolls that record back.
+            Err(error) => return self.rolled_back_outcome(journal_error(error)),
         };
-        // A loss of the lock may cancel prepares that were already sent. That is safe, because participants refuse a prepare
-        // that arrives after the decision.
+        // This waits for all prepares, unless the lock is lost first. A prepare that was already sent may then arrive after the
+        // rollback. That is safe, because its participant refuses it.
         let prepared = tokio::select! {
             biased;
-            _ = guard.lost() => Err(lock_lost()),
+            _ = guard.lost() => Err(lock_lost_error()),
             prepared = self.prepare_all(&branch) => prepared,
         };
         self.decide_and_tell(snapshot, prepared).await
     }
 
-    /// The location of each participant that has work, by its name.
+    /// The location, such as a URL, of each participant that has work, by its name.
     fn locations(&self) -> BTreeMap<String, String> {
         let mut locations = BTreeMap::new();
         for (name, _) in &self.work {
             let location = self.coordinator.participant_named(name).map(|participant| participant.location());
+            // `check` has found every participant, so the empty default is never used.
             locations.insert(name.clone(), location.unwrap_or_default());
         }
         locations
@@ -150,51 +166,63 @@ impl<'a> TwoPhase<'a> {
         Ok(())
     }
 
-    /// Prepares one participant. A refusal is an error too.
+    /// Prepares one participant, after it has settled what the same hold has left staged there. If the participant refuses, this
+    /// returns an error. If it refuses because of a transaction of an earlier hold, this also settles that transaction.
     async fn prepare_one(&self, name: &str, branch: &Branch, work: &[u8]) -> Result<()> {
         let Coordinator { env, timeout, .. } = self.coordinator;
         let participant = self.coordinator.participant_named(name).expect("`check` has found it");
-        let failed = |error: Error| Error::with_source(error.kind(), format!("{name} failed: {error}"), error);
-        self.coordinator.settle_earlier(participant.as_ref(), branch, self.guard).await.map_err(failed)?;
+        let add_participant_name =
+            |error: Error| Error::with_source(error.kind(), format!("{name} failed: {error}"), error);
+        self.coordinator
+            .settle_earlier_of_same_hold(participant.as_ref(), branch, self.guard)
+            .await
+            .map_err(add_participant_name)?;
         let refusal = match retry(env, *timeout, || participant.prepare(branch, work)).await {
             Ok(Vote::Prepared) => return Ok(()),
             Ok(refusal) => refusal,
-            Err(error) => return Err(failed(error)),
+            Err(error) => return Err(add_participant_name(error)),
         };
         if let Vote::InDoubt { id } = refusal {
-            // An earlier hold has left the transaction `id` staged. Settling it lets the caller's next transaction succeed. The
-            // present one still fails, because the caller may have read data that the settling changes.
+            // The participant has refused because an earlier hold has left the transaction `id` staged there. This settles `id`, so
+            // that the caller's next transaction can succeed. Our own transaction still fails, because the caller may have read
+            // data that `id` changes when it is settled.
             let settled = self.coordinator.settle(id, Some(self.guard)).await;
             tracing::info!(%id, ?settled, participant = name, "settled a transaction of an earlier hold");
         }
         Err(Error::new(ErrorKind::RolledBack, format!("{name} refused: {refusal}")))
     }
 
-    /// Decides to commit if all participants have prepared and the lock is still held, otherwise to roll back. Then it tells the
-    /// participants the decision in the journal, which a recovery may have written first.
+    /// Writes the decision to the journal: to commit if all participants have prepared and the lock is still held, otherwise to
+    /// roll back. Then it tells the participants. If a recovery has written a decision first, that decision counts instead.
     async fn decide_and_tell(&self, snapshot: Snapshot, prepared: Result<()>) -> TransactionOutcome {
+        // `decide` calls this before each attempt to write, so it notices if the lock is lost meanwhile. `None` means to commit.
         let reason_to_roll_back = || match &prepared {
             Err(error) => Some(error.clone()),
             Ok(()) if self.guard.is_held() => None,
-            Ok(()) => Some(lock_lost()),
+            Ok(()) => Some(lock_lost_error()),
         };
         let decided = match self.coordinator.decide(snapshot, reason_to_roll_back).await {
             Ok(Some(decided)) => decided,
-            // The record is gone.
+            // The record is gone: a recovery has rolled the transaction back, and the record has been deleted since.
             Ok(None) => {
-                return self.rolled_back(Error::new(ErrorKind::RolledBack, "recovered by somebody else some time ago"));
+                return self.rolled_back_outcome(Error::new(
+                    ErrorKind::RolledBack,
+                    "recovered by somebody else some time ago",
+                ));
             }
+            // The journal has not replied, so it may or may not have stored the decision.
             Err(error) if error.is_ambiguous() => return TransactionOutcome::Unknown { id: self.id, error },
             // The decision was certainly not written, so recovery rolls the transaction back.
-            Err(error) => return self.rolled_back(journal_failed(error)),
+            Err(error) => return self.rolled_back_outcome(journal_error(error)),
         };
-        let mut outcome = self.coordinator.carry_out(decided).await;
+        let mut outcome = self.coordinator.tell_all_and_finish(decided).await;
         if let TransactionOutcome::RolledBack { reason, .. } = &mut outcome {
-            // `reason` comes from the record, which stores the text of an error but not its kind. If the text is that of our own
-            // reason, this function has decided, and the caller gets the original error with its kind.
+            // `reason` was rebuilt from the record, which stores the text of an error but not its kind. If the text matches our own
+            // reason, the stored decision is ours. Then the caller gets our original error, which still has its kind.
             let own_reason = match prepared {
                 Err(error) => error,
-                Ok(()) => lock_lost(),
+                // If all have prepared, our only possible reason was the loss of the lock.
+                Ok(()) => lock_lost_error(),
             };
             if own_reason.to_string() == reason.to_string() {
                 *reason = own_reason;
@@ -204,16 +232,16 @@ impl<'a> TwoPhase<'a> {
     }
 
     /// The outcome if the transaction is rolled back, and this coordinator has not told any participant.
-    fn rolled_back(&self, reason: Error) -> TransactionOutcome {
+    fn rolled_back_outcome(&self, reason: Error) -> TransactionOutcome {
         TransactionOutcome::RolledBack { id: self.id, reason, pending: Vec::new(), heuristics: BTreeMap::new() }
     }
 }
 
-fn lock_lost() -> Error {
+fn lock_lost_error() -> Error {
     Error::new(ErrorKind::Lost, "the lock may have been lost")
 }
 
-fn journal_failed(error: Error) -> Error {
+fn journal_error(error: Error) -> Error {
     Error::with_source(error.kind(), format!("the journal failed: {error}"), error)
 }
 

@@ -15,7 +15,7 @@ pub struct MemoryJournal {
     entries: Arc<Mutex<Entries>>,
 }
 
-/// For each id, the entry and the time at which it expires, if it does.
+/// For each id, the entry and the time at which it expires, if it does. Times are microseconds since the Unix epoch.
 type Entries = BTreeMap<String, (Entry, Option<u64>)>;
 
 impl MemoryJournal {
@@ -31,9 +31,10 @@ impl MemoryJournal {
     }
 
     /// Deletes the entries that have expired, and runs `work` on the others. `work` also gets the present time.
-    fn with_entries<T>(&self, work: impl FnOnce(&mut Entries, u64) -> T) -> T {
+    fn with_unexpired_entries<T>(&self, work: impl FnOnce(&mut Entries, u64) -> T) -> T {
         let now = self.env.wall();
         let mut entries = self.entries.lock();
+        // An entry without an expiry always stays.
         entries.retain(|_, (_, expires)| expires.is_none_or(|expires| now < expires));
         work(&mut entries, now)
     }
@@ -48,15 +49,17 @@ impl Default for MemoryJournal {
 #[async_trait]
 impl Journal for MemoryJournal {
     async fn load(&self, id: &str) -> Result<Option<Entry>> {
-        Ok(self.with_entries(|entries, _now| entries.get(id).map(|(entry, _)| entry.clone())))
+        Ok(self.with_unexpired_entries(|entries, _now| entries.get(id).map(|(entry, _)| entry.clone())))
     }
 
     async fn write(&self, id: &str, expected: Option<u64>, value: &[u8], keep: Keep) -> Result<Written> {
-        Ok(self.with_entries(|entries, now| {
+        Ok(self.with_unexpired_entries(|entries, now| {
+            // Both versions are `None` if the caller expects no entry and there is none.
             let stored_version = entries.get(id).map(|(entry, _)| entry.version);
             if stored_version != expected {
                 return Written::Conflict;
             }
+            // A new entry gets version 1.
             let version = stored_version.unwrap_or(0) + 1;
             let expires = match keep {
                 Keep::UntilForgotten => None,
@@ -69,7 +72,7 @@ impl Journal for MemoryJournal {
     }
 
     async fn forget(&self, id: &str, expected: u64) -> Result<bool> {
-        Ok(self.with_entries(|entries, _now| {
+        Ok(self.with_unexpired_entries(|entries, _now| {
             let has_expected_version = entries.get(id).is_some_and(|(entry, _)| entry.version == expected);
             if has_expected_version {
                 entries.remove(id);
@@ -79,14 +82,14 @@ impl Journal for MemoryJournal {
     }
 
     async fn list(&self) -> Result<Vec<Entry>> {
-        Ok(self.with_entries(|entries, _now| entries.values().map(|(entry, _)| entry.clone()).collect()))
+        Ok(self.with_unexpired_entries(|entries, _now| entries.values().map(|(entry, _)| entry.clone()).collect()))
     }
 
     async fn unsettled(&self) -> Result<Vec<Entry>> {
         let unsettled = |entries: &mut Entries, _now| {
             entries.values().filter(|(_, expires)| expires.is_none()).map(|(entry, _)| entry.clone()).collect()
         };
-        Ok(self.with_entries(unsettled))
+        Ok(self.with_unexpired_entries(unsettled))
     }
 
     /// Claims to be durable, so that this project's tests can run a coordinator without a disk.

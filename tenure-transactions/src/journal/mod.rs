@@ -150,19 +150,22 @@ pub enum Written {
 /// A file may have been created.
 pub async fn open_journal(url: &str) -> Result<Arc<dyn Journal>> {
     let expected = "expected sqlite:path, redis://host or postgres://host/database. Each needs the feature of its name";
+    // `Layout::of` parses the URL as that of a lock store, and says which kind of store it names.
     match Layout::of(url) {
         #[cfg(feature = "sqlite")]
         Ok(Layout::File(_)) => Ok(Arc::new(SqliteJournal::connect(url).await?)),
         #[cfg(feature = "redis")]
+        // `Server` is a single Redis or Valkey server.
         Ok(Layout::Server(_)) => Ok(Arc::new(RedisJournal::connect(url).await?)),
         #[cfg(feature = "postgres")]
         Ok(Layout::Postgres(_)) => Ok(Arc::new(PostgresJournal::connect(url).await?)),
-        // The URL is meant for a journal but is invalid, and the parser's error says why.
+        // The scheme is one that journals support, but the rest of the URL is invalid. The parser's error says why.
         Err(error) if has_journal_scheme(url) => Err(error),
         _ => Err(invalid(format!("unsupported journal URL: {expected}"))),
     }
 }
 
+/// Whether the URL begins like that of a journal. `valkey` and `unix` are further schemes for Redis.
 fn has_journal_scheme(url: &str) -> bool {
     ["sqlite", "redis", "valkey", "unix", "postgres"].iter().any(|scheme| url.starts_with(scheme))
 }
@@ -185,7 +188,8 @@ impl Head {
 }
 
 impl Entry {
-    /// The record in this entry; `None` if it is of another kind.
+    /// Decodes the JSON record in this entry. Returns `None` if the record is not of this `kind`, which is that of either
+    /// transactions or sagas.
     ///
     /// # Errors
     ///
@@ -195,6 +199,7 @@ impl Entry {
             let message = format!("the journal record {:?} is damaged: {error}", self.id);
             Error::with_source(ErrorKind::Corrupt, message, error)
         };
+        // Only the kind and the format are read at first, because they decide how to read the rest.
         let head: Head = serde_json::from_slice(&self.value).map_err(damaged)?;
         if head.kind != kind {
             return Ok(None);
@@ -210,13 +215,14 @@ impl Entry {
             Ok(record) => return Ok(Some(record)),
             Err(error) => error,
         };
-        // The first release wrote records of another shape, under the same format number.
+        // The record does not have the present shape. It may come from the first release of this crate, which wrote another shape
+        // under the same format number. If it cannot be converted from that shape, it is damaged.
         let Some(converted) = earlier::convert(&self.value) else { return Err(damaged(error)) };
         let record = serde_json::from_value(converted).map_err(damaged)?;
         Ok(Some(record))
     }
 
-    /// The lock of the record, even if the rest cannot be read.
+    /// The name of the lock in the record, even if the rest cannot be read.
     pub(crate) fn lock(&self) -> Option<String> {
         #[derive(Deserialize)]
         struct Lock {

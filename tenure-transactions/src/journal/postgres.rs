@@ -1,3 +1,10 @@
+//! A journal in a Postgres table.
+//!
+//! A write is a compare-and-set: it names the version of the entry that it expects, or `None` if it expects no entry.
+//!
+//! `PostgresServer` runs a statement in one of two ways. Its `write` fails unless the synchronous standbys, if there are any, have
+//! confirmed the commit. Its `read` does not check that.
+
 use async_trait::async_trait;
 #[cfg(doc)]
 use tenure::ErrorKind;
@@ -55,26 +62,29 @@ impl PostgresJournal {
         self.0.migrate(Self::MIGRATION).await
     }
 
-    /// Returns the entries in these rows of [`ENTRIES`], once the synchronous standbys have them.
+    /// Returns the entries in these rows of [`SELECT_ENTRIES`], once the synchronous standbys have them.
     ///
-    /// A write waits for the standbys at its commit. If that wait is cancelled, the write is visible, but a failover may undo it.
-    /// So this locks one of the rows. That is a later write, and its commit waits for the standbys again.
-    async fn confirmed(&self, rows: &[Row]) -> Result<Vec<Entry>> {
-        const LOCK: &str = "SELECT FROM tenure_journal WHERE id = ANY ($1) LIMIT 1 FOR KEY SHARE";
-        let ids: Vec<&str> = rows.iter().filter(|row| needs_confirmation(row)).map(|row| row.get("id")).collect();
+    /// A row can be visible although no standby has it, if its writer's wait for the standbys was cancelled. A failover may undo
+    /// such a row, so nobody may act on it yet. This function therefore locks one of the rows, which Postgres treats as a write.
+    /// The commit of that write waits until the standbys have it, and with it all earlier writes.
+    async fn entries_once_replicated(&self, rows: &[Row]) -> Result<Vec<Entry>> {
+        const LOCK_ONE_ROW: &str = "SELECT FROM tenure_journal WHERE id = ANY ($1) LIMIT 1 FOR KEY SHARE";
+        let ids: Vec<&str> = rows.iter().filter(|row| must_wait_for_standbys(row)).map(|row| row.get("id")).collect();
         if !ids.is_empty() {
-            self.0.write(async |client| client.execute(LOCK, &[&ids]).await).await?;
+            self.0.write(async |client| client.execute(LOCK_ONE_ROW, &[&ids]).await).await?;
         }
         Ok(rows.iter().map(entry_from_row).collect())
     }
 }
 
-/// Selects entries. The fourth column says whether they have to be [confirmed](PostgresJournal::confirmed): if the server has
-/// synchronous standbys, and this session may write. A session that cannot write cannot act on the entries.
-const ENTRIES: &str = "SELECT id, version, value, current_setting('synchronous_standby_names') <> ''
+/// Selects entries. The fourth column says whether the reader has to [wait for the
+/// standbys](PostgresJournal::entries_once_replicated). It is true if the server has synchronous standbys, and this session may
+/// write. A session that cannot write cannot act on the entries, so it need not wait.
+const SELECT_ENTRIES: &str = "SELECT id, version, value, current_setting('synchronous_standby_names') <> ''
     AND current_setting('transaction_read_only') = 'off' AND has_table_privilege(tableoid, 'UPDATE') FROM tenure_journal";
 
-fn needs_confirmation(row: &Row) -> bool {
+/// Reads the fourth column of [`SELECT_ENTRIES`].
+fn must_wait_for_standbys(row: &Row) -> bool {
     row.get(3)
 }
 
@@ -85,37 +95,42 @@ fn entry_from_row(row: &Row) -> Entry {
 #[async_trait]
 impl Journal for PostgresJournal {
     async fn load(&self, id: &str) -> Result<Option<Entry>> {
-        let load = format!("{ENTRIES} WHERE id = $1 AND (expires IS NULL OR expires > now())");
+        let load = format!("{SELECT_ENTRIES} WHERE id = $1 AND (expires IS NULL OR expires > now())");
         let rows = self.0.read(async |client| client.query(&load, &[&id]).await).await?;
-        let entries = self.confirmed(&rows).await?;
+        let entries = self.entries_once_replicated(&rows).await?;
         Ok(entries.into_iter().next())
     }
 
     async fn write(&self, id: &str, expected: Option<u64>, value: &[u8], keep: Keep) -> Result<Written> {
-        // An expired row may still exist, and counts as deleted.
-        const FIRST: &str = "INSERT INTO tenure_journal AS j (id, version, value, expires)
+        // An expired row may still exist. It counts as absent, so the insert overwrites it and the update ignores it. Both
+        // statements return no row if the entry is not as expected.
+        const INSERT_IF_ABSENT: &str = "INSERT INTO tenure_journal AS j (id, version, value, expires)
             VALUES ($1, 1, $2, now() + make_interval(secs => $3))
             ON CONFLICT (id) DO UPDATE SET version = 1, value = excluded.value, expires = excluded.expires
             WHERE j.expires <= now() RETURNING version";
-        const NEXT: &str = "UPDATE tenure_journal
+        const UPDATE_IF_VERSION_MATCHES: &str = "UPDATE tenure_journal
             SET version = version + 1, value = $2, expires = now() + make_interval(secs => $3)
             WHERE id = $1 AND version = $4 AND (expires IS NULL OR expires > now()) RETURNING version";
-        const SWEEP: &str = "DELETE FROM tenure_journal WHERE id IN
+        // This deletes only a small batch and skips locked rows, so it does not delay the write for long.
+        const DELETE_SOME_EXPIRED: &str = "DELETE FROM tenure_journal WHERE id IN
             (SELECT id FROM tenure_journal WHERE expires <= now() LIMIT 20 FOR UPDATE SKIP LOCKED)";
-        // Without a number of seconds, the statements compute `expires` as NULL.
-        let seconds: Option<f64> = match keep {
+        // For `None`, the statements compute `expires` as NULL, which means no expiry. The time is capped, because Postgres refuses
+        // a date that is extremely far away.
+        let keep_seconds: Option<f64> = match keep {
             Keep::UntilForgotten => None,
             Keep::For(time) => Some(time.min(LONGEST_KEEP).as_secs_f64()),
         };
         let write = async |client: &Client| match expected {
-            None => client.query_opt(FIRST, &[&id, &value, &seconds]).await,
-            Some(version) => client.query_opt(NEXT, &[&id, &value, &seconds, &(version as i64)]).await,
+            None => client.query_opt(INSERT_IF_ABSENT, &[&id, &value, &keep_seconds]).await,
+            Some(version) => {
+                client.query_opt(UPDATE_IF_VERSION_MATCHES, &[&id, &value, &keep_seconds, &(version as i64)]).await
+            }
         };
         let row = self.0.write(write).await?;
-        if seconds.is_some() {
-            // Each write of an entry that expires also deletes some that have expired. It does not matter whether that succeeds, so
-            // it runs through `read`, which does not check that a change is confirmed.
-            let _ = self.0.read(async |client| client.execute(SWEEP, &[]).await).await;
+        if keep_seconds.is_some() {
+            // Each write of an expiring entry also cleans up some expired ones. The cleanup may fail or be lost without harm. So it
+            // uses `read`, although it deletes rows, and its result is ignored.
+            let _ = self.0.read(async |client| client.execute(DELETE_SOME_EXPIRED, &[]).await).await;
         }
         match row {
             Some(row) => Ok(Written::Done(row.get::<_, i64>("version") as u64)),
@@ -137,9 +152,9 @@ impl Journal for PostgresJournal {
     }
 
     async fn unsettled(&self) -> Result<Vec<Entry>> {
-        let unsettled = format!("{ENTRIES} WHERE expires IS NULL ORDER BY id COLLATE \"C\"");
+        let unsettled = format!("{SELECT_ENTRIES} WHERE expires IS NULL ORDER BY id COLLATE \"C\"");
         let rows = self.0.read(async |client| client.query(&unsettled, &[]).await).await?;
-        self.confirmed(&rows).await
+        self.entries_once_replicated(&rows).await
     }
 
     async fn require_durable(&self) -> Result<()> {

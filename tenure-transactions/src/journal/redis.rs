@@ -1,3 +1,8 @@
+//! A journal on a Redis server.
+//!
+//! Each entry is a hash with a version and a value. A Lua script makes each change as a compare-and-set on the version. The script
+//! also maintains a set with the ids of the *unsettled* entries, which are those without an expiry.
+
 use std::sync::LazyLock;
 
 use async_trait::async_trait;
@@ -9,7 +14,7 @@ use tenure::internals::{RedisCommands, RedisScript};
 
 use super::{Entry, Journal, Keep, LONGEST_KEEP, Written};
 
-static CHANGE: LazyLock<RedisScript> = LazyLock::new(|| RedisScript::new(include_str!("redis.lua")));
+static CHANGE_SCRIPT: LazyLock<RedisScript> = LazyLock::new(|| RedisScript::new(include_str!("redis.lua")));
 /// The script's answer if the entry does not have the expected version.
 const CONFLICT: u64 = 0;
 
@@ -58,7 +63,8 @@ impl RedisJournal {
         format!("{}:journal:open", self.0.prefix())
     }
 
-    fn key(&self, id: &str) -> Vec<u8> {
+    /// The key `prefix:journal:{id}`. The braces are part of the key.
+    fn entry_key(&self, id: &str) -> Vec<u8> {
         format!("{}:journal:{{{id}}}", self.0.prefix()).into_bytes()
     }
 
@@ -67,33 +73,43 @@ impl RedisJournal {
         let mut found = Vec::new();
         for batch in ids.chunks(LOADS_AT_ONCE) {
             let loaded = try_join_all(batch.iter().map(|id| self.load(id))).await?;
+            // `flatten` skips the `None` of each entry that does not exist.
             found.extend(loaded.into_iter().flatten());
         }
         Ok(found)
     }
 
-    /// Runs the script that writes or deletes an entry. `args` begins with the expected version. For a write, the value and
-    /// the milliseconds to keep it follow. Returns [`CONFLICT`] if nothing has changed, and after a write the new version.
-    async fn change(&self, id: &str, args: &[&[u8]]) -> Result<u64> {
-        let what = format!("the journal's record {id:?}");
+    /// Runs the script that writes or deletes an entry.
+    ///
+    /// * For a write, `args` are the expected version, the value, and the milliseconds to keep the entry. The result is the new
+    ///   version.
+    /// * For a deletion, `args` is only the expected version.
+    ///
+    /// In both cases, the result is [`CONFLICT`] if the entry does not have the expected version.
+    async fn run_change_script(&self, id: &str, args: &[&[u8]]) -> Result<u64> {
+        let error_context = format!("the journal's record {id:?}");
         let id_and_args = [&[id.as_bytes()], args].concat();
-        let entry_key = self.key(id);
+        let entry_key = self.entry_key(id);
         let unsettled_key = self.unsettled_key();
-        let value = self.0.run(&what, &CHANGE, &[&entry_key, unsettled_key.as_bytes()], &id_and_args).await?;
-        redis::from_redis_value(value).map_err(|_| self.0.unreadable(&what))
+        let value =
+            self.0.run(&error_context, &CHANGE_SCRIPT, &[&entry_key, unsettled_key.as_bytes()], &id_and_args).await?;
+        redis::from_redis_value(value).map_err(|_| self.0.unreadable(&error_context))
     }
 }
 
 #[async_trait]
 impl Journal for RedisJournal {
     async fn load(&self, id: &str) -> Result<Option<Entry>> {
-        let what = format!("the journal's record {id:?}");
-        let answer =
-            self.0.ask(&what, redis::cmd("HMGET").arg(self.key(id)).arg(VERSION_FIELD).arg(VALUE_FIELD)).await?;
+        let error_context = format!("the journal's record {id:?}");
+        let answer = self
+            .0
+            .ask(&error_context, redis::cmd("HMGET").arg(self.entry_key(id)).arg(VERSION_FIELD).arg(VALUE_FIELD))
+            .await?;
         let (version, value): (Option<u64>, Option<Vec<u8>>) =
-            redis::from_redis_value(answer).map_err(|_| self.0.unreadable(&what))?;
+            redis::from_redis_value(answer).map_err(|_| self.0.unreadable(&error_context))?;
         match (version, value) {
             (Some(version), Some(value)) => Ok(Some(Entry { id: id.to_owned(), version, value })),
+            // Redis answers with nil for both fields if the key does not exist.
             _ => Ok(None),
         }
     }
@@ -107,11 +123,13 @@ impl Journal for RedisJournal {
         let keep_millis = match keep {
             Keep::UntilForgotten => String::new(),
             Keep::For(time) => {
+                // Redis refuses an expiry that is extremely far away.
                 let millis = time.min(LONGEST_KEEP).as_millis();
+                // An expiry of 0 ms would delete the entry at once.
                 millis.max(1).to_string()
             }
         };
-        match self.change(id, &[expected.as_bytes(), value, keep_millis.as_bytes()]).await? {
+        match self.run_change_script(id, &[expected.as_bytes(), value, keep_millis.as_bytes()]).await? {
             CONFLICT => Ok(Written::Conflict),
             version => Ok(Written::Done(version)),
         }
@@ -119,12 +137,13 @@ impl Journal for RedisJournal {
 
     async fn forget(&self, id: &str, expected: u64) -> Result<bool> {
         // Without a value, the script deletes the entry.
-        let answer = self.change(id, &[expected.to_string().as_bytes()]).await?;
+        let answer = self.run_change_script(id, &[expected.to_string().as_bytes()]).await?;
         Ok(answer != CONFLICT)
     }
 
     async fn list(&self) -> Result<Vec<Entry>> {
-        // The keys are `prefix:journal:{id}`, with the braces.
+        // An entry has the key `prefix:journal:{id}`, where the braces are part of the key. This finds all such keys, and cuts the
+        // ids out of them.
         let before_id = format!("{}:journal:{{", self.0.prefix());
         let after_id = '}';
         let keys = self.0.scan("listing the journal", &format!("{before_id}*{after_id}")).await?;
@@ -140,9 +159,9 @@ impl Journal for RedisJournal {
     }
 
     async fn unsettled(&self) -> Result<Vec<Entry>> {
-        let what = "listing the journal";
-        let answer = self.0.ask(what, redis::cmd("SMEMBERS").arg(self.unsettled_key())).await?;
-        let mut ids: Vec<String> = redis::from_redis_value(answer).map_err(|_| self.0.unreadable(what))?;
+        let error_context = "listing the journal";
+        let answer = self.0.ask(error_context, redis::cmd("SMEMBERS").arg(self.unsettled_key())).await?;
+        let mut ids: Vec<String> = redis::from_redis_value(answer).map_err(|_| self.0.unreadable(error_context))?;
         ids.sort_unstable();
         self.load_all(&ids).await
     }

@@ -1,3 +1,8 @@
+//! A journal in a SQLite file.
+//!
+//! SQLite's calls block, so one thread owns the connection, and the async methods send it jobs. A write is a compare-and-set: it
+//! names the version of the entry that it expects, or `None` if it expects no entry.
+
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
@@ -11,10 +16,10 @@ use tokio::sync::oneshot;
 use super::{Entry, Journal, Keep, Written};
 use crate::micros;
 
-/// "tenj": marks our files in their header.
+/// The ASCII letters "tenj". SQLite stores this number in the header of the file, where it marks the file as a journal.
 const APPLICATION_ID: i64 = 0x7465_6e6a;
-/// The version of the schema.
-const VERSION: i64 = 1;
+/// SQLite stores this number in the header of the file, as `user_version`.
+const SCHEMA_VERSION: i64 = 1;
 
 /// Times are microseconds of the wall clock.
 const SCHEMA: &str = "
@@ -56,7 +61,9 @@ impl SqliteJournal {
         let (send_opened, opened) = oneshot::channel();
         let path = Arc::new(path);
         let thread_path = path.clone();
-        let work = move || match Database::open(&thread_path, busy_timeout, may_create) {
+        // The thread opens the file, reports the result through `send_opened`, and then runs the jobs. A send fails only if the caller
+        // has stopped waiting.
+        let thread_main = move || match Database::open(&thread_path, busy_timeout, may_create) {
             Ok(mut database) => {
                 let _ = send_opened.send(Ok(()));
                 // The loop ends when the last clone of the journal is dropped.
@@ -68,19 +75,20 @@ impl SqliteJournal {
                 let _ = send_opened.send(Err(error));
             }
         };
-        spawn_thread("tenure-journal", work).map_err(|error| {
+        spawn_thread("tenure-journal", thread_main).map_err(|error| {
             let message = format!("the operating system refused a thread for {}: {error}", path.display());
             Error::with_source(ErrorKind::Unavailable, message, error)
         })?;
         match opened.await {
             Ok(Ok(())) => Ok(Self { path, jobs, env: Env::system() }),
             Ok(Err(error)) => Err(error),
-            Err(_) => Err(thread_ended(&path, ErrorKind::Unavailable)),
+            // The thread has dropped the sender without a result.
+            Err(_) => Err(thread_ended_error(&path, ErrorKind::Unavailable)),
         }
     }
 
-    /// Runs `work` on the connection's thread.
-    async fn on_thread<T: Send + 'static>(
+    /// Runs `work` on the thread that owns the connection, and waits for its result.
+    async fn run_on_thread<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut Connection) -> rusqlite::Result<T> + Send + 'static,
     ) -> Result<T> {
@@ -88,9 +96,10 @@ impl SqliteJournal {
         let job: Job = Box::new(move |connection| {
             let _ = send_answer.send(work(connection));
         });
-        self.jobs.send(job).map_err(|_| thread_ended(&self.path, ErrorKind::Unavailable))?;
-        // If the thread ends after it has got the job, it may have carried the job out.
-        let result = answer.await.map_err(|_| thread_ended(&self.path, ErrorKind::NoReply))?;
+        // If the send fails, the job has certainly not run.
+        self.jobs.send(job).map_err(|_| thread_ended_error(&self.path, ErrorKind::Unavailable))?;
+        // If the thread ends after the send, the job may have run. `NoReply` tells the caller that the outcome is unknown.
+        let result = answer.await.map_err(|_| thread_ended_error(&self.path, ErrorKind::NoReply))?;
         result.map_err(|error| sqlite_explain(&self.path, error))
     }
 
@@ -99,15 +108,16 @@ impl SqliteJournal {
             let mut statement = connection.prepare(sql)?;
             statement.query_map(params, entry_from_row)?.collect()
         };
-        self.on_thread(query).await
+        self.run_on_thread(query).await
     }
 }
 
 /// The open file of a journal.
 struct Database {
     connection: Connection,
-    /// Marks the file as open in this process. It has to outlive the connection, so it is the last field.
-    _open_file: SqliteOpenFile,
+    /// Registers the file as open in this process, so that a forked child refuses to open it: SQLite's file locks would not work
+    /// there. It has to outlive the connection, so it is the last field.
+    _fork_guard: SqliteOpenFile,
 }
 
 impl Database {
@@ -115,25 +125,28 @@ impl Database {
         if may_create {
             sqlite_create(path)?;
         }
-        let open_file = SqliteOpenFile::new(path)?;
+        let fork_guard = SqliteOpenFile::new(path)?;
         let connection = open_connection(path, busy_timeout)?;
-        Ok(Self { connection, _open_file: open_file })
+        Ok(Self { connection, _fork_guard: fork_guard })
     }
 }
 
-/// Connects to an existing file, with settings that make each commit durable.
+/// Connects to an existing file, with settings that make each commit durable. Creates the schema if the file is empty.
 fn open_connection(path: &Path, busy_timeout: Duration) -> Result<Connection> {
     let explain = |error| sqlite_explain(path, error);
+    // If `try_exists` itself fails, the open below reports the problem.
     let is_certainly_missing = matches!(path.try_exists(), Ok(false));
     if is_certainly_missing {
         return Err(Error::new(ErrorKind::Missing, format!("there is no journal at {}", path.display())));
     }
+    // Only one thread uses the connection, so SQLite needs no mutex for it.
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let mut connection = Connection::open_with_flags(path, flags).map_err(explain)?;
     connection.busy_timeout(busy_timeout).map_err(explain)?;
-    // On macOS, a plain sync leaves the data in the disk's cache. Other systems ignore this.
+    // `fullfsync` makes macOS flush the disk's own cache, which its normal `fsync` does not. Other systems ignore this setting.
     connection.execute_batch("PRAGMA fullfsync = ON").map_err(explain)?;
     connection.execute_batch("PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL").map_err(explain)?;
+    // `Immediate` takes the write lock at once, so two processes cannot both find the file empty.
     let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate).map_err(explain)?;
     ensure_schema(&tx, path)?;
     tx.commit().map_err(explain)?;
@@ -142,15 +155,17 @@ fn open_connection(path: &Path, busy_timeout: Duration) -> Result<Connection> {
 
 /// Creates the schema if the file is empty. Fails if the file contains anything but a journal of this version.
 fn ensure_schema(tx: &Transaction<'_>, path: &Path) -> Result<()> {
-    const READ_MARKS: &str = "SELECT application_id, user_version, (SELECT count(*) FROM sqlite_schema)
+    const READ_HEADER_AND_COUNT_TABLES: &str =
+        "SELECT application_id, user_version, (SELECT count(*) FROM sqlite_schema)
                  FROM pragma_application_id, pragma_user_version";
     let explain = |error| sqlite_explain(path, error);
     let read_columns = |row: &Row<'_>| Ok((row.get(0)?, row.get(1)?, row.get(2)?));
     let (application_id, version, tables): (i64, i64, i64) =
-        tx.query_row(READ_MARKS, [], read_columns).map_err(explain)?;
-    if application_id == APPLICATION_ID && version == VERSION {
+        tx.query_row(READ_HEADER_AND_COUNT_TABLES, [], read_columns).map_err(explain)?;
+    if application_id == APPLICATION_ID && version == SCHEMA_VERSION {
         return Ok(());
     }
+    // In a new SQLite file, both numbers in the header are 0.
     let is_empty = application_id == 0 && version == 0 && tables == 0;
     if !is_empty {
         let message = format!(
@@ -159,12 +174,12 @@ fn ensure_schema(tx: &Transaction<'_>, path: &Path) -> Result<()> {
         );
         return Err(Error::new(ErrorKind::Foreign, message));
     }
-    let write_marks = format!("PRAGMA application_id = {APPLICATION_ID}; PRAGMA user_version = {VERSION};");
-    tx.execute_batch(&format!("{SCHEMA}{write_marks}")).map_err(explain)
+    let write_header = format!("PRAGMA application_id = {APPLICATION_ID}; PRAGMA user_version = {SCHEMA_VERSION};");
+    tx.execute_batch(&format!("{SCHEMA}{write_header}")).map_err(explain)
 }
 
 /// How the SQL transaction of a write has ended, if all statements before its commit have succeeded.
-enum WriteEnd {
+enum WriteOutcome {
     Committed {
         version: u64,
     },
@@ -173,7 +188,7 @@ enum WriteEnd {
     CommitFailed(rusqlite::Error),
 }
 
-fn thread_ended(path: &Path, kind: ErrorKind) -> Error {
+fn thread_ended_error(path: &Path, kind: ErrorKind) -> Error {
     Error::new(kind, format!("the thread for {} has ended unexpectedly", path.display()))
 }
 
@@ -187,12 +202,13 @@ impl Journal for SqliteJournal {
         const LOAD: &str = "SELECT id, version, value FROM entry WHERE (expires IS NULL OR expires > ?1) AND id = ?2";
         let id = id.to_owned();
         let now = self.env.wall() as i64;
-        self.on_thread(move |connection| connection.query_row(LOAD, params![now, id], entry_from_row).optional()).await
+        self.run_on_thread(move |connection| connection.query_row(LOAD, params![now, id], entry_from_row).optional())
+            .await
     }
 
     async fn write(&self, id: &str, expected: Option<u64>, value: &[u8], keep: Keep) -> Result<Written> {
-        const VERSION_OF: &str = "SELECT version FROM entry WHERE id = ?1";
-        const PUT: &str = "INSERT INTO entry (id, version, value, expires) VALUES (?1, ?2, ?3, ?4)
+        const SELECT_VERSION: &str = "SELECT version FROM entry WHERE id = ?1";
+        const UPSERT: &str = "INSERT INTO entry (id, version, value, expires) VALUES (?1, ?2, ?3, ?4)
                        ON CONFLICT (id) DO UPDATE SET version = ?2, value = ?3, expires = ?4";
         let id = id.to_owned();
         let value = value.to_vec();
@@ -206,22 +222,26 @@ impl Journal for SqliteJournal {
         };
         let write = move |connection: &mut Connection| {
             let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
+            // Each write first deletes all expired entries, so an expired entry counts as absent below.
             tx.execute("DELETE FROM entry WHERE expires <= ?1", [now])?;
-            let stored_version: Option<i64> = tx.query_row(VERSION_OF, [&id], |row| row.get(0)).optional()?;
+            let stored_version: Option<i64> = tx.query_row(SELECT_VERSION, [&id], |row| row.get(0)).optional()?;
             if stored_version.map(|version| version as u64) != expected {
-                return Ok(WriteEnd::Conflict);
+                return Ok(WriteOutcome::Conflict);
             }
+            // A new entry gets version 1.
             let version = stored_version.unwrap_or(0) + 1;
-            tx.execute(PUT, params![id, version, value, expires])?;
+            tx.execute(UPSERT, params![id, version, value, expires])?;
+            // After a failed commit, the entry may have been written. So this error is kept apart from those above, after which
+            // nothing has changed.
             match tx.commit() {
-                Ok(()) => Ok(WriteEnd::Committed { version: version as u64 }),
-                Err(error) => Ok(WriteEnd::CommitFailed(error)),
+                Ok(()) => Ok(WriteOutcome::Committed { version: version as u64 }),
+                Err(error) => Ok(WriteOutcome::CommitFailed(error)),
             }
         };
-        match self.on_thread(write).await? {
-            WriteEnd::Committed { version } => Ok(Written::Done(version)),
-            WriteEnd::Conflict => Ok(Written::Conflict),
-            WriteEnd::CommitFailed(error) => {
+        match self.run_on_thread(write).await? {
+            WriteOutcome::Committed { version } => Ok(Written::Done(version)),
+            WriteOutcome::Conflict => Ok(Written::Conflict),
+            WriteOutcome::CommitFailed(error) => {
                 let message = format!("{} may or may not have been written: {error}", self.path.display());
                 Err(Error::with_source(ErrorKind::NoReply, message, error))
             }
@@ -232,7 +252,7 @@ impl Journal for SqliteJournal {
         const DELETE: &str = "DELETE FROM entry WHERE id = ?1 AND version = ?2";
         let id = id.to_owned();
         let deleted_rows =
-            self.on_thread(move |connection| connection.execute(DELETE, params![id, expected as i64])).await?;
+            self.run_on_thread(move |connection| connection.execute(DELETE, params![id, expected as i64])).await?;
         Ok(deleted_rows == 1)
     }
 

@@ -2,6 +2,13 @@
 //!
 //! It uses tables of staged work instead of `PREPARE TRANSACTION`, which is off by default, keeps its row locks until
 //! the decision, and prevents vacuuming.
+//!
+//! * A *share* is this participant's part of one transaction, and a row of `tenure_share`. It is *staged* from the prepare until
+//!   the commit or rollback. It is *finished* once the coordinator has allowed the participant to forget it.
+//! * A `Branch` names a transaction, with its lock and fence. A *hold* is one grant of a lock, and a later hold has a higher fence.
+//! * Each lock has a *fence row* in `tenure_share_fence`, with the newest fence that this participant has seen.
+//! * A *step* is one call of the coordinator, such as a prepare. Each step is one SQL transaction. The step returns an `End`, which
+//!   says whether to commit or roll back that SQL transaction, and contains the answer for the coordinator.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -30,7 +37,7 @@ pub struct PostgresParticipant {
     name: String,
     server: PostgresServer,
     /// Counts calls of `forget`.
-    forgotten: Arc<AtomicU32>,
+    forget_calls: Arc<AtomicU32>,
 }
 
 /// One in this many calls of `forget` also deletes the rows of unused locks.
@@ -62,7 +69,7 @@ impl PostgresParticipant {
     pub async fn connect(name: impl Into<String>, url: &str) -> Result<Self> {
         let server = PostgresServer::connect(url).await?;
         server.require_fsync().await?;
-        Ok(Self { name: name.into(), server, forgotten: Arc::default() })
+        Ok(Self { name: name.into(), server, forget_calls: Arc::default() })
     }
 
     /// Creates the tables, if they do not exist.
@@ -78,21 +85,22 @@ impl PostgresParticipant {
         self.server.migrate(Self::MIGRATION).await
     }
 
-    /// Locks the row of the lock, so that other steps under this lock wait. Returns the newest fence.
-    async fn lock_row(&self, tx: &Transaction<'_>, lock: &str) -> Result<Fence> {
-        self.lock_row_and_raise_fence(tx, lock, Fence::NONE).await
+    /// Locks the fence row of `lock`, so that other steps under this lock wait. Returns the newest fence, and leaves it unchanged.
+    async fn lock_fence_row(&self, tx: &Transaction<'_>, lock: &str) -> Result<Fence> {
+        self.lock_and_raise_fence_row(tx, lock, Fence::NONE).await
     }
 
-    /// Locks the row of the lock, stores `fence` if it is newer, and returns the newest.
+    /// Locks the fence row of `lock`, and stores `fence` in it if that is newer. Returns the newest fence.
     ///
-    /// It always writes. So a repeated step that finds its work done still commits, and waits until a synchronous standby has that work.
-    async fn lock_row_and_raise_fence(&self, tx: &Transaction<'_>, lock: &str, fence: Fence) -> Result<Fence> {
+    /// It writes the row even if the fence stays the same. So the commit of every step waits for the synchronous standbys, even if
+    /// the step is a repetition and finds its work already done.
+    async fn lock_and_raise_fence_row(&self, tx: &Transaction<'_>, lock: &str, fence: Fence) -> Result<Fence> {
         const RAISE: &str = "INSERT INTO tenure_share_fence AS f (participant, lock, fence) VALUES ($1, $2, $3)
             ON CONFLICT (participant, lock) DO UPDATE SET fence = GREATEST(f.fence, excluded.fence), used = now()
             RETURNING fence";
         let explain = |error| self.server.explain(error);
         let row = tx.query_one(RAISE, &[&self.name, &lock, &(fence.get() as i64)]).await.map_err(explain)?;
-        Ok(fence_in(&row))
+        Ok(fence_of_row(&row))
     }
 
     /// The state of our share of a transaction, and its work. The work is empty unless the share is staged.
@@ -105,7 +113,7 @@ impl PostgresParticipant {
             Some(json) => self.parse_work(json)?,
             None => SqlWork::new(),
         };
-        Ok(Some((state_in(&row), work)))
+        Ok(Some((state_of_row(&row), work)))
     }
 
     fn parse_work(&self, work: &[u8]) -> Result<SqlWork> {
@@ -113,6 +121,7 @@ impl PostgresParticipant {
             .map_err(|error| invalid(format!("the work for {:?} is not an SqlWork: {error}", self.name)))
     }
 
+    /// Inserts the row of a share, or updates its state and work.
     async fn put_share(&self, tx: &Transaction<'_>, branch: &Branch, new_state: NewState<'_>) -> Result<()> {
         const PUT: &str = "INSERT INTO tenure_share (participant, id, lock, fence, state, work)
             VALUES ($1, $2, $3, $4, $5, $6)
@@ -129,19 +138,23 @@ impl PostgresParticipant {
         Ok(())
     }
 
-    /// The SQL transaction of a prepare. It makes the checks in the order that [`Participant`] lists, and stages the work. After a
-    /// refusal, the SQL transaction is rolled back.
-    async fn stage(&self, tx: &Transaction<'_>, branch: &Branch, work: &[u8]) -> Result<End<Vote>> {
+    /// The step of a prepare. It refuses if the transaction was rolled back here, if its fence is stale, if an older hold has left
+    /// a share staged, or if the work is impossible. A refusal rolls the SQL transaction back.
+    ///
+    /// Otherwise it runs the statements that reserve, stages the work, and deletes finished shares of older holds.
+    async fn check_and_stage(&self, tx: &Transaction<'_>, branch: &Branch, work: &[u8]) -> Result<End<Vote>> {
         const STAGED_BY_OLDER_HOLD: &str = "SELECT id FROM tenure_share
             WHERE participant = $1 AND lock = $2 AND fence < $3 AND state = 'staged' LIMIT 1";
-        // The number of rows is limited, because a hold that lasted some days may have left millions.
+        // This deletes at most 1,000 rows, because a hold that lasted some days may have left millions. `DELETE` has no `LIMIT`, so
+        // a subquery selects the rows by `ctid`, their physical address.
         const DELETE_FINISHED_OF_OLDER_HOLDS: &str =
             "DELETE FROM tenure_share WHERE ctid = ANY (ARRAY(SELECT ctid FROM tenure_share
             WHERE participant = $1 AND lock = $2 AND fence < $3 AND finished IS NOT NULL LIMIT 1000))";
         let explain = |error| self.server.explain(error);
         let refuse = |vote| Ok(End::RollBack(vote));
-        let newest = self.lock_row_and_raise_fence(tx, &branch.lock, branch.fence).await?;
+        let newest = self.lock_and_raise_fence_row(tx, &branch.lock, branch.fence).await?;
         match self.find_share(tx, branch).await? {
+            // This prepare is a repetition of one that has succeeded.
             Some((ShareState::Staged | ShareState::Committed, _)) => return Ok(End::Commit(Vote::Prepared)),
             Some((ShareState::RolledBack, _)) => return refuse(Vote::RolledBack),
             None => {}
@@ -150,12 +163,14 @@ impl PostgresParticipant {
             return refuse(Vote::Stale { newest });
         }
         let fence = branch.fence.get() as i64;
-        let older = tx.query_opt(STAGED_BY_OLDER_HOLD, &[&self.name, &branch.lock, &fence]).await.map_err(explain)?;
-        if let Some(row) = older {
-            return refuse(Vote::InDoubt { id: id_in(&row)? });
+        let staged_by_older_hold =
+            tx.query_opt(STAGED_BY_OLDER_HOLD, &[&self.name, &branch.lock, &fence]).await.map_err(explain)?;
+        if let Some(row) = staged_by_older_hold {
+            return refuse(Vote::InDoubt { id: transaction_id_of_row(&row)? });
         }
-        match self.reserve_and_try_out(tx, work).await {
+        match self.reserve_and_dry_run(tx, work).await {
             Ok(()) => {}
+            // The coordinator retries after a transient error. Any other error means that the work is impossible.
             Err(error) if error.is_transient() => return Err(error),
             Err(error) => return refuse(Vote::Unable(error.to_string())),
         }
@@ -164,18 +179,20 @@ impl PostgresParticipant {
         Ok(End::Commit(Vote::Prepared))
     }
 
-    /// Reserves what the commit needs. Then it tries the commit and the rollback, and undoes each.
-    async fn reserve_and_try_out(&self, tx: &Transaction<'_>, work: &[u8]) -> Result<()> {
+    /// Runs the user's statements that reserve what the commit needs. Then it tests the user's statements for the commit and those
+    /// for the rollback: it runs each list inside a savepoint, and undoes it.
+    async fn reserve_and_dry_run(&self, tx: &Transaction<'_>, work: &[u8]) -> Result<()> {
         let explain = |error| self.server.explain(error);
         let work = self.parse_work(work)?;
-        self.run(tx, &work.reserve).await?;
+        self.run_statements(tx, &work.reserve).await?;
         for statements in [&work.commit, &work.rollback] {
             if statements.is_empty() {
                 continue;
             }
             tx.batch_execute("SAVEPOINT tenure_trial").await.map_err(explain)?;
-            self.run(tx, statements).await?;
-            // This checks deferred constraints. Otherwise only the real commit or rollback would, when it is too late to refuse.
+            self.run_statements(tx, statements).await?;
+            // This checks the deferred constraints now. Otherwise Postgres would first check them in the real commit or rollback,
+            // when it is too late to refuse.
             tx.batch_execute("SET CONSTRAINTS ALL IMMEDIATE").await.map_err(explain)?;
             let undo = "ROLLBACK TO SAVEPOINT tenure_trial; RELEASE SAVEPOINT tenure_trial";
             tx.batch_execute(undo).await.map_err(explain)?;
@@ -184,7 +201,7 @@ impl PostgresParticipant {
     }
 
     /// Runs the user's statements, and checks that each affects as many rows as the user expects.
-    async fn run(&self, tx: &Transaction<'_>, statements: &[Statement]) -> Result<()> {
+    async fn run_statements(&self, tx: &Transaction<'_>, statements: &[Statement]) -> Result<()> {
         let explain = |error| self.server.explain(error);
         for statement in statements {
             let prepared = tx.prepare(&statement.sql).await.map_err(explain)?;
@@ -195,6 +212,7 @@ impl PostgresParticipant {
                 return Err(invalid(format!("{:?} needs {needed} parameters, but has {given}", statement.sql)));
             }
             let count = tx.execute(&prepared, &params).await.map_err(explain)?;
+            // `rows` is `None` if the user accepts any number of affected rows.
             if let Some(expected) = statement.rows
                 && count != expected
             {
@@ -206,15 +224,15 @@ impl PostgresParticipant {
     }
 }
 
-fn id_in(row: &Row) -> Result<TransactionId> {
+fn transaction_id_of_row(row: &Row) -> Result<TransactionId> {
     row.get::<_, &str>("id").parse()
 }
 
-fn fence_in(row: &Row) -> Fence {
+fn fence_of_row(row: &Row) -> Fence {
     Fence::new(row.get::<_, i64>("fence") as u64)
 }
 
-fn state_in(row: &Row) -> ShareState {
+fn state_of_row(row: &Row) -> ShareState {
     match row.get("state") {
         "staged" => ShareState::Staged,
         "committed" => ShareState::Committed,
@@ -234,27 +252,31 @@ impl Participant for PostgresParticipant {
 
     async fn learn_fence(&self, lock: &str, fence: Fence) -> Result<()> {
         let step = async |tx: &Transaction<'_>| {
-            self.lock_row_and_raise_fence(tx, lock, fence).await?;
+            self.lock_and_raise_fence_row(tx, lock, fence).await?;
             Ok(End::Commit(()))
         };
         self.server.transact(step).await
     }
 
     async fn prepare(&self, branch: &Branch, work: &[u8]) -> Result<Vote> {
-        self.server.transact(async |tx| self.stage(tx, branch, work).await).await
+        self.server.transact(async |tx| self.check_and_stage(tx, branch, work).await).await
     }
 
     async fn commit(&self, branch: &Branch) -> Result<Ack> {
-        // `End` says how this step's own SQL transaction ends, and contains the answer for the coordinator.
+        // `End::Commit` and `End::RollBack` refer to this step's own SQL transaction. The `Ack` inside is the answer for the
+        // coordinator.
         let step = async |tx: &Transaction<'_>| {
-            self.lock_row(tx, &branch.lock).await?;
+            self.lock_fence_row(tx, &branch.lock).await?;
             match self.find_share(tx, branch).await? {
                 Some((ShareState::Staged, work)) => {
-                    self.run(tx, &work.commit).await?;
+                    self.run_statements(tx, &work.commit).await?;
                     self.put_share(tx, branch, NewState::Committed).await?;
                     Ok(End::Commit(Ack::Done))
                 }
+                // This commit is a repetition.
                 Some((ShareState::Committed, _)) => Ok(End::Commit(Ack::Done)),
+                // The work cannot be committed, because it was rolled back or is missing. `Ack::Heuristic` tells the coordinator
+                // which of the two has happened.
                 Some((ShareState::RolledBack, _)) => Ok(End::RollBack(Ack::Heuristic(HeuristicAction::RollBack))),
                 None => Ok(End::RollBack(Ack::Heuristic(HeuristicAction::Lose))),
             }
@@ -263,18 +285,22 @@ impl Participant for PostgresParticipant {
     }
 
     async fn rollback(&self, branch: &Branch) -> Result<Ack> {
-        // `End` says how this step's own SQL transaction ends. So a successful rollback ends with `End::Commit`.
+        // `End::Commit` and `End::RollBack` refer to this step's own SQL transaction. So a successful rollback of the share ends
+        // with `End::Commit`.
         let step = async |tx: &Transaction<'_>| {
-            let newest = self.lock_row(tx, &branch.lock).await?;
+            let newest = self.lock_fence_row(tx, &branch.lock).await?;
             match self.find_share(tx, branch).await? {
-                Some((ShareState::Staged, work)) => self.run(tx, &work.rollback).await?,
+                Some((ShareState::Staged, work)) => self.run_statements(tx, &work.rollback).await?,
+                // This rollback is a repetition.
                 Some((ShareState::RolledBack, _)) => return Ok(End::Commit(Ack::Done)),
+                // The work is committed already. `Ack::Heuristic` tells the coordinator that its decision cannot be followed.
                 Some((ShareState::Committed, _)) => {
                     return Ok(End::RollBack(Ack::Heuristic(HeuristicAction::Commit)));
                 }
-                // Nothing is staged, and the newer fence refuses a late prepare.
+                // Nothing is staged, but the prepare may still arrive. It will be refused for its stale fence, so no row is needed.
                 None if newest > branch.fence => return Ok(End::Commit(Ack::Done)),
-                // Nothing is staged. The row that is stored below is a tombstone, which refuses a late prepare.
+                // Nothing is staged, and a late prepare would pass the check of its fence. The rolled-back share that is stored
+                // below makes that prepare fail.
                 None => {}
             }
             self.put_share(tx, branch, NewState::RolledBack).await?;
@@ -286,19 +312,20 @@ impl Participant for PostgresParticipant {
     async fn forget(&self, branch: &Branch) -> Result<()> {
         // Deletes the rows of locks that were not used for a week and have only finished shares. After so long, no late message
         // is still on its way.
-        const SWEEP: &str = "WITH gone AS (DELETE FROM tenure_share_fence AS f WHERE participant = $1
+        const DELETE_UNUSED_LOCKS: &str = "WITH gone AS (DELETE FROM tenure_share_fence AS f WHERE participant = $1
                 AND used < now() - interval '7 days' AND NOT EXISTS (SELECT FROM tenure_share AS s
                     WHERE s.participant = f.participant AND s.lock = f.lock AND s.finished IS NULL)
                 RETURNING lock)
             DELETE FROM tenure_share WHERE participant = $1 AND lock IN (SELECT lock FROM gone)";
-        // The outcome can be deleted at once if the lock has a newer fence, which refuses a late prepare.
+        // A share is kept to refuse a late prepare. If the lock has a newer fence, that fence refuses the prepare, so the share can
+        // be deleted at once.
         const DELETE_IF_OLDER: &str =
             "DELETE FROM tenure_share WHERE participant = $1 AND id = $2 AND fence < $3 AND state <> 'staged'";
-        // Otherwise the row is only marked, and the prepare of a later hold deletes it.
+        // If the share has not been deleted, this marks it as finished. The prepare of a later hold deletes it then.
         const MARK_FINISHED: &str =
             "UPDATE tenure_share SET finished = now() WHERE participant = $1 AND id = $2 AND state <> 'staged'";
         let step = async |tx: &Transaction<'_>| {
-            let newest = self.lock_row(tx, &branch.lock).await?.get() as i64;
+            let newest = self.lock_fence_row(tx, &branch.lock).await?.get() as i64;
             let id = branch.id.to_string();
             let explain = |error| self.server.explain(error);
             tx.execute(DELETE_IF_OLDER, &[&self.name, &id, &newest]).await.map_err(explain)?;
@@ -306,22 +333,25 @@ impl Participant for PostgresParticipant {
             Ok(End::Commit(()))
         };
         self.server.transact(step).await?;
-        let earlier_calls = self.forgotten.fetch_add(1, Ordering::Relaxed);
+        let earlier_calls = self.forget_calls.fetch_add(1, Ordering::Relaxed);
+        // The first call, and then one in `SWEEP_EVERY`, also cleans up unused locks.
         if earlier_calls.is_multiple_of(SWEEP_EVERY) {
-            // It does not matter whether this succeeds, so it runs through `read`, which does not check that a change is confirmed.
-            let _ = self.server.read(async |client| client.execute(SWEEP, &[&self.name]).await).await;
+            // The cleanup may fail or be lost without harm, so its result is ignored. It uses `read` although it deletes rows,
+            // because `read` does not require that the standbys confirm the change.
+            let _ = self.server.read(async |client| client.execute(DELETE_UNUSED_LOCKS, &[&self.name]).await).await;
         }
         Ok(())
     }
 
     async fn list(&self, lock: Option<&str>) -> Result<Vec<Share>> {
+        // If `lock` is `None`, `$2` is NULL, and the `COALESCE` lets every lock match.
         const LIST: &str = "SELECT id, lock, fence, state FROM tenure_share
             WHERE participant = $1 AND finished IS NULL AND lock = COALESCE($2, lock) ORDER BY fence, id";
         let rows = self.server.read(async |client| client.query(LIST, &[&self.name, &lock]).await).await?;
         let mut shares = Vec::new();
         for row in &rows {
-            let branch = Branch { id: id_in(row)?, lock: row.get("lock"), fence: fence_in(row) };
-            shares.push(Share { branch, state: state_in(row) });
+            let branch = Branch { id: transaction_id_of_row(row)?, lock: row.get("lock"), fence: fence_of_row(row) };
+            shares.push(Share { branch, state: state_of_row(row) });
         }
         Ok(shares)
     }

@@ -1,3 +1,12 @@
+//! Redis as a participant of two-phase transactions.
+//!
+//! A *share* is this participant's part of one transaction, and a `Branch` names that transaction with its lock and fence. A share
+//! is *staged* from the prepare until the commit or rollback. It is *open* until the coordinator allows the participant to forget
+//! it.
+//!
+//! Each lock has one Redis hash with all its shares. A Lua script runs each *step* on that hash atomically. The steps are `learn`,
+//! `prepare`, `commit`, `rollback` and `forget`.
+
 use std::sync::LazyLock;
 
 use async_trait::async_trait;
@@ -42,7 +51,7 @@ struct ScriptArgs<'a> {
 /// The work of the steps other than a prepare.
 const NO_WORK: &[u8] = b"";
 
-/// The script's answer, such as `stale` with the newest fence as its detail.
+/// The script's answer: a word for the result, and for some results a detail. For example, `stale` comes with the newest fence.
 struct Answer {
     word: String,
     detail: Option<String>,
@@ -73,32 +82,35 @@ impl RedisParticipant {
     }
 
     /// Runs one step of a transaction.
-    async fn step(&self, step: &str, branch: &Branch, work: &[u8]) -> Result<Answer> {
-        let what = format!("{step} of the transaction {} at {}", branch.id, self.name);
+    async fn run_step(&self, step: &str, branch: &Branch, work: &[u8]) -> Result<Answer> {
+        let error_context = format!("{step} of the transaction {} at {}", branch.id, self.name);
         let args = ScriptArgs { step, transaction_id: &branch.id.to_string(), fence: branch.fence, work };
-        let value = self.run_script(&what, &branch.lock, args).await?;
-        let words: Vec<String> = redis::from_redis_value(value).map_err(|_| self.server.unreadable(&what))?;
+        let value = self.run_script(&error_context, &branch.lock, args).await?;
+        let words: Vec<String> = redis::from_redis_value(value).map_err(|_| self.server.unreadable(&error_context))?;
         let mut words = words.into_iter();
-        let Some(word) = words.next() else { return Err(self.server.unreadable(&what)) };
+        let Some(word) = words.next() else { return Err(self.server.unreadable(&error_context)) };
         Ok(Answer { word, detail: words.next() })
     }
 
-    /// Runs the script on the hash of a lock. `what` describes the call for errors.
-    async fn run_script(&self, what: &str, lock: &str, args: ScriptArgs<'_>) -> Result<Value> {
-        let key = self.key(lock);
+    /// Runs the script on the hash of a lock. `error_context` describes the call for errors.
+    async fn run_script(&self, error_context: &str, lock: &str, args: ScriptArgs<'_>) -> Result<Value> {
+        let key = self.hash_key(lock);
         let fence = args.fence.to_string();
         let argv = [args.step.as_bytes(), args.transaction_id.as_bytes(), fence.as_bytes(), args.work];
-        self.server.run(what, &SCRIPT, &[key.as_bytes()], &argv).await
+        self.server.run(error_context, &SCRIPT, &[key.as_bytes()], &argv).await
     }
 
-    /// Runs the step `commit` or `rollback`.
-    async fn settle(&self, step: &str, branch: &Branch) -> Result<Ack> {
-        let answer = self.step(step, branch, NO_WORK).await?;
+    /// Runs the step `commit` or `rollback`, and translates the answer of the script.
+    async fn commit_or_roll_back(&self, step: &str, branch: &Branch) -> Result<Ack> {
+        let answer = self.run_step(step, branch, NO_WORK).await?;
         match (answer.word.as_str(), answer.detail.as_deref()) {
             ("done", _) => Ok(Ack::Done),
+            // A heuristic answer means that the participant cannot follow the decision. The detail says what has happened to the
+            // work instead: it was committed, rolled back or lost.
             ("heuristic", Some("commit")) => Ok(Ack::Heuristic(HeuristicAction::Commit)),
             ("heuristic", Some("roll-back")) => Ok(Ack::Heuristic(HeuristicAction::RollBack)),
             ("heuristic", Some("lose")) => Ok(Ack::Heuristic(HeuristicAction::Lose)),
+            // The commands were possible at the prepare, but are not any more.
             ("unable", Some(why)) => {
                 let name = &self.name;
                 let server = self.server.server();
@@ -112,7 +124,8 @@ impl RedisParticipant {
         }
     }
 
-    /// Why the script cannot take this work, if that shows without the server.
+    /// Checks the work without asking the server. Returns the reason if the work is malformed, or has a number that is out of
+    /// range.
     fn reason_to_refuse(&self, work: &[u8]) -> Option<String> {
         match serde_json::from_slice::<RedisWork>(work) {
             Ok(work) => number_out_of_range(&work),
@@ -121,38 +134,45 @@ impl RedisParticipant {
     }
 
     /// The key of a lock's shares.
-    fn key(&self, lock: &str) -> String {
+    fn hash_key(&self, lock: &str) -> String {
         format!("{}:share:{}:{lock}", self.server.prefix(), self.name)
     }
 
     /// The shares of a lock that may not be forgotten yet.
-    async fn shares(&self, lock: &str) -> Result<Vec<Share>> {
-        let what = "listing the shares";
-        let answer: Value = self.server.ask(what, redis::cmd("HGETALL").arg(self.key(lock))).await?;
+    async fn open_shares(&self, lock: &str) -> Result<Vec<Share>> {
+        let error_context = "listing the shares";
+        let answer: Value = self.server.ask(error_context, redis::cmd("HGETALL").arg(self.hash_key(lock))).await?;
         let fields: Vec<(String, Vec<u8>)> =
-            redis::from_redis_value(answer).map_err(|_| self.server.unreadable(what))?;
+            redis::from_redis_value(answer).map_err(|_| self.server.unreadable(error_context))?;
         Ok(fields.iter().filter_map(|(field, value)| parse_open_share(lock, field, value)).collect())
     }
 
-    /// The same for all locks.
-    async fn shares_of_all_locks(&self) -> Result<Vec<Share>> {
-        // The name of the lock is the last part of a key, so all keys begin with this prefix.
-        let prefix = self.key("");
+    /// The open shares of all locks.
+    async fn open_shares_of_all_locks(&self) -> Result<Vec<Share>> {
+        // The name of the lock is the last part of a key. So the key for an empty name is the prefix of all keys.
+        let prefix = self.hash_key("");
         let mut shares = Vec::new();
         for key in self.server.scan("listing the shares", &format!("{prefix}*")).await? {
             if let Some(lock) = key.strip_prefix(&prefix) {
-                shares.extend(self.shares(lock).await?);
+                shares.extend(self.open_shares(lock).await?);
             }
         }
         Ok(shares)
     }
 }
 
-/// Reads a field of a lock's hash. Returns `None` if the field is no share, or if the share may be forgotten.
+/// Parses one field of a lock's hash as an open share. Returns `None` if the field is not a share, or if the share may be
+/// forgotten.
 ///
-/// The field of a share is named after its transaction's id. Its value is a letter for the state, `1` if it may be forgotten or
-/// else `0`, the fence, a space, and the work. An example is `s017 {…}`.
+/// The name of a share's field is the id of its transaction. The value has these parts:
+///
+/// * one letter for the state: `s` for staged, `c` for committed, `r` for rolled back;
+/// * one digit: `1` if the share may be forgotten, otherwise `0`;
+/// * the fence, a space, and the work.
+///
+/// For example, `s017 {…}` is a staged share that is open and has the fence 17.
 fn parse_open_share(lock: &str, field: &str, value: &[u8]) -> Option<Share> {
+    // The hash also has fields that are not shares, such as `fence`. Their names are not valid ids.
     let id = field.parse().ok()?;
     let [state_letter, may_forget_digit, fence_and_work @ ..] = value else { return None };
     let is_open = *may_forget_digit == b'0';
@@ -181,9 +201,9 @@ impl Participant for RedisParticipant {
     }
 
     async fn learn_fence(&self, lock: &str, fence: Fence) -> Result<()> {
-        let what = format!("storing the fence of {lock:?} at {}", self.name);
+        let error_context = format!("storing the fence of {lock:?} at {}", self.name);
         let args = ScriptArgs { step: "learn", transaction_id: "", fence, work: NO_WORK };
-        self.run_script(&what, lock, args).await?;
+        self.run_script(&error_context, lock, args).await?;
         Ok(())
     }
 
@@ -191,14 +211,16 @@ impl Participant for RedisParticipant {
         if let Some(why) = self.reason_to_refuse(work) {
             return Ok(Vote::Unable(why));
         }
-        let answer = self.step("prepare", branch, work).await?;
+        let answer = self.run_step("prepare", branch, work).await?;
         match (answer.word.as_str(), answer.detail) {
             ("prepared", _) => Ok(Vote::Prepared),
             ("rolled-back", _) => Ok(Vote::RolledBack),
+            // The lock has a newer holder, and the detail is its fence.
             ("stale", Some(newest)) => {
                 let newest = newest.parse().map_err(|_| self.server.unreadable("prepare"))?;
                 Ok(Vote::Stale { newest: Fence::new(newest) })
             }
+            // An earlier holder has left a transaction staged, and the detail is its id.
             ("in-doubt", Some(id)) => Ok(Vote::InDoubt { id: id.parse()? }),
             ("unable", Some(why)) => Ok(Vote::Unable(why)),
             _ => Err(self.server.unreadable("prepare")),
@@ -206,32 +228,34 @@ impl Participant for RedisParticipant {
     }
 
     async fn commit(&self, branch: &Branch) -> Result<Ack> {
-        self.settle("commit", branch).await
+        self.commit_or_roll_back("commit", branch).await
     }
 
     async fn rollback(&self, branch: &Branch) -> Result<Ack> {
-        self.settle("rollback", branch).await
+        self.commit_or_roll_back("rollback", branch).await
     }
 
     async fn forget(&self, branch: &Branch) -> Result<()> {
-        self.step("forget", branch, NO_WORK).await?;
+        self.run_step("forget", branch, NO_WORK).await?;
         Ok(())
     }
 
-    /// A list would be slow, because the hash has a field for each transaction of the present hold. Usually all of them are
-    /// finished, so this reads only the field `open`, which counts those that may not be forgotten yet.
+    /// Reads only the field `open` of the hash, which counts the open shares and is usually 0. A list would be slow, because the
+    /// hash has a field for each transaction of the present hold.
     async fn may_have_staged(&self, lock: &str) -> Result<bool> {
-        let open = self.server.ask("listing the shares", redis::cmd("HGET").arg(self.key(lock)).arg("open")).await?;
+        let open =
+            self.server.ask("listing the shares", redis::cmd("HGET").arg(self.hash_key(lock)).arg("open")).await?;
         match redis::from_redis_value::<Option<i64>>(open) {
             Ok(None | Some(0)) => Ok(false),
+            // An unreadable count is treated like open shares, so the coordinator lists them to be sure.
             Ok(Some(_)) | Err(_) => Ok(true),
         }
     }
 
     async fn list(&self, lock: Option<&str>) -> Result<Vec<Share>> {
         let mut found = match lock {
-            Some(lock) => self.shares(lock).await?,
-            None => self.shares_of_all_locks().await?,
+            Some(lock) => self.open_shares(lock).await?,
+            None => self.open_shares_of_all_locks().await?,
         };
         found.sort_by_key(|share| (share.branch.fence, share.branch.id));
         Ok(found)
@@ -275,11 +299,13 @@ pub enum RedisOp {
     Push { key: String, value: String },
 }
 
-/// Describes the first number in the work that is out of range. Lua counts in doubles, which are exact only below 2^53.
+/// Returns an error message for the first number in the work that is out of range. The script counts with the floating-point numbers
+/// of Lua, which are exact only below 2^53.
 fn number_out_of_range(work: &RedisWork) -> Option<String> {
     const LIMIT: i64 = 1 << 53;
     for op in work.reserve.iter().chain(&work.commit).chain(&work.rollback) {
         match op {
+            // The amount to take must not be negative, but the amount to add may be.
             RedisOp::Take { key, by } if !(0..LIMIT).contains(by) => {
                 return Some(format!("cannot take {by} from {key:?}: expected 0 to 2^53"));
             }

@@ -113,37 +113,40 @@ impl<C> fmt::Debug for Call<C> {
 pub struct Failure {
     pub(super) error: Box<dyn StdError + Send + Sync>,
     pub(super) is_fatal: bool,
-    /// The error says that a hold is over. It may be the one that protects this saga.
-    pub(super) says_hold_is_over: bool,
+    /// Whether the error reports a lost lock or a stale fence. That lock may be the one that protects this saga, or another one
+    /// that the step uses.
+    pub(super) reports_lost_lock: bool,
 }
 
 impl Failure {
     /// A failure that is not retried. After an action's, the saga is compensated; after a compensation's, it is stuck.
     pub fn fatal(error: impl Into<Box<dyn StdError + Send + Sync>>) -> Self {
-        Self { error: error.into(), is_fatal: true, says_hold_is_over: false }
+        Self { error: error.into(), is_fatal: true, reports_lost_lock: false }
     }
 
     /// A failure that is retried.
     pub fn transient(error: impl Into<Box<dyn StdError + Send + Sync>>) -> Self {
-        Self { error: error.into(), is_fatal: false, says_hold_is_over: false }
+        Self { error: error.into(), is_fatal: false, reports_lost_lock: false }
     }
 }
 
 impl<E: StdError + Send + Sync + 'static> From<E> for Failure {
-    /// Invalid or unsupported requests are not retried. After a stale fence or a lost lock, the saga asks the store
-    /// whether its own lock is lost, and ends this run if it is.
+    /// Makes a failure that is retried, with two special cases for the errors of `tenure` and `tenure_fence`:
+    ///
+    /// * An invalid or unsupported request is not retried.
+    /// * After a stale fence or a lost lock, the saga asks the store whether its own lock is lost, and ends this run if it is.
     fn from(error: E) -> Self {
         let dyn_error: &(dyn StdError + 'static) = &error;
         let mut is_fatal = false;
-        let mut says_hold_is_over = false;
+        let mut reports_lost_lock = false;
         if let Some(lock_error) = dyn_error.downcast_ref::<Error>() {
             is_fatal = matches!(lock_error.kind(), ErrorKind::Invalid | ErrorKind::Unsupported);
-            says_hold_is_over = lock_error.kind() == ErrorKind::Lost;
+            reports_lost_lock = lock_error.kind() == ErrorKind::Lost;
         } else if let Some(fence_error) = dyn_error.downcast_ref::<tenure_fence::Error>() {
             is_fatal = fence_error.kind() == tenure_fence::ErrorKind::Invalid;
-            says_hold_is_over = fence_error.kind() == tenure_fence::ErrorKind::Stale;
+            reports_lost_lock = fence_error.kind() == tenure_fence::ErrorKind::Stale;
         }
-        Self { error: Box::new(error), is_fatal, says_hold_is_over }
+        Self { error: Box::new(error), is_fatal, reports_lost_lock }
     }
 }
 

@@ -1,4 +1,7 @@
 //! The definition of a saga: its steps, how often they are retried, and its builder.
+//!
+//! Each step has an *action*, and a *compensation* that undoes the action. A `SagaStatus` is the progress of one saga, as the
+//! journal stores it. A *run* is one call that works on a saga, and a later run continues where an earlier one has stopped.
 
 use std::error::Error as StdError;
 use std::fmt;
@@ -44,7 +47,8 @@ pub(super) struct Definition<C> {
     pub(super) compensation_delays: Delays,
     /// One test for each type of error that [`SagaBuilder::fatal_on`] was given.
     fatal_error_tests: Vec<fn(&(dyn StdError + 'static)) -> bool>,
-    pub(super) keep: Duration,
+    /// How long the journal keeps a saga that has ended.
+    pub(super) retention: Duration,
 }
 
 pub(super) struct Step<C> {
@@ -66,19 +70,21 @@ impl Delays {
         Self::Given(Box::new(move |index| delays().into_iter().nth(index)))
     }
 
-    /// The delay after failed attempt number `attempt`, from 1; `None` if it was the last one.
-    pub(super) fn after(&self, attempt: u32, env: &Env) -> Option<Duration> {
-        let earlier_delays = attempt.saturating_sub(1);
+    /// The delay after the failed attempt with this number. The first attempt has the number 1. Returns `None` if no retry is left.
+    pub(super) fn delay_after_attempt(&self, attempt: u32, env: &Env) -> Option<Duration> {
+        // The delay after attempt 1 has the index 0.
+        let delay_index = attempt.saturating_sub(1);
         match self {
             Self::Doubling { retries, longest } => {
                 if attempt > *retries {
                     return None;
                 }
-                let factor = 2_u32.saturating_pow(earlier_delays.min(MAX_DOUBLINGS));
+                let factor = 2_u32.saturating_pow(delay_index.min(MAX_DOUBLINGS));
                 let delay = FIRST_DELAY.saturating_mul(factor).min(*longest);
+                // The jitter shortens the delay by a random part, at most by half.
                 Some(env.jitter(delay))
             }
-            Self::Given(delay_at) => delay_at(earlier_delays as usize),
+            Self::Given(delay_at) => delay_at(delay_index as usize),
         }
     }
 }
@@ -92,7 +98,8 @@ impl<C> Definition<C> {
         failure.is_fatal || self.fatal_error_tests.iter().any(|is_fatal| is_fatal(&*failure.error))
     }
 
-    /// Checks that this definition may continue the saga under this hold.
+    /// Checks that the stored saga may be continued: it has the version and the steps of this definition, it runs under the lock of
+    /// `guard`, and no later holder of that lock has taken it over.
     pub(super) fn check_may_continue(&self, status: &SagaStatus, guard: &Guard) -> Result<()> {
         let SagaStatus { id, saga, version, steps, lock, fence, .. } = status;
         let recorded_steps: Vec<&str> = steps.iter().map(|step| step.name.as_str()).collect();
@@ -112,6 +119,7 @@ impl<C> Definition<C> {
                 format!("saga {id:?} runs under the lock {lock:?}, not under {:?}: take that lock", guard.name());
             return Err(Error::new(ErrorKind::Mismatch, message));
         }
+        // The status has the fence of the last holder that has worked on the saga. A later holder has a higher fence.
         if *fence > guard.fence() {
             let message = format!("saga {id:?} was taken over by a later holder of its lock, with fence {fence}");
             return Err(Error::new(ErrorKind::Lost, message));
@@ -119,18 +127,20 @@ impl<C> Definition<C> {
         Ok(())
     }
 
-    /// If an attempt was running when the earlier run ended, this counts it as failed.
+    /// A new run calls this on the status that an earlier run has left. If that status has an active step, its attempt counts as
+    /// failed. The step then gets another attempt, or is given up if it has had too many.
     pub(super) fn count_interrupted_attempt(&self, status: &mut SagaStatus, env: &Env) {
-        let (index, delays) = match status.next() {
+        let (index, delays) = match status.next_attempt() {
             Next::Act(index) => (index, &self.action_delays),
             Next::Compensate(index) => (index, &self.compensation_delays),
             Next::Nothing => return,
         };
         let attempts = status.steps[index].attempts;
         let error = format!("attempt {attempts} was interrupted: its process died, or lost the lock");
-        let has_retries_left = delays.after(attempts, env).is_some();
+        let has_retries_left = delays.delay_after_attempt(attempts, env).is_some();
+        // An interruption need not be the fault of the step, so even a step without retries gets a few attempts.
         if has_retries_left || attempts < MIN_ATTEMPTS_IF_INTERRUPTED {
-            status.try_again(index, error);
+            status.count_failure_for_retry(index, error);
         } else {
             status.give_up(error);
         }
@@ -159,7 +169,7 @@ impl<C: Send + Sync + 'static> SagaBuilder<C> {
             action_delays: Delays::Doubling { retries: 5, longest: Duration::from_secs(10) },
             compensation_delays: Delays::Doubling { retries: 12, longest: Duration::from_secs(30) },
             fatal_error_tests: Vec::new(),
-            keep: 7 * DAY,
+            retention: 7 * DAY,
         })
     }
 
@@ -184,11 +194,13 @@ impl<C: Send + Sync + 'static> SagaBuilder<C> {
         U: Fn(Call<C>) -> UF + Send + Sync + 'static,
         UF: Future<Output = Result<(), Failure>> + Send + 'static,
     {
-        // All steps get the same type: their futures are boxed, and the output of an action becomes JSON.
+        // All steps are stored in one list, so they need one type. Therefore their futures are boxed, and the output of an action
+        // is converted to JSON.
         let boxed_action = move |call| -> StepFuture<Value> {
             let attempt = action(call);
             Box::pin(async move {
                 let output = attempt.await?;
+                // If the output cannot be converted, the step fails without a retry.
                 serde_json::to_value(output).map_err(Failure::fatal)
             })
         };
@@ -232,7 +244,7 @@ impl<C: Send + Sync + 'static> SagaBuilder<C> {
     /// How long the journal keeps a saga that has ended: 7 days by default, a minute to a year. During this time,
     /// [`run`](Saga::run) with the same id does nothing. Afterwards it would run the saga again.
     pub fn keep(mut self, keep: Duration) -> Self {
-        self.0.keep = keep;
+        self.0.retention = keep;
         self
     }
 
@@ -242,7 +254,7 @@ impl<C: Send + Sync + 'static> SagaBuilder<C> {
     ///
     /// [`ErrorKind::Invalid`] if there are no steps, if two have the same name, or if a name or `keep` is invalid.
     pub fn build(self, context: impl Into<Arc<C>>, journal: Arc<dyn Journal>) -> Result<Saga<C>> {
-        let Definition { name, steps, keep, .. } = &self.0;
+        let Definition { name, steps, retention, .. } = &self.0;
         check_name("saga", name)?;
         if steps.is_empty() {
             return Err(invalid(format!("saga {name:?} has no steps: add one")));
@@ -255,20 +267,23 @@ impl<C: Send + Sync + 'static> SagaBuilder<C> {
             }
         }
         let minute_to_year = Duration::from_secs(60)..=365 * DAY;
-        if !minute_to_year.contains(keep) {
-            return Err(invalid(format!("keep of {keep:?} is out of range: expected a minute to a year")));
+        if !minute_to_year.contains(retention) {
+            // The user sets the retention with the method `keep`.
+            return Err(invalid(format!("keep of {retention:?} is out of range: expected a minute to a year")));
         }
         Ok(Saga { definition: Arc::new(self.0), context: context.into(), journal })
     }
 }
 
-/// Checks the name of a saga or a step. It must have no slash, because slashes separate the parts of an idempotency key.
+/// Checks a name. `what` is "saga" or "step", for the message. The name must have no slash, because slashes separate the parts of
+/// an idempotency key.
 fn check_name(what: &str, name: &str) -> Result<()> {
     let has_valid_length = (1..=NAME_MAX).contains(&name.len());
     let has_forbidden_character = name.contains('/') || name.contains(char::is_control);
     if !has_valid_length || has_forbidden_character {
         // The name may be very long, so the message shows only its start.
-        let start: String = name.chars().take(24).collect();
+        const CHARS_SHOWN: usize = 24;
+        let start: String = name.chars().take(CHARS_SHOWN).collect();
         return Err(invalid(format!(
             "invalid {what} name {start:?}: expected 1 to {NAME_MAX} bytes, without slashes and control characters"
         )));

@@ -88,7 +88,7 @@ use self::run::{Intent, MAX_OUTAGE, Run, entry_id};
 pub use self::status::{SagaState, SagaStatus, SagaStep, StepState};
 use crate::invalid;
 use crate::journal::Journal;
-use crate::report::{self, report};
+use crate::report::{self, report_event};
 use crate::retry::retry;
 use crate::running::Running;
 
@@ -131,7 +131,7 @@ impl<C: Send + Sync + 'static> Saga<C> {
     pub async fn run(&self, id: &str, input: &impl Serialize, guard: &Guard) -> Result<SagaStatus> {
         let input = serde_json::to_value(input)
             .map_err(|error| invalid(format!("the input of saga {id:?} cannot be written as JSON: {error}")))?;
-        self.proceed(id, Intent::Run { input }, guard).await
+        self.check_and_run(id, Intent::Run { input }, guard).await
     }
 
     /// Continues a saga that an earlier holder of the lock began, or this one. If it has ended or is stuck, this only
@@ -145,7 +145,7 @@ impl<C: Send + Sync + 'static> Saga<C> {
     ///
     /// As [`run`](Self::run).
     pub async fn resume(&self, id: &str, guard: &Guard) -> Result<SagaStatus> {
-        self.proceed(id, Intent::Resume, guard).await
+        self.check_and_run(id, Intent::Resume, guard).await
     }
 
     /// Continues all unfinished sagas of this name under this lock, one after another, except those that are stuck, or that this
@@ -163,27 +163,30 @@ impl<C: Send + Sync + 'static> Saga<C> {
     /// As [`run`](Self::run).
     pub async fn resume_all(&self, guard: &Guard) -> Result<Vec<(String, Result<SagaStatus>)>> {
         let env = internals::env(guard);
-        let list = retry(&env, MAX_OUTAGE, || self.journal.unsettled());
-        // The first `?` is for a loss of the lock, and the second for an error of the journal.
-        let entries = guard.protect(list).await??;
-        // The ids of all entries of this definition begin with this prefix.
+        let list_future = retry(&env, MAX_OUTAGE, || self.journal.unsettled());
+        // `protect` runs the future until the lock is lost. The first `?` is for that loss, and the second for an error of the journal.
+        let entries = guard.protect(list_future).await??;
+        // The id of an entry is `saga:NAME/ID`. With an empty `ID`, that is the prefix of all sagas with this name.
         let prefix = entry_id(&self.definition.name, "");
         let mut results = Vec::new();
         for entry in &entries {
             let Some(id) = entry.id.strip_prefix(&prefix) else { continue };
+            // `entry.lock()` is the name of the lock in the record. If even that name is unreadable, the entry is not skipped, so
+            // that it is reported below.
             let is_under_another_lock = entry.lock().is_some_and(|lock| lock != guard.name());
             if is_under_another_lock {
                 continue;
             }
             // The entry is read again, because another task may have resumed the saga since the list was read.
-            let load = retry(&env, MAX_OUTAGE, || self.journal.load(&entry.id));
-            let Some(latest) = guard.protect(load).await?? else { continue };
+            let load_future = retry(&env, MAX_OUTAGE, || self.journal.load(&entry.id));
+            let Some(latest) = guard.protect(load_future).await?? else { continue };
             let result = match SagaStatus::read(&latest) {
                 Ok(Some(status)) if needs_resuming(&status, guard) => self.resume(id, guard).await,
+                // The saga needs no resuming, or the entry is not a saga.
                 Ok(_) => continue,
                 Err(error) => {
                     let message = format!("the journal record cannot be read: {error}");
-                    report(Some(guard), &latest.id, "unreadable", message);
+                    report_event(Some(guard), &latest.id, "unreadable", message);
                     Err(error)
                 }
             };
@@ -207,7 +210,7 @@ impl<C: Send + Sync + 'static> Saga<C> {
     ///
     /// As [`run`](Self::run).
     pub async fn retry(&self, id: &str, guard: &Guard) -> Result<SagaStatus> {
-        self.proceed(id, Intent::Retry, guard).await
+        self.check_and_run(id, Intent::Retry, guard).await
     }
 
     /// The status of a saga; `None` if there is none with this id, or its record has expired.
@@ -227,10 +230,11 @@ impl<C: Send + Sync + 'static> Saga<C> {
     }
 
     /// Checks the id and the guard, and runs the saga in a span until it ends or the lock is lost.
-    async fn proceed(&self, id: &str, intent: Intent, guard: &Guard) -> Result<SagaStatus> {
+    async fn check_and_run(&self, id: &str, intent: Intent, guard: &Guard) -> Result<SagaStatus> {
         if !(1..=ID_MAX).contains(&id.len()) {
             return Err(invalid(format!("invalid saga id of {} bytes: expected 1 to {ID_MAX}", id.len())));
         }
+        // A degraded hold goes on without the store, so another process may hold the lock too.
         if guard.is_degraded() {
             let lock = guard.name();
             let message = format!("the hold on {lock:?} is degraded and has no fence, so it cannot protect a saga");
@@ -238,12 +242,14 @@ impl<C: Send + Sync + 'static> Saga<C> {
         }
         let span = report::saga_span(&self.definition.name, id, guard);
         let protected_run = guard.protect(self.run_to_end(id, &intent, guard));
-        // `flatten` merges the error for a lost lock with the errors of the run.
+        // `protect` ends the run with an error if the lock is lost, and `flatten` merges that error with those of the run. `around`
+        // runs the future inside the span.
         let result: Result<SagaStatus> = span.clone().around(protected_run).await.flatten();
         let outcome = match &result {
             Ok(status) => status.state.to_string(),
             Err(_) => "failed".to_owned(),
         };
+        // The span counts a stuck saga as an error, but not a compensated one.
         let error_type = match &result {
             Ok(status) if status.state == SagaState::Stuck => Some("stuck".to_owned()),
             Ok(_) => None,
@@ -258,12 +264,14 @@ impl<C: Send + Sync + 'static> Saga<C> {
         let mut run = Run::take_over(self, guard, id, intent).await?;
         run.run_steps().await?;
         let status = run.status;
+        // A saga that was already stuck or compensated before this run is not reported again. For a new saga, `state_before` is
+        // `None`.
         let has_changed_state = run.state_before != Some(status.state);
         if has_changed_state {
             let name = format!("{}/{id}", self.definition.name);
             match status.state {
-                SagaState::Stuck => report(Some(guard), &name, "stuck", status.to_string()),
-                SagaState::Compensated => report(Some(guard), &name, "compensated", status.to_string()),
+                SagaState::Stuck => report_event(Some(guard), &name, "stuck", status.to_string()),
+                SagaState::Compensated => report_event(Some(guard), &name, "compensated", status.to_string()),
                 _ => {}
             }
         }
@@ -273,7 +281,8 @@ impl<C: Send + Sync + 'static> Saga<C> {
 
 /// Whether the saga has steps left to run, and this process is not running them under the guard's hold already.
 fn needs_resuming(status: &SagaStatus, guard: &Guard) -> bool {
-    let is_running_here = status.fence == guard.fence() && Running::includes(guard, status.run.clone());
+    // `status.run` is the id of the run that has last written the record.
+    let is_running_here = status.fence == guard.fence() && Running::is_marked(guard, status.run.clone());
     let has_steps_left = matches!(status.state, SagaState::Running | SagaState::Compensating);
     has_steps_left && !is_running_here
 }

@@ -1,4 +1,6 @@
-//! One run of a saga: it takes the record over, and then alternates between a step and a write.
+//! One run of a saga. A *run* is one call that works on a saga, until the saga ends or the lock is lost. The journal stores the
+//! progress of the saga as its *record*, a `SagaStatus`. The run takes that record over from earlier runs, and then alternates
+//! between a step and a write.
 //!
 //! ```text
 //!   write: step begun ──▶ action ──▶ write: step done, next one begun ──▶ action ──▶ …
@@ -9,6 +11,9 @@
 //!
 //! Each write names the version that it has seen, and contains the holder's fence. A later holder begins with a write
 //! of its own. Therefore a late write of an earlier one finds another version, and changes nothing.
+//!
+//! Each step has an *action*, and a *compensation* that undoes the action. A saga is *settled* if it has ended, as completed or as
+//! compensated. It is *stuck* if a compensation has failed for good.
 
 use std::time::Duration;
 
@@ -21,14 +26,14 @@ use super::call::{Call, Failure};
 use super::definition::Definition;
 use super::status::{Next, SagaState, SagaStatus};
 use crate::journal::{Entry, Keep, Written};
-use crate::report::report;
+use crate::report::report_event;
 use crate::retry::retry;
 use crate::running::Running;
 
 /// How long the journal may fail before the run ends.
 pub(super) const MAX_OUTAGE: Duration = Duration::from_secs(10);
 /// How often to take the record over again after a write of an earlier run came in between.
-const MAX_RETAKES: u32 = 5;
+const MAX_TAKEOVER_RETRIES: u32 = 5;
 
 /// The record's id in the journal.
 pub(super) fn entry_id(saga: &str, id: &str) -> String {
@@ -48,6 +53,7 @@ pub(super) enum Intent {
 pub(super) struct Run<'a, C> {
     saga: &'a Saga<C>,
     guard: &'a Guard,
+    /// The clock and the source of randomness.
     env: Env,
     entry_id: String,
     /// The version of the entry that this run has last read or written; `None` before the first write of a new saga.
@@ -56,33 +62,35 @@ pub(super) struct Run<'a, C> {
     /// The state before this run, if the saga existed.
     pub(super) state_before: Option<SagaState>,
     /// Keeps `resume_all` in this process from taking the saga away from this run.
-    running: Option<Running>,
+    running_mark: Option<Running>,
 }
 
 impl<'a, C> Run<'a, C> {
-    /// Begins a saga, or takes an existing one over. After this, no earlier run can write any more.
+    /// Begins a saga, or takes an existing one over, by writing its record. After this write, no earlier run can write any more. A
+    /// settled saga is returned without a write.
     pub(super) async fn take_over(saga: &'a Saga<C>, guard: &'a Guard, id: &str, intent: &Intent) -> Result<Self> {
-        let mut retakes = 0;
+        let mut retries = 0;
         loop {
             let mut run = Self::load(saga, guard, id, intent).await?;
             if run.status.is_settled() {
                 return Ok(run);
             }
-            // The record names its owner: our fence, and a random id for this run.
+            // The record names the run that owns it: by the fence of its holder, and by a random id of 32 hex digits.
             run.status.fence = guard.fence();
             run.status.run = format!("{:032x}", run.env.bits());
-            run.running = Some(Running::new(guard, run.status.run.clone()));
-            match run.write().await {
+            run.running_mark = Some(Running::mark(guard, run.status.run.clone()));
+            match run.write_status().await {
                 Ok(()) => return Ok(run),
-                // Another run wrote between our load and our write. That may be a late write of an earlier run, so we try again.
-                // If the other run belongs to a later holder, the next load fails.
-                Err(error) if error.is_lost() && retakes < MAX_RETAKES => retakes += 1,
+                // `is_lost` means here that another run has written between our load and our write. If that was a late write of an
+                // earlier run, the next round can succeed. If it came from a later holder of the lock, the next load fails.
+                Err(error) if error.is_lost() && retries < MAX_TAKEOVER_RETRIES => retries += 1,
                 Err(error) => return Err(error),
             }
         }
     }
 
-    /// Reads the saga from the journal, or makes a new one. It writes nothing.
+    /// Reads the saga from the journal, or makes a new status if the journal has none. For an existing saga, it checks that this
+    /// run may continue it, and updates the status in memory for the next attempt. It writes nothing.
     async fn load(saga: &'a Saga<C>, guard: &'a Guard, id: &str, intent: &Intent) -> Result<Self> {
         let definition = &saga.definition;
         let env = internals::env(guard);
@@ -90,7 +98,16 @@ impl<'a, C> Run<'a, C> {
         let found = retry(&env, MAX_OUTAGE, || saga.journal.load(&entry_id)).await?;
         let Some(entry) = found else {
             let status = new_status(saga, guard, id, intent, &env)?;
-            return Ok(Self { saga, guard, env, entry_id, version: None, status, state_before: None, running: None });
+            return Ok(Self {
+                saga,
+                guard,
+                env,
+                entry_id,
+                version: None,
+                status,
+                state_before: None,
+                running_mark: None,
+            });
         };
 
         let mut status = read_status(&entry)?;
@@ -105,11 +122,12 @@ impl<'a, C> Run<'a, C> {
             return Err(Error::new(ErrorKind::Mismatch, message));
         }
         let state_before = Some(status.state);
+        // If the earlier run has stopped in the middle of a step, that attempt counts as failed, which may use up the retries.
         definition.count_interrupted_attempt(&mut status, &env);
         if let Intent::Retry = intent {
-            status.unstick();
+            status.restart_stuck_compensation();
         }
-        Ok(Self { saga, guard, env, entry_id, version: Some(entry.version), status, state_before, running: None })
+        Ok(Self { saga, guard, env, entry_id, version: Some(entry.version), status, state_before, running_mark: None })
     }
 
     /// Runs the steps until nothing is left to do.
@@ -119,19 +137,21 @@ impl<'a, C> Run<'a, C> {
     /// [`ErrorKind::Lost`] if the lock is lost, or another run has taken the saga over; those of the journal.
     pub(super) async fn run_steps(&mut self) -> Result<()> {
         loop {
-            // The caller runs this under `Guard::protect`, but that notices a loss only while a step or the journal is waiting.
+            // The caller drops this future when the lock is lost, but it can do so only while the future is waiting. If no step
+            // ever waits, only this check keeps the next step from beginning without the lock.
             if !self.guard.is_held() {
                 let lock = self.guard.name();
                 let message = format!("the lock {lock:?} is no longer held: its next holder can resume the saga");
                 return Err(Error::new(ErrorKind::Lost, message));
             }
-            let attempt = match self.status.next() {
+            let attempt = match self.status.next_attempt() {
                 Next::Act(index) => self.attempt_action(index).await,
                 Next::Compensate(index) => self.attempt_compensation(index).await,
                 Next::Nothing => return Ok(()),
             };
             match attempt {
-                Ok(()) => self.write().await?,
+                // The attempt has advanced the status in memory, and this stores it.
+                Ok(()) => self.write_status().await?,
                 Err(failure) => self.handle_failure(failure).await?,
             }
         }
@@ -140,54 +160,60 @@ impl<'a, C> Run<'a, C> {
     /// Runs the action of a step once, and updates the status if it succeeds.
     async fn attempt_action(&mut self, index: usize) -> Result<(), Failure> {
         let action = &self.saga.definition.steps[index].action;
-        let output = action(self.call(index)).await?;
-        self.status.action_done(index, output);
+        let output = action(self.new_call(index)).await?;
+        self.status.finish_action_and_advance(index, output);
         Ok(())
     }
 
     /// Runs the compensation of a step once, and updates the status if it succeeds.
     async fn attempt_compensation(&mut self, index: usize) -> Result<(), Failure> {
         let compensation = &self.saga.definition.steps[index].compensation;
-        compensation(self.call(index)).await?;
-        self.status.compensation_done(index);
+        compensation(self.new_call(index)).await?;
+        self.status.finish_compensation_and_advance(index);
         Ok(())
     }
 
-    fn call(&self, step_index: usize) -> Call<C> {
+    /// The argument for the action or the compensation of this step.
+    fn new_call(&self, step_index: usize) -> Call<C> {
         Call { context: self.saga.context.clone(), status: self.status.clone(), step_index, fence: self.guard.fence() }
     }
 
-    /// Records a failed attempt at the active step. Then it waits before the next attempt, unless it gives the step up.
+    /// Reports a failed attempt at the active step, and writes it to the journal. If the step is to be retried, this then sleeps
+    /// for the delay before the next attempt. Otherwise it gives the step up: a failed action starts the compensations, and a
+    /// failed compensation leaves the saga stuck.
     async fn handle_failure(&mut self, failure: Failure) -> Result<()> {
-        // If a service has refused our fence, a later holder may already work on this saga. Then this run must not compensate
-        // anything, so it asks the store whether its lock is lost.
-        if failure.says_hold_is_over {
+        // The failure may mean that our own lock is lost. A later holder may then work on this saga already, and this run must not
+        // compensate anything. `refresh` renews the lock in the store, and so shows whether it is lost.
+        if failure.reports_lost_lock {
             match self.guard.refresh().await {
                 Err(error) if error.is_lost() => return Err(error),
+                // The lock is still held, or the store has not answered. The failure is then handled like any other.
                 _ => {}
             }
         }
         let definition = &self.saga.definition;
-        let (index, delays, prefix) = match self.status.next() {
+        let (index, delays, message_prefix) = match self.status.next_attempt() {
             Next::Act(index) => (index, &definition.action_delays, ""),
             Next::Compensate(index) => (index, &definition.compensation_delays, "the compensation of "),
             Next::Nothing => return Ok(()),
         };
         let step = &self.status.steps[index];
         let attempt = step.attempts;
-        let message = format!("attempt {attempt} at {prefix}{} failed: {failure}", step.name);
-        report(Some(self.guard), &format!("{}/{}", definition.name, self.status.id), "step_failed", message);
+        let message = format!("attempt {attempt} at {message_prefix}{} failed: {failure}", step.name);
+        report_event(Some(self.guard), &format!("{}/{}", definition.name, self.status.id), "step_failed", message);
 
+        // The pause stays zero if the step is given up.
         let mut pause = Duration::ZERO;
-        match delays.after(attempt, &self.env) {
+        let delay_if_retries_left = delays.delay_after_attempt(attempt, &self.env);
+        match delay_if_retries_left {
             Some(delay) if !definition.is_fatal(&failure) => {
-                self.status.try_again(index, failure.to_string());
+                self.status.count_failure_for_retry(index, failure.to_string());
                 pause = delay;
             }
             // The retries are used up, or the failure is fatal.
             _ => self.status.give_up(failure.to_string()),
         }
-        self.write().await?;
+        self.write_status().await?;
         self.env.sleep(pause).await;
         Ok(())
     }
@@ -198,10 +224,13 @@ impl<'a, C> Run<'a, C> {
     ///
     /// [`ErrorKind::Lost`] if another run has taken the saga over; those of the journal, after which the status may
     /// have been written.
-    async fn write(&mut self) -> Result<()> {
+    async fn write_status(&mut self) -> Result<()> {
+        // By this count and the id of the run, `version_of_own_write` recognises this write if its reply is lost.
         self.status.writes += 1;
         self.status.updated = self.env.wall();
-        let keep = if self.status.is_settled() { Keep::For(self.saga.definition.keep) } else { Keep::UntilForgotten };
+        // Only the record of a saga that has ended may expire.
+        let keep =
+            if self.status.is_settled() { Keep::For(self.saga.definition.retention) } else { Keep::UntilForgotten };
         let value = self.status.encode();
         let journal = &self.saga.journal;
         // Repeating the write is safe, because at most one attempt finds the expected version.
@@ -218,7 +247,8 @@ impl<'a, C> Run<'a, C> {
         Ok(())
     }
 
-    /// The version of the entry, if it contains the last write of this run. Otherwise the run has lost the saga.
+    /// Examines the entry that was read after a write has conflicted. If the entry contains that very write, this returns its
+    /// version. Otherwise another run has taken the saga over, or the record was deleted, and this fails with `ErrorKind::Lost`.
     fn version_of_own_write(&self, found: Option<Entry>) -> Result<u64> {
         let ours = &self.status;
         let id = &ours.id;
@@ -227,7 +257,10 @@ impl<'a, C> Run<'a, C> {
             return Err(Error::new(ErrorKind::Lost, message));
         };
         let stored = read_status(&entry)?;
-        if stored.run == ours.run && stored.writes == ours.writes {
+        // `run` is the random id of the run that wrote the record, and `writes` counts the writes. Together they identify one
+        // write.
+        let is_our_last_write = stored.run == ours.run && stored.writes == ours.writes;
+        if is_our_last_write {
             return Ok(entry.version);
         }
         let who = if stored.fence > ours.fence { "a later holder of its lock" } else { "another run" };

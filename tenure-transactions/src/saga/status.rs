@@ -30,6 +30,7 @@ const KIND: &str = "saga";
 #[non_exhaustive]
 #[must_use = "the saga may have been compensated, or be stuck: see `state`"]
 pub struct SagaStatus {
+    /// The kind of the record, and the version of its format.
     #[serde(flatten)]
     head: Head,
     /// The name of its definition.
@@ -120,7 +121,8 @@ pub(super) enum Next {
 }
 
 impl SagaStatus {
-    /// A saga whose first action is about to run. The run fills in the lock, the fence, its own id and the times.
+    /// The status of a new saga, whose first action is about to run. The fields `lock`, `fence`, `run`, `since` and `updated` get
+    /// placeholders, which the caller replaces before the first write.
     pub(super) fn new(saga: &str, version: u32, steps: &[&str], id: &str, input: Value) -> Self {
         let pending_step = |name: &str| SagaStep {
             name: name.to_owned(),
@@ -179,16 +181,18 @@ impl SagaStatus {
     ///
     /// [`ErrorKind::Invalid`] if there is no such step, or the output has another type.
     pub fn output<T: DeserializeOwned>(&self, step: &str) -> Result<Option<T>> {
-        let Some(found) = self.steps.iter().find(|other| other.name == step) else {
+        let Some(found) = self.steps.iter().find(|candidate| candidate.name == step) else {
             let names: Vec<_> = self.steps.iter().map(|step| step.name.as_str()).collect();
             return Err(invalid(format!("saga {:?} has no step {step:?}, only {}", self.saga, names.join(", "))));
         };
         let Some(output) = &found.output else { return Ok(None) };
-        let what = || format!("the output of step {step:?} of saga {:?}", self.id);
-        from_json(output, what).map(Some)
+        let describe_value = || format!("the output of step {step:?} of saga {:?}", self.id);
+        from_json(output, describe_value).map(Some)
     }
 
-    pub(super) fn next(&self) -> Next {
+    /// The action or compensation that has to run now. A step is marked as `Begun` or `Undoing` before it runs, so this is the step
+    /// with that mark.
+    pub(super) fn next_attempt(&self) -> Next {
         match self.state {
             SagaState::Running => match self.index_of_step_in(StepState::Begun) {
                 Some(index) => Next::Act(index),
@@ -206,8 +210,8 @@ impl SagaStatus {
         self.steps.iter().position(|step| step.state == state)
     }
 
-    /// The action of a step was carried out. The next one begins with the same write.
-    pub(super) fn action_done(&mut self, index: usize, output: Value) {
+    /// Marks the step as done, and the next step as begun. After the last step, it marks the saga as completed.
+    pub(super) fn finish_action_and_advance(&mut self, index: usize, output: Value) {
         let step = &mut self.steps[index];
         step.state = StepState::Done;
         step.output = Some(output);
@@ -226,8 +230,8 @@ impl SagaStatus {
         step.attempts = 1;
     }
 
-    /// The compensation of a step was carried out. That of the step before it begins with the same write.
-    pub(super) fn compensation_done(&mut self, index: usize) {
+    /// Marks the step as undone, and the step before it as undoing. After the first step, it marks the saga as compensated.
+    pub(super) fn finish_compensation_and_advance(&mut self, index: usize) {
         let step = &mut self.steps[index];
         step.state = StepState::Undone;
         step.error = None;
@@ -245,16 +249,17 @@ impl SagaStatus {
         step.error = None;
     }
 
-    /// An attempt at a step failed, and another one follows.
-    pub(super) fn try_again(&mut self, index: usize, error: String) {
+    /// Stores the error of a failed attempt, and counts the attempt that follows.
+    pub(super) fn count_failure_for_retry(&mut self, index: usize, error: String) {
         let step = &mut self.steps[index];
         step.attempts = step.attempts.saturating_add(1);
         step.error = Some(error);
     }
 
-    /// The active step failed for good.
+    /// Stops retrying the active step. After a failed action, the saga begins to compensate. After a failed compensation, the saga
+    /// is stuck.
     pub(super) fn give_up(&mut self, error: String) {
-        match self.next() {
+        match self.next_attempt() {
             Next::Act(index) => {
                 self.cause = Some(format!("{} failed: {error}", self.steps[index].name));
                 self.state = SagaState::Compensating;
@@ -270,7 +275,7 @@ impl SagaStatus {
     }
 
     /// If the saga is stuck, begins the failed compensation again, with all its retries.
-    pub(super) fn unstick(&mut self) {
+    pub(super) fn restart_stuck_compensation(&mut self) {
         if self.state != SagaState::Stuck {
             return;
         }
@@ -311,6 +316,7 @@ impl fmt::Display for SagaStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { saga, id, state, steps, .. } = self;
         write!(f, "{saga}/{id} is {state}")?;
+        // At most one step is active. A stuck saga has one too: the step whose compensation has failed.
         let active = steps.iter().find(|step| matches!(step.state, StepState::Begun | StepState::Undoing));
         if let Some(step) = active {
             let plural = if step.attempts == 1 { "" } else { "s" };
@@ -319,6 +325,7 @@ impl fmt::Display for SagaStatus {
                 write!(f, ": {error}")?;
             }
         } else if let Some(cause) = &self.cause {
+            // The saga is compensated, and `cause` names the action that has failed.
             write!(f, ", because {cause}")?;
         }
         Ok(())
