@@ -1,8 +1,11 @@
 //! The client of a store: it makes locks, lists them, and reports what happens to them.
+//!
+//! A *hold* is a granted lock until it ends. Its *deadline* is the time at which the client treats it as lost, unless it is renewed.
+//! The functions of `ask` send one operation to the store, with a time limit. `store.inner` is the `Store` that the user gave.
 
 use std::fmt;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use futures_util::{FutureExt, Stream, StreamExt, TryFutureExt, TryStreamExt, stream};
 
@@ -55,6 +58,7 @@ pub async fn open(url: &str) -> Result<Client> {
 #[derive(Clone)]
 #[doc(alias("LockManager", "Redsync", "RedissonClient"))]
 pub struct Client {
+    /// The state that this client shares with its clones and its locks.
     pub(crate) client: Arc<ClientCore>,
     pub(crate) options: Arc<Options>,
     pub(crate) owner: Option<Owner>,
@@ -77,7 +81,7 @@ impl Target<'_> {
     fn includes(self, holder: &Holder) -> bool {
         match self {
             Self::AllHolders => true,
-            // The attempts at one request have different ids, but they are the same holder.
+            // A quorum counts its attempts at one request in the id. Ids that differ only in that count belong to one holder.
             Self::Only(wanted) => wanted.id.without_attempt() == holder.id.without_attempt(),
         }
     }
@@ -91,6 +95,7 @@ impl Client {
 
     /// A client with other options. They are the defaults of its locks.
     pub fn builder(store: Arc<dyn Store>) -> ClientBuilder {
+        // The default `queue_ttl` depends on the kind of store.
         let queue_ttl = crate::store::properties(&*store).waiting.queue_ttl;
         let options = Arc::new(Options { queue_ttl, ..Options::default() });
         ClientBuilder {
@@ -190,12 +195,13 @@ impl Client {
     pub fn list_matching(&self, mut wanted: impl FnMut(&str) -> bool) -> impl Stream<Item = Result<LockInfo>> {
         let store = &self.client.store;
         let op_timeout = self.options.op_timeout;
-        let all_keys = ask::list(store, op_timeout, |store| async move { store.scan().await });
-        let read_in_batches = move |mut keys: Vec<Key>| {
+        // These steps only describe the stream. Nothing is sent before the caller polls it.
+        let fetch_all_keys = ask::list(store, op_timeout, |store| async move { store.scan().await });
+        let read_wanted_in_batches = move |mut keys: Vec<Key>| {
             keys.retain(|key| wanted(key.as_str()));
             stream::iter(keys).chunks(BATCH).then(move |batch| LockInfo::read_batch(store, batch, op_timeout))
         };
-        let batches = all_keys.map_ok(read_in_batches).try_flatten_stream();
+        let batches = fetch_all_keys.map_ok(read_wanted_in_batches).try_flatten_stream();
         // The caller gets the locks of each batch one by one.
         batches.map_ok(stream::iter).try_flatten()
     }
@@ -260,18 +266,22 @@ impl Client {
         let op_timeout = self.options.op_timeout;
         let broken_by = self.describe_process();
         let snapshot = ask::read(store, &key, op_timeout).await?;
-        let read_at = time(snapshot.now);
+        let read_at: SystemTime = time(snapshot.now);
         let mut broken = Vec::new();
         for entry in snapshot.record.holders {
+            // The inbox is the address at which the holder's process receives notifications.
             let inbox = entry.inbox.clone();
             let holder = Holder::from(entry);
             if !target.includes(&holder) {
                 continue;
             }
-            // The holder's renewals may be on their way. A tombstone refuses its id until the hold would have expired.
+            // The holder's renewals may be on their way. So the release leaves a tombstone, which makes the store refuse the holder's
+            // id until the hold would have expired. A hold that has no expiry, or is past it, gets no tombstone.
             let time_left = holder.until.and_then(|until| until.duration_since(read_at).ok());
-            let op = Op::Release(Release { id: holder.id, tombstone: time_left.unwrap_or_default(), fence: 0 });
+            let tombstone = time_left.unwrap_or(Duration::ZERO);
+            let op = Op::Release(Release { tombstone, ..Release::new(holder.id) });
             let reply = ask::release(store, &key, op, op_timeout).await?;
+            // The store answers every release with `NotHeld`, and says which role the request had before.
             let was_holder = reply.outcome == Outcome::NotHeld { was: Role::Holder };
             if was_holder {
                 let kind = NotificationKind::Broken(broken_by.clone());
@@ -295,10 +305,11 @@ impl Client {
     /// Notifies the holder of a broken lock. If that fails, the holder learns of the break at its next renewal.
     async fn notify_holder(&self, key: &Key, notification: Notification) {
         let store = &self.client.store;
-        let notified = ask::read_or_write(store, Purpose::Hint, key, self.options.op_timeout, move |store, key| {
-            Box::pin(store.notify(key, notification.clone()).map(Ok))
-        });
-        let _ = notified.await;
+        let send_notification =
+            ask::read_or_write(store, Purpose::Hint, key, self.options.op_timeout, move |store, key| {
+                Box::pin(store.notify(key, notification.clone()).map(Ok))
+            });
+        let _ = send_notification.await;
     }
 
     /// Resumes the lease of a ticket, without extending it.
@@ -375,22 +386,26 @@ impl Client {
     pub fn health(&self) -> Vec<NodeHealth> {
         let store = &self.client.store;
         // A forked child must not lock the client's mutexes: a thread of the parent may have held one at the fork.
-        if store.process.is_inherited() {
+        let is_forked_child = store.process.is_inherited();
+        if is_forked_child {
             return Vec::new();
         }
         let (hold_count, soonest_deadline) = self.client.holds.census();
         let now = store.env.now();
         let time_to_deadline = soonest_deadline.map(|deadline| deadline - now);
         let mut nodes = store.inner.nodes();
+        // The store counts the holds at each node, but only the client knows their deadlines. So each node that has a hold reports
+        // the soonest deadline of the whole client.
         for node in &mut nodes {
-            // A hold has the same deadline at all of its nodes.
             if node.holds > 0 {
                 node.soonest_deadline = time_to_deadline;
             }
         }
         // A store that lists no nodes counts as one node.
         if nodes.is_empty() {
-            nodes.push(store.health.health(store.kind.to_owned(), hold_count, time_to_deadline));
+            let node_name = store.kind.to_owned();
+            let only_node = store.health.health(node_name, hold_count, time_to_deadline);
+            nodes.push(only_node);
         }
         nodes
     }
@@ -435,7 +450,8 @@ pub struct ClientBuilder {
     pub(crate) env: Env,
     pub(crate) on_event: Option<Callback>,
     export: Export,
-    /// Several clients share this one in tests. With `None`, each client has its own.
+    /// Tells the client's jobs when their state in the store has changed. The clients of a test share one watch. With `None`, each
+    /// client has its own.
     pub(crate) note_watch: Option<Arc<NoteWatch>>,
 }
 
@@ -521,6 +537,7 @@ impl ClientBuilder {
         options.validate()?;
         let telemetry = Arc::new(Telemetry::new(on_event, export)?);
         let mut client_store = ClientStore::new(store, env, telemetry);
+        // Only the builders of `tenure::testing` bring a watch, which all their clients share.
         if let Some(note_watch) = note_watch {
             client_store.note_watch = note_watch;
         }

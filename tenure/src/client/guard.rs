@@ -1,4 +1,7 @@
 //! The guards of one lock and of several.
+//!
+//! A *hold* is a granted lock until it ends. It is *certain* until its deadline, which is shortly before the store lets it expire.
+//! A guard is *unlocked* if it has no lock at all: the store failed, and the user's fallback handler decided to go on without one.
 
 use std::fmt;
 use std::future::{Future, poll_fn};
@@ -55,6 +58,7 @@ use tenure_fence::Fence;
 #[must_use = "the lock is released when the guard is dropped"]
 #[doc(alias("LockGuard", "MutexGuard", "SemaphorePermit"))]
 pub struct Guard {
+    /// The hold and its client. Dropping it releases the lock.
     pub(crate) held: HeldLock,
     /// The guard holds a substitute for the lock that was asked for: another lock, which a fallback handler named.
     holds_substitute: bool,
@@ -143,7 +147,8 @@ impl Guard {
     #[doc(alias("validity_time", "remain_time_to_live"))]
     pub fn remaining(&self) -> Duration {
         // After a fork, the hold belongs to the parent.
-        if self.store().process.is_inherited() {
+        let is_forked_child = self.store().process.is_inherited();
+        if is_forked_child {
             return Duration::ZERO;
         }
         let left = self.held.hold.remaining(self.store().env.now());
@@ -194,11 +199,12 @@ impl Guard {
     ///
     /// Dropping the future drops the work.
     pub async fn protect<T>(&self, work: impl Future<Output = T>) -> Result<T> {
-        let work = while_held(|| self.is_held(), self.span_for_work().around(work));
+        let work_while_held = while_held(|| self.is_held(), self.span_for_work().around(work));
         tokio::select! {
             biased;
             loss = self.lost() => Err(self.held.lost_error(loss)),
-            output = work => output.ok_or_else(|| self.lost_error()),
+            // The output is `None` if the hold was over before `lost` reported it.
+            output = work_while_held => output.ok_or_else(|| self.lost_error()),
         }
     }
 
@@ -215,13 +221,14 @@ impl Guard {
     #[doc(alias("extend", "renew", "keep_alive"))]
     pub async fn refresh(&self) -> Result<()> {
         self.check()?;
+        // A guard without a lock has nothing to renew.
         if self.held.is_unlocked() {
             return Ok(());
         }
-        let answered = renewing::refresh(&self.held.client.holds, &self.held.hold.shared).await;
-        // A loss is reported before any other error of the renewal.
+        let renewed = renewing::refresh(&self.held.client.holds, &self.held.hold.shared).await;
+        // The hold may have been lost meanwhile. The caller then gets that error, whatever the result of the renewal is.
         self.check()?;
-        answered
+        renewed
     }
 
     /// Makes sure, inside your own transaction on Postgres, that nobody else gets the lock before the transaction has ended. So it
@@ -260,6 +267,7 @@ impl Guard {
     /// The transaction may have been verified.
     #[cfg(feature = "postgres")]
     pub async fn verify(&self, transaction: &mut impl crate::store::PostgresTransaction) -> Result<()> {
+        // A substitute is a lock that the fallback handler named. It is not the lock that the caller wants to verify.
         let can_verify = !self.holds_substitute && self.store().properties.verifies_transactions;
         if !can_verify {
             let message = format!(
@@ -268,15 +276,15 @@ impl Guard {
             );
             return Err(Error::new(ErrorKind::Unsupported, message));
         }
-        // Only the store can make the next holder wait for the transaction. So the hold must not pass directly to the next task of
-        // this process, and `begin_commit` prevents that.
+        // A released hold can go directly to the next task of this process, without the store. But only the store can make that
+        // task wait for the transaction. So `begin_commit` forbids this shortcut for the hold. It returns false if the hold is over.
         let is_held = self.held.client.holds.begin_commit(&self.held.hold);
         if !is_held {
             return Err(self.lost_error());
         }
         let verified = crate::store::verify_transaction(transaction, self.key(), self.id()).await;
         if verified.as_ref().is_err_and(Error::is_lost) {
-            // After a loss, the process does not wait for its releases when it exits.
+            // An exiting process normally waits a moment for its releases. After a loss it must not, because its work would go on.
             self.held.hold.shared.exit_limit.note_loss();
         }
         verified
@@ -401,6 +409,7 @@ impl Guards {
         tokio::select! {
             biased;
             loss = self.lost() => Err(lost_error(loss)),
+            // The output is `None` if a hold was over before `lost` reported it.
             output = while_held(|| self.are_held(), work) => output.ok_or_else(|| lost_error(Loss::Expired)),
         }
     }

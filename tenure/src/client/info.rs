@@ -1,4 +1,7 @@
 //! The state of a lock as anybody can read it: its holders, its waiters, and their metadata.
+//!
+//! A *record* is the state of one lock in the store, and has an *entry* for each holder and waiter. A *snapshot* is a record as it
+//! was read, with the store's time. The functions of `ask` send one operation to the store, with a time limit.
 
 use std::sync::Arc;
 use std::sync::LazyLock;
@@ -40,36 +43,39 @@ pub struct LockInfo {
 }
 
 impl LockInfo {
-    /// Reads the state of one lock from the store, which may take as long as `limit`.
-    pub(crate) async fn read(store: &Arc<ClientStore>, key: &Key, limit: Duration) -> Result<Self> {
-        let snapshot = ask::read(store, key, limit).await?;
+    /// Reads the state of one lock from the store.
+    pub(crate) async fn read(store: &Arc<ClientStore>, key: &Key, op_timeout: Duration) -> Result<Self> {
+        let snapshot = ask::read(store, key, op_timeout).await?;
         Ok(Self::new(key, snapshot, store.inner.capabilities().stale_reads))
     }
 
-    /// Reads a part of a list, and leaves out free locks. The outer error is that of the whole batch, and an inner one that of one lock.
+    /// Reads the locks with these keys, and leaves out those that nobody holds or waits for.
+    ///
+    /// The outer `Result` fails if the whole batch could not be read. An inner one fails if a single lock could not be read.
     pub(crate) async fn read_batch(
         store: &Arc<ClientStore>,
         keys: Vec<Key>,
-        limit: Duration,
+        op_timeout: Duration,
     ) -> Result<Vec<Result<Self>>> {
         let keys = Arc::<[Key]>::from(keys);
-        // `ask::list` may call the closure twice, and each of its futures has to own the keys.
+        // `ask::list` calls `read_many` a second time if the store hangs up. So each call needs its own handle of the keys.
         let shared_keys = keys.clone();
         let read_many = move |store: Arc<dyn Store>| {
             let keys = shared_keys.clone();
             async move { Ok(store.read_many(&keys).await) }
         };
-        let snapshots = ask::list(store, limit, read_many).await?;
-        let stale = store.inner.capabilities().stale_reads;
+        let snapshots = ask::list(store, op_timeout, read_many).await?;
+        let may_be_stale = store.inner.capabilities().stale_reads;
         let mut infos = Vec::new();
         for (key, snapshot) in keys.iter().zip(snapshots) {
             match snapshot {
                 Ok(snapshot) => {
                     let is_free = snapshot.record.holders.is_empty() && snapshot.record.queue.is_empty();
                     if !is_free {
-                        infos.push(Ok(Self::new(key, snapshot, stale)));
+                        infos.push(Ok(Self::new(key, snapshot, may_be_stale)));
                     }
                 }
+                // The key has a value of another program, or a damaged record. The list shows such a lock, and does not fail.
                 Err(error) if matches!(error.kind(), ErrorKind::Foreign | ErrorKind::Corrupt) => {
                     infos.push(Ok(Self::unreadable(key, &error)));
                 }
@@ -82,6 +88,7 @@ impl LockInfo {
     /// `stale` says that the snapshot may come from a replica.
     pub(crate) fn new(key: &Key, snapshot: Snapshot, stale: bool) -> Self {
         let Snapshot { record, now } = snapshot;
+        // Mutexes and reader-writer locks have the limit `Permits::ALL`. Any other limit is that of a semaphore.
         let is_semaphore_in_use = !record.is_empty() && record.limit != Permits::ALL;
         let limit = is_semaphore_in_use.then_some(record.limit);
         Self {
@@ -162,7 +169,7 @@ impl From<Entry> for Holder {
             id: entry.id,
             owner: entry.owner.map(|owner| owner.as_str().to_owned()),
             permits: entry.permits,
-            // An entry has 0 if it has no beginning or no fence, and `Micros::MAX` if it never expires.
+            // In an entry, a `since` or `fence` of 0 means that it has none. An `until` of `Micros::MAX` means that it never expires.
             since: (entry.since > 0).then(|| time(entry.since)),
             until: (entry.until < Micros::MAX).then(|| time(entry.until)),
             fence: (entry.fence > 0).then_some(Fence::new(entry.fence)),
@@ -193,7 +200,7 @@ impl Meta {
     }
 
     /// The metadata of this process, encoded.
-    pub(crate) fn bytes(purpose: Option<&String>) -> Bytes {
+    pub(crate) fn encode_for_this_process(purpose: Option<&String>) -> Bytes {
         // Most locks have no purpose, so they share one text.
         static WITHOUT_PURPOSE: LazyLock<Bytes> = LazyLock::new(|| Meta::here(None).encoded());
         match purpose {

@@ -6,6 +6,12 @@
 //!                        │ refresh, release                                                              │
 //!                        └─ into_guard: from now on it is renewed, and released on drop ─────────────────┘
 //! ```
+//!
+//! * A *hold* is a granted lock until it ends. Its *deadline* is shortly before the store lets it expire.
+//! * The *term* of a lease is the time for which it lasts, and its *ticket* is the secret with which another process resumes it.
+//! * A release can leave a *tombstone*: the store then refuses the request's id for a while, in case a late copy of it arrives.
+//! * An exiting process waits a moment for its releases, while its other threads go on working. An `ExitLimit` ends that wait at
+//!   the deadline of a lease. `note_loss` forbids the wait altogether, and `lift` removes the limit.
 
 use std::fmt;
 use std::sync::Arc;
@@ -55,7 +61,9 @@ pub struct Lease {
     client: Arc<ClientCore>,
     op_timeout: Duration,
     ticket: Ticket,
+    /// When this process got or resumed the lease.
     since: Moment,
+    /// The lease counts as held until this time.
     deadline: Moment,
     /// The store's clock at its last reply, for a guard that is made of the lease.
     store_clock: Option<ClockReading>,
@@ -74,26 +82,28 @@ impl Lease {
             return Err(Error::new(ErrorKind::Invalid, message));
         }
         let now = client.store.env.now();
-        // This process has not worked under the lease yet, so it has lost nothing if the ticket is too old. Therefore the lease
-        // begins with an empty `ExitLimit`, which notes no loss.
+        // Until the store confirms the lease, its deadline is now, and its `ExitLimit` is the default one, which does nothing.
+        // This process has not worked under the lease yet, so an expired ticket must not count as a loss at the exit.
         let exit_limit = ExitLimit::default();
         let mut lease = Self { client, op_timeout, ticket, since: now, deadline: now, store_clock: None, exit_limit };
-        // A renewal never shortens a hold, so the shortest one only reads its state.
+        // A renewal never shortens a hold. So the shortest possible one extends nothing, and only fetches the true deadline.
         lease.renew(Duration::from_micros(1)).await?;
         lease.exit_limit = ExitLimit::new(&lease.client.store.env, lease.deadline);
+        // A process that has begun to exit gets no further lock.
         unless_exiting(lease).await
     }
 
     /// Turns a granted lock into a lease. It fails if the term is over by then.
     ///
     /// After an error, and if the future is dropped, dropping `held` releases the lock.
-    pub(crate) async fn new(held: HeldLock, request: &Request) -> Result<Self> {
+    pub(crate) async fn from_held_lock(held: HeldLock, request: &Request) -> Result<Self> {
         let client = held.client.clone();
         let store = &client.store;
         let terms = &request.terms;
         let key = &terms.key;
-        // `hand_over` tells the store that the hold becomes a lease. A quorum then waits until all its nodes have the hold. The
-        // lease must not end during that wait, so the wait gets only a quarter of the remaining time.
+        // The future of `hand_over` tells the store that the hold becomes a lease. A quorum of several nodes then waits until all
+        // of them have the hold. The lease must not end during that wait, so the wait gets only a quarter of the remaining time.
+        // The lease is valid also if the wait is cut short.
         let longest_wait = held.hold.remaining(store.env.now()) / 4;
         let hand_over = store.inner.hand_over(key, held.hold.shared.id);
         if longest_wait < Duration::from_millis(1) {
@@ -106,8 +116,10 @@ impl Lease {
             let message = format!("the lease on {key:?} ended while this process was paused. Ask for it again");
             return Err(Error::new(ErrorKind::NoReply, message));
         }
+        // A process that has begun to exit gets no further lock.
         let held = unless_exiting(held).await?;
         let exit_limit = ExitLimit::new(&store.env, held.hold.shared.deadline());
+        // From here on, nothing renews the lock in the background or releases it on drop.
         let hold = held.into_hold();
         let deadline = hold.shared.deadline();
         let store_clock = hold.shared.store_clock();
@@ -117,12 +129,13 @@ impl Lease {
             store: store.kind.to_owned(),
             key: key.clone(),
             id: hold.shared.id,
+            // The request for a lease always has an owner, so the placeholder is never used.
             owner: request.owner.clone().unwrap_or_else(|| Owner::new("nobody")),
             fence: hold.fence,
             permits: terms.permits,
             term: terms.ttl,
             expires: wall_now + time_left.as_micros() as Micros,
-            // If a request got no reply, it may still reach the store. Then the release has to leave a tombstone.
+            // `ambiguous` says that a request got no reply, and may still reach the store. Then the release has to leave a tombstone.
             tombstone: hold.shared.ambiguous,
         };
         Ok(Self { client, op_timeout: terms.op_timeout, ticket, since: hold.since, deadline, store_clock, exit_limit })
@@ -196,17 +209,19 @@ impl Lease {
     pub async fn release(&mut self) -> Result<()> {
         let Ticket { key, id, term, tombstone: needs_tombstone, .. } = self.ticket.clone();
         let tombstone = if needs_tombstone { term } else { Duration::ZERO };
-        let op = Op::Release(Release { id, tombstone, fence: 0 });
-        // The client remembers this release until the store answers it. Meanwhile it refuses to renew the lease.
+        let op = Op::Release(Release { tombstone, ..Release::new(id) });
+        // The client lists this release as unanswered until the reply comes, and refuses to renew the lease meanwhile. `add` returns
+        // whether an earlier release of this lease is still in that list.
         let has_earlier_release = self.client.unanswered.add(id, self.client.store.env.now());
         // The store may carry out the release at any time from now on, so the lease no longer counts as held.
         let deadline_before = self.deadline;
-        self.deadline = self.client.store.env.now();
+        let sent = self.client.store.env.now();
+        self.count_as_over_from(sent);
         let reply = match ask::release(&self.client.store, &key, op, self.op_timeout).await {
             Ok(reply) => reply,
-            // This release or the earlier one may still reach the store.
+            // This release or the earlier one got no reply, and may still reach the store. So the lease stays over.
             Err(error) if has_earlier_release || error.is_ambiguous() => return Err(error),
-            // The store has certainly released nothing, so the lease is as before.
+            // The store has certainly released nothing, so the lease counts as held again.
             Err(error) => {
                 self.client.unanswered.remove(id);
                 self.deadline = deadline_before;
@@ -214,20 +229,22 @@ impl Lease {
             }
         };
         self.client.unanswered.remove(id);
+        // The store answers every release with `NotHeld`, and says which role the request had before.
         let was_holder = reply.outcome == Outcome::NotHeld { was: Role::Holder };
         // If the store did not have the lease, it may have carried out the earlier release, which got no reply. That is no loss.
         let was_ours = was_holder || has_earlier_release;
+        // The lease has ended, so its deadline no longer limits the wait of an exiting process.
         self.exit_limit.lift();
         let store = &self.client.store;
         let event = EventKind::Released { held: store.env.now() - self.since, was_ours };
         store.telemetry.report(&key, self.ticket.permits, &Trace::default(), event);
-        if was_ours { Ok(()) } else { Err(self.note_loss()) }
+        if was_ours { Ok(()) } else { Err(self.note_loss_and_make_error()) }
     }
 
     /// Turns the lease into a guard, which renews the lock in the background and releases it on drop.
     pub fn into_guard(self) -> Guard {
         let Self { client, op_timeout, ticket, deadline, store_clock, exit_limit, .. } = self;
-        let Ticket { key, id, owner, fence, permits, term, tombstone, .. } = ticket;
+        let Ticket { key, id, owner, fence, permits, term, tombstone: request_may_still_arrive, .. } = ticket;
         let terms = Terms {
             key,
             permits,
@@ -238,28 +255,34 @@ impl Lease {
             keep_for: Duration::ZERO,
         };
         let now = client.store.env.now();
-        let granted = Granted { id, fence, now, deadline, ambiguous: tombstone, store_clock, is_wanted: false };
+        // The client treats the lease like a new grant from the store, for which it knows of no other waiter (`is_wanted`).
+        let granted =
+            Granted { id, fence, now, deadline, ambiguous: request_may_still_arrive, store_clock, is_wanted: false };
+        // This starts the renewals in the background.
         let hold = client.holds.begin(Arc::new(terms), granted);
-        // From here on the hold limits the exit of the process, so the lease need not.
+        // The new hold has an `ExitLimit` of its own, so that of the lease is no longer needed.
         exit_limit.lift();
+        // The guard did not wait in this process's queue of tasks, so it has no entry there.
         let task_in_local_queue = None;
         Guard::new(HeldLock::new(client, Some(owner), hold, task_in_local_queue))
     }
 
-    /// Makes the lease last for at least `ttl`, and takes its deadline from the reply.
+    /// Makes the lease last for at least `ttl`, and takes its deadline from the reply. The lease counts as over instead if the store
+    /// no longer has it, or if a release of it got no reply.
     async fn renew(&mut self, ttl: Duration) -> Result<()> {
         let Ticket { key, id, fence, .. } = self.ticket.clone();
         let sent = self.client.store.env.now();
-        if self.client.unanswered.contains(id) {
-            self.deadline = sent;
+        let has_unanswered_release = self.client.unanswered.contains(id);
+        if has_unanswered_release {
+            self.count_as_over_from(sent);
             let why = "its release got no reply, and may still reach the store. Release it again, and take a new lease";
             return Err(Error::new(ErrorKind::Lost, format!("the lease on the lock {key:?} is over: {why}")));
         }
         let op = Op::Renew(Renew { id, ttl, fence: fence.get() });
         let reply = ask::apply(&self.client.store, Purpose::Lease, &key, op, self.op_timeout).await?.value;
         let Outcome::Held { fence: stored_fence, until, .. } = reply.outcome else {
-            self.deadline = sent;
-            return Err(self.note_loss());
+            self.count_as_over_from(sent);
+            return Err(self.note_loss_and_make_error());
         };
         if stored_fence != fence.get() {
             let message =
@@ -267,6 +290,8 @@ impl Lease {
             return Err(Error::new(ErrorKind::Invalid, message));
         }
         let env = &self.client.store.env;
+        // `until` and `reply.now` are on the store's clock. Our deadline counts their difference from when the renewal was sent, and
+        // subtracts a margin for clock drift.
         let time_left = Duration::from_micros(until.saturating_sub(reply.now));
         self.deadline = certain_until(sent, time_left);
         self.exit_limit.move_to(self.deadline);
@@ -275,8 +300,13 @@ impl Lease {
         Ok(())
     }
 
-    /// Notes that the store no longer has the lease, and returns the error.
-    fn note_loss(&self) -> Error {
+    /// Makes `is_held` false from `moment` on. This sends nothing to the store.
+    fn count_as_over_from(&mut self, moment: Moment) {
+        self.deadline = moment;
+    }
+
+    /// Notes that the store no longer has the lease, so that the process does not wait when it exits. Returns the error for that loss.
+    fn note_loss_and_make_error(&self) -> Error {
         self.exit_limit.note_loss();
         let message = format!(
             "the store has no such lease on the lock {:?}: it has expired, was released, or is in another store",

@@ -1,4 +1,11 @@
 //! A lock, and the builder that sets its options.
+//!
+//! * A *hold* is a granted lock until it ends. Its options are its `Terms`.
+//! * A *lease* is a hold that is not renewed in the background, and outlives its process. Its *term* is the time for which it lasts.
+//! * An *owner* is a name under which requests do not exclude each other.
+//! * The *local queue* has the tasks of this process that wait for one lock. A hold is *passed on* when it goes to the next of them
+//!   without a release in the store. It is *kept* when the client still has it after the last task has released it (`keep_for`).
+//! * The *fallback handler* is the user's function that decides how to go on when the store fails an acquisition.
 
 pub(crate) mod fallback;
 pub(crate) mod options;
@@ -130,6 +137,7 @@ impl Lock {
             Ok(held) => return Ok(Guard::new(held)),
             Err(error) => error,
         };
+        // The wait has failed. `fall_back` asks the handler, or returns the same error if there is none or the store is not to blame.
         let time_left = if timeout.is_some() { Some(give_up_at - self.client.store.env.now()) } else { None };
         match fall_back(self, &error, time_left).await? {
             Some(guard) => Ok(guard),
@@ -168,16 +176,18 @@ impl Lock {
     ///
     /// As [`lock`](Self::lock).
     pub fn lease(&self, term: Duration) -> Wait<Lease> {
+        // This method returns no `Result`, so the caller gets the error for an invalid term when it awaits the wait.
         let lock_or_error = self.for_lease(term);
         Wait::new(async move |timeout| {
             let lock = lock_or_error?;
             let give_up_at = lock.give_up_at(timeout);
-            // `Lease::new` fails if the term is already over, as after a pause of this process. Then the wait begins again.
             loop {
                 let held = lock.wait(give_up_at).await?;
-                let lease = Lease::new(held, &lock.request).await;
-                if lease.is_ok() || lock.client.store.env.now() >= give_up_at {
-                    return lease;
+                // This fails if the term is already over, as after a pause of this process. The loop then waits for the lock again,
+                // unless the timeout has passed.
+                let lease_or_error = Lease::from_held_lock(held, &lock.request).await;
+                if lease_or_error.is_ok() || lock.client.store.env.now() >= give_up_at {
+                    return lease_or_error;
                 }
             }
         })
@@ -195,11 +205,12 @@ impl Lock {
     pub async fn try_lease(&self, term: Duration) -> Result<Option<Lease>> {
         let lock = self.for_lease(term)?;
         let Some(held) = lock.try_once().await? else { return Ok(None) };
-        Lease::new(held, &lock.request).await.map(Some)
+        Lease::from_held_lock(held, &lock.request).await.map(Some)
     }
 
-    /// The same lock, held for a term without renewals. It always has an owner, because a ticket needs the owner's name.
+    /// A copy of this lock with the options of a lease: its hold lasts for `term`, and is not renewed, kept or passed on.
     fn for_lease(&self, term: Duration) -> Result<Self> {
+        // The term becomes the ttl, so it has to be in the range of valid ttls.
         within("term", term, TTL)?;
         let terms = Terms {
             ttl: term,
@@ -208,6 +219,7 @@ impl Lock {
             keep_for: Duration::ZERO,
             ..Terms::clone(&self.request.terms)
         };
+        // A lease always has an owner, because the ticket with which another process resumes it needs the owner's name.
         let owner = self.request.owner.clone().unwrap_or_else(|| random_owner(&self.client));
         let request =
             Request { terms: Arc::new(terms), owner: Some(owner), may_pass_on: false, ..Request::clone(&self.request) };
@@ -227,17 +239,21 @@ impl Lock {
     ///
     /// It only reads.
     pub async fn is_locked(&self) -> Result<bool> {
+        // This fails in a forked child, which must not use its parent's client.
         self.client.store.process.check()?;
         let now = self.client.store.env.now();
-        if self.client.sharing.is_held(&self.request, now) {
+        let is_held_by_our_owner = self.client.sharing.is_held(&self.request, now);
+        if is_held_by_our_owner {
             return Ok(true);
         }
+        // The local queue knows the answer if this process has the exclusive lock: a task holds it, or the client only keeps it.
         if let Some(is_held) = self.client.queue.is_held(self.request.key(), now) {
             return Ok(is_held);
         }
-        // A release of this client may be on its way to the store. Wait for it, or the read could still show that hold.
-        if let Some(releases) = self.client.holds.first_attempts.answered(self.request.key()) {
-            self.client.store.env.timeout(self.request.terms.op_timeout, releases).await;
+        // This client may be releasing the lock in the background, and a read could still show that hold. So wait until the store
+        // has answered the first attempt of each such release. If that takes too long, read all the same.
+        if let Some(releases_answered) = self.client.holds.first_attempts.answered(self.request.key()) {
+            self.client.store.env.timeout(self.request.terms.op_timeout, releases_answered).await;
         }
         Ok(self.info().await?.is_locked())
     }
@@ -349,16 +365,19 @@ impl LockBuilder {
         let permits = valid_permits(&key, permits, limit)?;
         let owner = match owner {
             Some(owner) => Some(valid_owner(owner)?),
-            // The `Lock` and its clones are the owner.
+            // Only an owner can acquire a lock again. So a reentrant lock gets one, which the `Lock` and its clones share.
             None if options.reentrant.is_some() => Some(random_owner(&client)),
             None => None,
         };
-        // A hold may pass directly to the next task of this process only if the options and the store allow it.
+        // A hold is passed on only in a store that queues its waiters and has rising fences. And only an exclusive lock is passed
+        // on, whose tasks wait in the local queue and have neither an owner nor their own delays between retries.
         let capabilities = client.store.inner.capabilities();
         let store_allows_passing_on = capabilities.queue && capabilities.fence;
-        let is_plain_mutex = permits == Permits::EXCLUSIVE && owner.is_none() && options.retries.is_none();
-        let may_pass_on = is_plain_mutex && options.local_queue && store_allows_passing_on;
-        // `keep_for` shortens the first ttl of a hold. A hold that is never kept, or never renewed, needs its whole ttl at once.
+        let is_exclusive = permits == Permits::EXCLUSIVE;
+        let options_allow_passing_on = options.local_queue && owner.is_none() && options.retries.is_none();
+        let may_pass_on = is_exclusive && options_allow_passing_on && store_allows_passing_on;
+        // The client keeps a hold in order to pass it on later. Such a hold has the short `keep_for` as its first ttl, and gets the
+        // whole ttl with its first renewal. So `keep_for` only applies to a hold that can be passed on and is renewed.
         let may_keep = may_pass_on && options.renewal != Renewal::Off;
         let terms = Terms {
             key,
@@ -371,8 +390,8 @@ impl LockBuilder {
         };
         let meta = match &options.meta {
             Some(Ok(meta)) => meta.clone(),
-            // `validate` has already refused metadata that could not be encoded.
-            Some(Err(_)) | None => Meta::bytes(options.purpose.as_ref()),
+            // Without metadata of the user, the request names this process. `validate` has already refused an `Err`.
+            Some(Err(_)) | None => Meta::encode_for_this_process(options.purpose.as_ref()),
         };
         let request = Request {
             terms: Arc::new(terms),
@@ -384,6 +403,7 @@ impl LockBuilder {
             retries: options.retries.clone(),
             local_queue: options.local_queue,
             may_pass_on,
+            // If this process sets `keep_for`, others probably do too. Then a lock that looks busy may only be kept.
             may_be_kept: !options.keep_for.is_zero(),
         };
         Ok(Lock { client, request: Arc::new(request), fallback: options.fallback.clone() })

@@ -2,6 +2,8 @@
 //!
 //! A caller that waits takes the locks in the order of their names. So two clients that want some of the same locks never wait for
 //! each other.
+//!
+//! A *hold* is a granted lock until it ends. Dropping its guard releases it in the background.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -46,10 +48,11 @@ impl Client {
     ///
     /// When the future is dropped, the client undoes in the background what the store may have done.
     pub async fn try_lock_all(&self, locks: &[Lock]) -> Result<Option<Guards>> {
-        check_list(&self.client, locks)?;
+        check_names_and_client(&self.client, locks)?;
         let env = &self.client.store.env;
-        let op_timeout = locks.iter().map(|lock| lock.request.terms.op_timeout).max().unwrap_or_default();
-        let return_by = env.now() + op_timeout;
+        // The whole call, with any releases at its end, gets the time that the slowest lock allows for one reply.
+        let longest_op_timeout = locks.iter().map(|lock| lock.request.terms.op_timeout).max().unwrap_or_default();
+        let return_by = env.now() + longest_op_timeout;
         let mut granted = Vec::new();
         let mut errors = Vec::new();
         for tried in join_all(locks.iter().map(Lock::try_lock)).await {
@@ -61,11 +64,12 @@ impl Client {
             }
         }
         let guards = Guards(granted);
-        // One hold may have expired while the store took long to grant another.
-        if guards.len() == locks.len() && guards.are_held() {
+        let are_all_granted = guards.len() == locks.len();
+        // A grant is not enough: one hold may have expired while the store took long to grant another.
+        if are_all_granted && guards.are_held() {
             return Ok(Some(guards));
         }
-        // A release that takes longer goes on in the background.
+        // A lock is missing, so release the others. A release that is not done by `return_by` goes on in the background.
         env.timeout(return_by - env.now(), guards.release()).await;
         match errors.into_iter().next() {
             Some(first_error) => Err(first_error),
@@ -73,7 +77,8 @@ impl Client {
         }
     }
 
-    /// Waits until all of the locks are held. [`Wait::timeout`] limits the wait. [`lock_names`](Self::lock_names) takes plain names.
+    /// Waits until all of the locks are held. [`Wait::timeout`] limits the wait. [`lock_names`](Self::lock_names) takes names
+    /// instead of locks.
     ///
     /// It takes one after the other. If all are probably free, [`try_lock_all`](Self::try_lock_all) is faster.
     ///
@@ -128,7 +133,7 @@ struct Acquired {
 
 /// Acquires the locks in the order of their names, and returns their guards in the order of `locks`.
 pub(crate) async fn lock_all(client: &Arc<ClientCore>, locks: &[Lock], timeout: Option<Duration>) -> Result<Guards> {
-    check_list(client, locks)?;
+    check_names_and_client(client, locks)?;
     let env = &client.store.env;
     let give_up_at = timeout.map(|timeout| env.now() + timeout);
     let time_left = || give_up_at.map(|give_up_at| give_up_at - env.now());
@@ -140,14 +145,16 @@ pub(crate) async fn lock_all(client: &Arc<ClientCore>, locks: &[Lock], timeout: 
         let next = &wanted[acquired.len()];
         let guard = next.lock.acquire(time_left()).await?;
         acquired.push(Acquired { position: next.position, guard });
-        // An earlier hold may have been lost during that wait. Try to take its lock again, but do not wait for it while holding later
-        // locks: two clients that take their locks in different orders could wait for each other for ever.
-        while let Some(lost) = acquired.iter().position(|acquired| !acquired.guard.is_held()) {
-            let limit = time_left().unwrap_or(Duration::MAX);
-            match env.timeout(limit, wanted[lost].lock.try_once()).await {
-                Some(Ok(Some(held))) => acquired[lost].guard = Guard::new(held),
-                // The lock is busy, the store failed, or the time is over. Release the later locks, and go on with the lost one.
-                Some(Ok(None) | Err(_)) | None => acquired.truncate(lost),
+        // An earlier hold may have been lost during that wait. Try once to take its lock again. To wait for it while holding later
+        // locks would break the order of the names, and two clients could then wait for each other for ever.
+        while let Some(lost_index) = acquired.iter().position(|acquired| !acquired.guard.is_held()) {
+            let time_limit = time_left().unwrap_or(Duration::MAX);
+            match env.timeout(time_limit, wanted[lost_index].lock.try_once()).await {
+                // The lock was free.
+                Some(Ok(Some(held))) => acquired[lost_index].guard = Guard::new(held),
+                // The lock is busy, the store failed, or the time is over. Drop the lost guard and all later ones, which releases
+                // their locks. The outer loop then waits for the lost lock.
+                Some(Ok(None) | Err(_)) | None => acquired.truncate(lost_index),
             }
         }
     }
@@ -158,7 +165,7 @@ pub(crate) async fn lock_all(client: &Arc<ClientCore>, locks: &[Lock], timeout: 
 /// # Errors
 ///
 /// [`ErrorKind::Invalid`] if a name is there twice, or a lock is another client's.
-fn check_list(client: &Arc<ClientCore>, locks: &[Lock]) -> Result<()> {
+fn check_names_and_client(client: &Arc<ClientCore>, locks: &[Lock]) -> Result<()> {
     let mut names = BTreeSet::new();
     for lock in locks {
         let is_new_name = names.insert(lock.name());

@@ -1,7 +1,7 @@
 //! Work under a lock in one call: `run`, and its forms that do not wait or are not async.
 //!
-//! The work gets an `Arc<Guard>`. With a reference, the compiler would refuse `|guard| async move { … }` and `|_| pay()`. That guard
-//! is only a view of the hold, so a clone of it cannot keep the lock from being released.
+//! The work gets a *view*: a second guard of the same lock, which neither keeps nor releases it. So the work cannot delay the release.
+//! The view is in an `Arc`, because with a reference the compiler would refuse `|guard| async move { … }` and `|_| pay()`.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
@@ -228,12 +228,13 @@ impl Wait<Guards> {
     {
         let guards = self.await?;
         let views = Arc::new(Guards(guards.iter().map(Guard::view).collect()));
-        // The function `run` below says why the work is in a box, and why its panic is caught.
+        // The box keeps a large future from being copied into each future around it, which could overflow the stack.
         let work = async { Box::pin(work(views)).await };
-        let ended = AssertUnwindSafe(guards.protect(work)).catch_unwind().await;
-        let releases = join_all(guards.into_vec().into_iter().map(release)).await;
+        // A panic of the work is caught, so that the locks are released before `result_of_run` lets the panic go on.
+        let work_result = AssertUnwindSafe(guards.protect(work)).catch_unwind().await;
+        let releases = join_all(guards.into_vec().into_iter().map(release_after_work)).await;
         let released: Result<()> = releases.into_iter().collect();
-        result_of_run(ended, released)
+        result_of_run(work_result, released)
     }
 }
 
@@ -245,49 +246,55 @@ where
 {
     let work = async {
         let view = Arc::new(guard.view());
-        // Without the box, each wrapper would have a copy of the work's future, and a large one would overflow the stack.
+        // The box keeps a large future from being copied into each future around it, which could overflow the stack.
         Box::pin(work(view)).await
     };
-    // A panic may end the process before a release in the background is sent. So the panic waits for the release.
-    let ended = AssertUnwindSafe(guard.protect(work)).catch_unwind().await;
-    let released = release(guard).await;
-    result_of_run(ended, released)
+    // A panic of the work could end the process before a release in the background is sent. So the panic is caught here, and
+    // `result_of_run` lets it go on after the release.
+    let work_result = AssertUnwindSafe(guard.protect(work)).catch_unwind().await;
+    let released = release_after_work(guard).await;
+    result_of_run(work_result, released)
 }
 
-/// As [`run`], on the calling thread. It checks the hold only before the work begins.
+/// As [`run`], on the calling thread. Nothing can stop such work, so this only checks that the lock is held before the work begins.
 fn run_blocking<T, E: From<Error>>(guard: Guard, work: impl FnOnce(&Guard) -> Result<T, E>) -> Result<T, E> {
     let work_if_held = || {
         guard.check()?;
         let output = guard.span_for_work().in_span(|| work(&guard));
         Ok(output)
     };
-    let ended = catch_unwind(AssertUnwindSafe(work_if_held));
-    let released = block_on(release(guard));
-    result_of_run(ended, released)
+    // A panic of the work is caught, so that the lock is released before `result_of_run` lets the panic go on.
+    let work_result = catch_unwind(AssertUnwindSafe(work_if_held));
+    let released = block_on(release_after_work(guard));
+    result_of_run(work_result, released)
 }
 
-/// Releases the lock after the work, and fails only if the lock was lost. Any other error would make the caller repeat work that is
-/// done, although the client repeats a failed release by itself.
-async fn release(guard: Guard) -> Result<()> {
+/// Releases the lock, and fails only if the lock may have been lost during the work.
+///
+/// It ignores any other error of the release. The client repeats a failed release by itself, and an error would make the caller
+/// repeat work that is done.
+async fn release_after_work(guard: Guard) -> Result<()> {
     let env = guard.store().env.clone();
     let work_ended_at = env.now();
-    let time_left = guard.remaining();
-    let loss = match guard.release().await {
+    let time_left_after_work = guard.remaining();
+    let lost_error = match guard.release().await {
         Err(error) if error.is_lost() => error,
         Ok(()) | Err(_) => return Ok(()),
     };
-    // The hold was already over when the work ended.
-    if time_left.is_zero() {
-        return Err(loss);
+    // The lock was already lost when the work ended.
+    if time_left_after_work.is_zero() {
+        return Err(lost_error);
     }
-    // If the release took so long that the lock could expire meanwhile, the loss says nothing about the time of the work.
+    // If the release was so slow that the lock could expire meanwhile, that explains the loss, and the work counts as protected.
     let release_took = env.now() - work_ended_at;
-    if release_took < time_left { Err(loss) } else { Ok(()) }
+    let may_have_expired_after_work = release_took >= time_left_after_work;
+    if may_have_expired_after_work { Ok(()) } else { Err(lost_error) }
 }
 
-/// Returns the first of these: the work's panic, a loss that stopped the work, the work's error, and a loss that the release found.
-fn result_of_run<T, E: From<Error>>(ended: thread::Result<Protected<T, E>>, released: Result<()>) -> Result<T, E> {
-    let protected = match ended {
+/// Resumes the work's panic, if there was one. Otherwise it returns the first of these errors: a loss of the lock that stopped the
+/// work, the work's own error, and a loss that the release found.
+fn result_of_run<T, E: From<Error>>(caught: thread::Result<Protected<T, E>>, released: Result<()>) -> Result<T, E> {
+    let protected = match caught {
         Ok(protected) => protected,
         Err(panic) => resume_unwind(panic),
     };

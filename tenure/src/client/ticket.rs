@@ -1,4 +1,6 @@
 //! The ticket of a lease, and its text.
+//!
+//! A lease is a lock that stays held when its process ends. Its *term* is the time for which each refresh extends it.
 
 use std::fmt;
 use std::time::{Duration, SystemTime};
@@ -20,6 +22,7 @@ use crate::record::{Micros, Owner, Permits, RequestId};
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Written", into = "Written")]
 pub struct Ticket {
+    /// The kind of the store, such as `redis`.
     pub(crate) store: String,
     pub(crate) key: Key,
     pub(crate) id: RequestId,
@@ -28,6 +31,7 @@ pub struct Ticket {
     pub(crate) permits: Permits,
     pub(crate) term: Duration,
     pub(crate) expires: Micros,
+    /// Whether the release has to leave a tombstone, which makes the store refuse a late request with this id.
     pub(crate) tombstone: bool,
 }
 
@@ -51,8 +55,8 @@ struct Written {
     term_ms: u64,
     /// On the wall clock of the writer, in microseconds since the Unix epoch.
     expires: Micros,
-    /// Requests with this id may still arrive after the release, which has to refuse them then.
-    // The alias is its name in tickets of the first release.
+    /// A request with this id may still arrive after the lease is released. So the release has to make the store refuse that id.
+    // The alias is the name of this field in tickets of tenure's first version.
     #[serde(alias = "bury")]
     tombstone: bool,
 }
@@ -125,12 +129,14 @@ impl TryFrom<Written> for Ticket {
         if owner.is_empty() || owner.len() > Owner::MAX {
             return Err(refused("has no valid owner"));
         }
+        // Zero stands for no fence.
         if fence == 0 {
             return Err(refused("has no fence"));
         }
         let term = Duration::from_millis(term_ms);
+        // The term is the ttl of the lease, so it has to be in the range of valid ttls.
         within("term", term, TTL)?;
-        // Tickets of the first release have a kind of their own for Redis Cluster.
+        // The first version of tenure wrote `redis-cluster` for a Redis Cluster. That store now has the kind `redis`.
         let store = if store == "redis-cluster" { "redis".to_owned() } else { store };
         Ok(Self {
             store,

@@ -12,6 +12,11 @@
 //! ```
 //!
 //! The data has to be in the store that keeps the locks: one Redis, or one slot of a Redis Cluster.
+//!
+//! * A *hold* is a granted lock until it ends.
+//! * A released hold may be *passed on*: it goes directly to the next task of this process, and the store learns of that later.
+//! * A *verdict* is the store's decision on a transaction: it was committed, or why it was not.
+//! * To *resolve* a transaction is to ask the store for its verdict. The store rolls the transaction back if it is still undecided.
 
 mod report;
 mod writes;
@@ -121,6 +126,7 @@ impl Transaction {
         })
     }
 
+    /// Begins a transaction under the holds of `guards`. The caller keeps the guards.
     fn begin(guards: &[Guard]) -> Result<Self> {
         let holds: Vec<Hold> = guards.iter().map(|guard| guard.held.hold.clone()).collect();
         let Some(first_hold) = holds.first() else { return Err(invalid("a transaction needs at least one lock")) };
@@ -132,6 +138,7 @@ impl Transaction {
             let message = "a transaction needs its lock, but the guard is degraded: try again later";
             return Err(Error::new(ErrorKind::Unavailable, message));
         }
+        // The id says until when, by the store's clock, the transaction may be committed. Random bits make the id unique.
         let until = latest_store_time(store, first_hold) + micros(DEFAULT_RETENTION);
         let txid = Txid { lock: first_hold.key().clone(), until, bits: store.env.bits() };
         Ok(Self { txid, client, holds, guards: Vec::new(), steps: Vec::new(), retention: DEFAULT_RETENTION })
@@ -184,19 +191,24 @@ impl Transaction {
     /// When the future is dropped, the transaction may have been committed, or may still be until the lock is released.
     /// [`Client::resolve`] returns the outcome.
     pub async fn commit(mut self) -> Result<()> {
+        // `send_to_store` consumes the transaction. The locks that it took itself are taken out first, to be released afterwards.
         let guards = Guards(std::mem::take(&mut self.guards));
+        // The report emits an event with the outcome when it is dropped, also if this future is cancelled.
         let mut report = Report::begin(&self);
         let txid = self.txid.clone();
-        let verdict = report.span.clone().around(self.send_to_store()).await;
+        let tracing_span = report.span.clone();
+        let verdict = tracing_span.around(self.send_to_store()).await;
         report.verdict = Some(verdict.clone());
-        // Dropping the report emits its event.
         drop(report);
         // A release that fails does not change the outcome, and goes on in the background.
         let _ = guards.release().await;
         match verdict {
             Ok(verdict) => match verdict.refusal() {
+                // The store did not refuse the transaction, so it is committed.
                 None => Ok(()),
-                Some((kind, _cause, why)) => Err(Error::new(kind, format!("the transaction was rolled back: {why}"))),
+                Some((kind, _metric_label, why)) => {
+                    Err(Error::new(kind, format!("the transaction was rolled back: {why}")))
+                }
             },
             Err(error) if is_uncertain(&error) => {
                 let message = format!("it is not known whether the transaction {txid} was committed: resolve it");
@@ -209,32 +221,37 @@ impl Transaction {
     /// Forgets the staged writes, as dropping it does.
     pub fn rollback(self) {}
 
-    /// Sends the commit, unless a hold is already over, and returns the verdict.
+    /// Sends the commit, unless a hold is already over, and returns the verdict. If the store no longer has one of the holds, this
+    /// marks that hold as lost.
     async fn send_to_store(self) -> Result<Verdict> {
         let Self { txid, client, holds, steps, retention, .. } = self;
         within("outcome_retention", retention, RETENTION_LIMITS)?;
         check_has_commits(&client.store)?;
         let now = client.store.env.now();
-        // From `begin_commit` until `end_commit`, a hold does not pass directly to the next task of this process. So the store
-        // learns when the hold ends, and refuses a commit that arrives later.
+        // The store has to refuse a commit that arrives after its hold has ended, so it must learn of that end at once. Therefore
+        // `begin_commit` forbids passing the hold on, until `end_commit` allows it again. It returns false if the hold is over.
         for (index, hold) in holds.iter().enumerate() {
             let has_begun = if hold.is_held(now) { client.holds.begin_commit(hold) } else { false };
             if !has_begun {
-                end_commit(&client, &holds[..index]);
+                let holds_begun_so_far = &holds[..index];
+                end_commit(&client, holds_begun_so_far);
                 return Ok(Verdict::NotHeld { lock: hold.key().clone() });
             }
         }
-        let commit = Commit { txid, holds: holds.iter().map(commit_hold).collect(), steps, retention };
+        let commit = Commit { txid, holds: holds.iter().map(hold_to_check).collect(), steps, retention };
         let op_timeout = holds.iter().map(|hold| hold.shared.terms.op_timeout).max().unwrap_or_default();
         let verdict = ask_for_verdict(&client.store, op_timeout, Question::Commit(commit)).await;
+        // A commit with an unknown outcome may still be on its way. Its holds must then never be passed on.
         let may_still_arrive = verdict.as_ref().is_err_and(is_uncertain);
         if !may_still_arrive {
             end_commit(&client, &holds);
         }
-        // If the store no longer has one of the holds, its guard has to learn of the loss.
+        // If the store no longer has one of the holds, `Event::Gone` marks it as lost, so that its guard learns of that.
         if let Ok(Verdict::NotHeld { lock }) = &verdict {
             for hold in &holds {
-                if hold.key() == lock && hold.end().is_none() {
+                let is_missing_in_store = hold.key() == lock;
+                // `end` is `None` while the client has neither released nor lost the hold.
+                if is_missing_in_store && hold.end().is_none() {
                     client.holds.handle(&hold.shared, Event::Gone);
                 }
             }
@@ -245,7 +262,7 @@ impl Transaction {
 
 /// The latest time that the store's clock can show now, estimated from its last reply for this hold.
 fn latest_store_time(store: &ClientStore, hold: &Hold) -> Micros {
-    // If no reply had the store's time, the fence serves as well: it follows the store's clock at the grant.
+    // If no reply had the store's time, use the fence: it is derived from the store's time at the grant, in microseconds.
     let reading_at_grant = ClockReading { now: hold.fence.get(), at: hold.since };
     let reading = hold.shared.store_clock().unwrap_or(reading_at_grant);
     let elapsed = store.env.now() - reading.at;
@@ -253,7 +270,7 @@ fn latest_store_time(store: &ClientStore, hold: &Hold) -> Micros {
 }
 
 /// What the store needs to check a hold.
-fn commit_hold(hold: &Hold) -> CommitHold {
+fn hold_to_check(hold: &Hold) -> CommitHold {
     CommitHold { lock: hold.key().clone(), id: hold.shared.id, fence: hold.fence.get() }
 }
 
@@ -264,7 +281,7 @@ fn end_commit(client: &ClientCore, holds: &[Hold]) {
     }
 }
 
-/// Whether the error leaves open what was written.
+/// Whether the error leaves open what was written: no reply came, or the reply made no sense.
 fn is_uncertain(error: &Error) -> bool {
     error.is_ambiguous() || error.kind() == ErrorKind::Corrupt
 }
@@ -314,6 +331,7 @@ impl Client {
         let store = &self.client.store;
         check_has_commits(store)?;
         match ask_for_verdict(store, self.options.op_timeout, Question::Resolve(txid.clone())).await? {
+            // The time for which the store keeps the outcome is over.
             Verdict::TooLate => {
                 let message = format!(
                     "the store has forgotten the outcome of the transaction {txid}, and will not carry it out any more. Resolve \
@@ -355,18 +373,20 @@ async fn ask_for_verdict(store: &Arc<ClientStore>, op_timeout: Duration, questio
     // The error of an earlier attempt that got no reply. The store may have carried out that attempt.
     let mut earlier_no_reply = None;
     loop {
-        let error = match ask_once(store, op_timeout, question.clone()).await {
+        let no_reply_error = match ask_once(store, op_timeout, question.clone()).await {
             Ok(Answer { value: verdict, unanswered }) => {
-                // `ask_once` may have sent the question twice. Then `unanswered` is the error of the first time.
-                let no_reply = earlier_no_reply.or(unanswered);
-                return match no_reply {
-                    // The attempt without a reply may have committed, and the store may have forgotten that since.
+                // `ask_once` sends the question a second time if the store hangs up. `unanswered` is then the error of the first time.
+                let any_no_reply = earlier_no_reply.or(unanswered);
+                // `TooLate` says that the store no longer keeps the outcome. If an attempt got no reply, that attempt may have
+                // committed the transaction, so the outcome stays unknown.
+                return match any_no_reply {
                     Some(error) if verdict == Verdict::TooLate => Err(error),
                     _ => Ok(verdict),
                 };
             }
+            // No reply came, so ask again.
             Err(error) if error.is_ambiguous() => error,
-            // This attempt certainly did nothing. But the outcome stays unknown if an earlier one got no reply.
+            // This attempt certainly did nothing. Ask again only if an earlier one got no reply, which leaves the outcome unknown.
             Err(error) => match earlier_no_reply {
                 Some(earlier_error) => earlier_error,
                 None => return Err(error),
@@ -374,16 +394,16 @@ async fn ask_for_verdict(store: &Arc<ClientStore>, op_timeout: Duration, questio
         };
         let delay = backoff.failed(&store.env);
         if store.env.now() + delay >= give_up_at {
-            return Err(error);
+            return Err(no_reply_error);
         }
-        earlier_no_reply = Some(error);
+        earlier_no_reply = Some(no_reply_error);
         store.env.sleep(delay).await;
     }
 }
 
 async fn ask_once(store: &Arc<ClientStore>, op_timeout: Duration, question: Arc<Question>) -> Result<Answer<Verdict>> {
-    let key = None;
-    ask::once(store, Purpose::Commit, key, op_timeout, move |store| question.clone().send(store)).await
+    let no_key = None;
+    ask::once(store, Purpose::Commit, no_key, op_timeout, move |store| question.clone().send(store)).await
 }
 
 /// Fails with [`ErrorKind::Unsupported`] if the store has no fenced commits.

@@ -1,4 +1,6 @@
 //! The event that says how a commit ended.
+//!
+//! A *verdict* is the store's decision on a transaction. The `cause` of an event is one word, which becomes a label of the metrics.
 
 use std::sync::Arc;
 
@@ -25,7 +27,7 @@ pub(super) struct Report {
 impl Report {
     pub(super) fn begin(transaction: &Transaction) -> Self {
         let Transaction { client, txid, holds, steps, .. } = transaction;
-        // The event belongs to the first lock of the transaction.
+        // An event names one lock and its permits, so take the first lock. A transaction always has one: `None` does not occur.
         let permits = match holds.first() {
             Some(first_hold) => first_hold.shared.terms.permits,
             None => Permits::EXCLUSIVE,
@@ -46,15 +48,18 @@ impl Drop for Report {
         let txid = self.txid.clone();
         let took = self.store.env.now() - self.since;
         let event = match &self.verdict {
+            // The future of the commit was dropped before there was a verdict.
             None => EventKind::CommitUnknown { txid, took, cause: "cancelled" },
             Some(Err(error)) if is_uncertain(error) => EventKind::CommitUnknown { txid, took, cause: "no_reply" },
+            // After any other error, nothing was written. Either the transaction is invalid, or the store is to blame.
             Some(Err(error)) => {
                 let cause = if error.kind() == ErrorKind::Invalid { "refused" } else { "store" };
                 EventKind::RolledBack { txid, took, cause, message: error.to_string() }
             }
+            // The store has decided. `refusal` is `None` if it has committed the transaction.
             Some(Ok(verdict)) => match verdict.refusal() {
                 None => EventKind::Committed { txid, took },
-                Some((_kind, cause, message)) => EventKind::RolledBack { txid, took, cause, message },
+                Some((_error_kind, cause, message)) => EventKind::RolledBack { txid, took, cause, message },
             },
         };
         self.store.telemetry.report(&self.txid.lock, self.permits, &self.span, event);

@@ -91,7 +91,7 @@ impl Transaction {
         self
     }
 
-    /// Stages one command of Redis.
+    /// Stages one command of Redis, or adds its arguments to the command that was staged last.
     fn write<const N: usize>(
         &mut self,
         command: &'static str,
@@ -103,10 +103,11 @@ impl Transaction {
         // Consecutive items of one collection become one command: `RPUSH k a` and `RPUSH k b` become `RPUSH k a b`.
         if let Some(CommitStep::Write { command: last_command, key: last_key, args: last_args }) = self.steps.last_mut()
         {
-            let changes_collection = collection(command).is_some();
-            let continues_last = *last_command == command && *last_key == key;
+            // Only the commands for hashes, lists, sets and sorted sets take several items.
+            let takes_several_items = collection(command).is_some();
+            let is_same_command_and_key = *last_command == command && *last_key == key;
             let has_room = last_args.len() + args.len() <= MAX_ARGS;
-            if changes_collection && continues_last && has_room {
+            if takes_several_items && is_same_command_and_key && has_room {
                 last_args.extend(args);
                 return self;
             }

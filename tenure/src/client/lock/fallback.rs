@@ -5,6 +5,8 @@
 //!                                             ├─▶ Ok(Fallback::Unlocked)   a guard without a lock
 //!                                             └─▶ Ok(Fallback::Lock(other)) a guard of a lock of another client
 //! ```
+//!
+//! Both kinds of guard are *degraded*: they do not hold the lock that was asked for, and have no fence.
 
 use std::fmt;
 use std::sync::Arc;
@@ -47,7 +49,8 @@ impl fmt::Debug for Handler {
     }
 }
 
-/// Asks the handler what to do after an acquisition failed with `error`, and does it. Without a handler, it returns that error.
+/// Asks the handler what to do after an acquisition failed with `error`, and does it. If there is no handler, or the store is not to
+/// blame, this returns `error`.
 ///
 /// `time_left` is the rest of the timeout, or `None` for a wait without one. The result is `None` if the handler named another lock,
 /// that lock is busy, and no time is left.
@@ -56,18 +59,18 @@ pub(crate) fn fall_back<'a>(
     error: &'a Error,
     time_left: Option<Duration>,
 ) -> BoxFuture<'a, Result<Option<Guard>>> {
-    // The other lock may have a fallback too, and a recursive future needs a box.
+    // The handler may name a lock that has a handler too. So this future is recursive, and needs a box.
     Box::pin(async move {
         match ask_handler(lock, error).await? {
             Fallback::Unlocked => {
-                // A process that is exiting gets no further guard.
+                // A process that is exiting gets no further guard. This call returns at once unless the exit has begun.
                 unless_exiting(()).await?;
                 report(lock, EventKind::Degraded { locked: false, error: error.to_string() });
-                let held = HeldLock::unlocked(lock.client.clone(), lock.request.terms.clone());
-                Ok(Some(Guard::new(held)))
+                let without_lock = HeldLock::unlocked(lock.client.clone(), lock.request.terms.clone());
+                Ok(Some(Guard::new(without_lock)))
             }
-            Fallback::Lock(other) => {
-                let Some(guard) = acquire_instead(&other, error, time_left).await? else { return Ok(None) };
+            Fallback::Lock(substitute) => {
+                let Some(guard) = acquire_substitute(&substitute, error, time_left).await? else { return Ok(None) };
                 report(lock, EventKind::Degraded { locked: true, error: error.to_string() });
                 Ok(Some(guard.into_degraded()))
             }
@@ -76,12 +79,9 @@ pub(crate) fn fall_back<'a>(
 }
 
 /// Acquires the lock that the handler named. If that fails too, the message also has the error of the first lock.
-async fn acquire_instead(other: &Lock, first_error: &Error, time_left: Option<Duration>) -> Result<Option<Guard>> {
-    let acquired = if time_left == Some(Duration::ZERO) {
-        other.try_lock().await
-    } else {
-        other.acquire(time_left).await.map(Some)
-    };
+async fn acquire_substitute(lock: &Lock, first_error: &Error, time_left: Option<Duration>) -> Result<Option<Guard>> {
+    let must_not_wait = time_left == Some(Duration::ZERO);
+    let acquired = if must_not_wait { lock.try_lock().await } else { lock.acquire(time_left).await.map(Some) };
     acquired.map_err(|second_error| {
         let message = format!("the lock could not be had ({first_error}), nor the one to take instead: {second_error}");
         Error::with_source(second_error.kind(), message, second_error)
@@ -104,8 +104,9 @@ async fn ask_handler(lock: &Lock, error: &Error) -> Result<Fallback> {
         Err(handler_error) => handler_error,
     };
     match handler_error.downcast::<Error>() {
-        // An error of tenure stays as it is. It may be the one that the handler got.
+        // The handler returned one of this crate's errors, perhaps the one that it got. The caller gets that error unchanged.
         Ok(tenure_error) => Err(*tenure_error),
+        // The handler returned an error of another type, which becomes the source of ours.
         Err(user_error) => {
             let name = lock.name();
             let message = format!("lock {name:?}: {user_error} (the fallback handler was asked because of: {error})");

@@ -24,10 +24,12 @@ pub(crate) struct Options {
     pub(crate) max_hold: Option<Duration>,
     pub(crate) retries: Option<Retries>,
     pub(crate) local_queue: bool,
+    /// How many times the owner may hold the lock at once.
     pub(crate) reentrant: Option<u32>,
     pub(crate) keep_for: Duration,
     pub(crate) op_timeout: Duration,
     pub(crate) purpose: Option<String>,
+    /// The user's metadata, or the error of encoding it. A setter cannot fail, so `validate` returns that error.
     pub(crate) meta: Option<Encoded>,
     pub(crate) fallback: Option<Handler>,
 }
@@ -57,16 +59,18 @@ impl Options {
 
     /// Refuses invalid options. The message names the option, its value, and what is valid.
     pub(crate) fn validate(&self) -> Result<()> {
+        // `within` fails unless the value lies between a shortest and a longest time.
         within("ttl", self.ttl, TTL)?;
         within("queue_ttl", self.queue_ttl, Waiting::QUEUE_TTL)?;
         within("op_timeout", self.op_timeout, Self::OP_TIMEOUT)?;
+        // Zero turns `keep_for` off. Any other value serves as the first ttl of a hold, so it has to be a valid ttl.
         if !self.keep_for.is_zero() {
             let (shortest_ttl, _) = TTL;
             within("keep_for", self.keep_for, (shortest_ttl, self.ttl))?;
         }
         if let Renewal::Every(interval) = self.renewal {
             let shortest = self.ttl / 100;
-            // The renewal has to begin while the hold is still certain.
+            // The client trusts a hold for its ttl minus a margin for clock drift. The renewal has to begin before that time is over.
             let longest = certain_for(self.ttl) - Duration::from_millis(1);
             within("watchdog_interval", interval, (shortest, longest))?;
         }
@@ -81,7 +85,7 @@ impl Options {
             return Err(invalid("reentrant(0) allows no request at all: give at least 1"));
         }
         match &self.meta {
-            Some(Err(error)) => return Err(error.clone()),
+            Some(Err(encoding_error)) => return Err(encoding_error.clone()),
             Some(Ok(meta)) if meta.len() > META_MAX => {
                 return Err(invalid(format!("metadata of {} bytes: give at most {META_MAX}", meta.len())));
             }
