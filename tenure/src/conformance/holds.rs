@@ -1,10 +1,18 @@
 //! Fences, renewals, releases and expiry.
 //!
-//! `mutex()` and `reader()` each make a new request, which does not queue. With `.waiting(queue_ttl)` it does. `here` and
-//! `there` are two handles of the store, as two processes would have them.
-//! `expiring` runs an operation and also returns the times between which its effect must end. `until_expired` checks those times.
-//!
-//! Where a store has no queue (`has_queue`), the checks allow for what a quorum does.
+//! * `mutex()` and `reader()` each make a new request with the ttl `LONG`. It does not queue if the lock is busy. With
+//!   `.waiting(queue_ttl)` it does, and stays queued for that time.
+//! * `must_get` sends a request and panics unless it is granted. `must_not_get` sends it and panics unless the lock is busy.
+//! * `release` returns the role that the request had before: holder, waiter, or none.
+//! * `here` and `there` are two handles of the store, as two processes would have them.
+//! * `LONG` is longer than any check takes. `SHORT` is a time whose end a check waits for.
+//! * The *record* is the state of a lock in the store. In it and in replies, `until` is the time at which an entry expires, and `now`
+//!   is the store's clock. Both are in microseconds.
+//! * `Held::from_reply` is `None` unless the reply says that the request holds the lock.
+//! * `with_expiry_bounds(ttl, operation)` runs the operation, and also returns the times between which its effect must expire.
+//!   `assert_expires_within` asks a closure again and again whether the effect has expired, and checks those times.
+//! * `wait_until` calls a closure until it returns true, and `eventually` until it returns `Some`. Both panic if that takes too long.
+//! * A *quorum* is a store made of several nodes, of which a majority decides. It has no queue, and a slow node may lag behind.
 
 use std::time::Duration;
 
@@ -19,11 +27,12 @@ const MILLISECOND: Micros = 1_000;
 const SECOND: Micros = 1_000_000;
 const YEAR: Micros = 365 * 86_400 * SECOND;
 
-/// It fails if a grant has the last fence again.
+/// This check fails if a grant has the last fence again.
 pub(super) async fn fences_rise(subject: Subject) {
     let (here, there) = Lock::two_handles(&subject).await;
     let mut last = 0;
     for round in 0..10 {
+        // The handle changes in another rhythm than the kind of request, so that all four combinations occur.
         let lock = if round % 3 == 0 { &there } else { &here };
         let requests = if round % 2 == 0 { vec![mutex()] } else { vec![reader(), reader(), reader()] };
         for request in &requests {
@@ -37,13 +46,15 @@ pub(super) async fn fences_rise(subject: Subject) {
     }
 }
 
-/// It fails if a fence is the last one plus one, whatever the store's clock says.
+/// The store deletes the record of a free lock after the request's `retention`, and so forgets its last fence.
+///
+/// This check fails if a fence is the last one plus one, whatever the store's clock says.
 pub(super) async fn fences_rise_after_the_record_was_deleted(subject: Subject) {
     let lock = Lock::new(&subject).await;
     let mut last = 0;
-    // With a retention of zero, a quorum would remember the fence for long.
-    let shortest = if lock.has_queue() { Duration::ZERO } else { Duration::from_millis(1) };
-    for retention in [shortest, SHORT] {
+    // The shortest retention is zero, or a millisecond for a quorum. The built-in quorum ignores this value, and uses its own option.
+    let shortest_retention = if lock.is_quorum() { Duration::from_millis(1) } else { Duration::ZERO };
+    for retention in [shortest_retention, SHORT] {
         let request = Acquire { retention, ..mutex() };
         let held = lock.must_get(&request).await;
         // A fence is at least the store's time in microseconds. That is how it rises without the record.
@@ -51,33 +62,36 @@ pub(super) async fn fences_rise_after_the_record_was_deleted(subject: Subject) {
         assert!(held.fence > last && follows_clock, "{held:?} after {last}");
         last = held.fence;
         lock.release(request.id).await;
+        // A lock without a record is read as an empty one, whose fence is 0.
         wait_until("the record is deleted", || async { lock.read().await.record.fence == 0 }).await;
     }
     let fence = lock.must_get(&mutex()).await.fence;
     assert!(fence > last, "{fence} after {last}, which was forgotten");
 }
 
-/// A process that passes a lock on locally gives out fences itself, and its next renewal or release names the last one. The
-/// store ignores a fence that is ahead of its clock.
+/// A process may pass a lock from one of its tasks to the next without the store, and then gives out the fences itself. Its next
+/// renewal or release names the last of them, and the store adopts that fence, unless the fence is ahead of the store's clock.
 ///
-/// It fails if the store ignores each such fence, or none.
+/// This check fails if the store ignores each such fence, or none.
 pub(super) async fn a_fence_that_the_client_gave_out_is_adopted(subject: Subject) {
     let lock = Lock::new(&subject).await;
     let request = mutex();
     let first = lock.must_get(&request).await;
-    // A store may learn the fence of a grant from the first renewal.
+    // Some stores learn the fence of a grant only from its first renewal. So that renewal names the true fence.
     lock.renew(request.id, first.fence, LONG).await;
-    // Fences follow the store's clock in microseconds, so this one is far ahead of the clock.
+    // Fences follow the store's clock in microseconds, so this one is far ahead of the clock. The store has to ignore it.
     let far_ahead = first.fence + YEAR;
     let reply = lock.renew(request.id, far_ahead, LONG).await;
-    assert_eq!(Held::of(reply).expect("it is held").fence, first.fence);
+    assert_eq!(Held::from_reply(reply).expect("it is held").fence, first.fence);
+    // This fence is as if the process had passed the lock on ten times. The store adopts it once its clock has passed it.
     let given_out = first.fence + 10;
-    let renewed = eventually("the clock passes the fence", async || {
+    let renew_until_adopted = eventually("the clock passes the fence", async || {
         let reply = lock.renew(request.id, given_out, LONG).await;
-        Held::of(reply).filter(|held| held.fence > first.fence)
+        Held::from_reply(reply).filter(|held| held.fence > first.fence)
     });
-    assert_eq!(renewed.await.fence, given_out);
+    assert_eq!(renew_until_adopted.await.fence, given_out);
     assert_eq!(lock.read().await.record.fence, given_out);
+    // The store also has to adopt a later fence from a release, so that the next grant is above it.
     let last = first.fence + 20;
     wait_until("the clock passes the last fence", async || lock.read().await.now > last).await;
     lock.apply(Op::Release(Release { id: request.id, tombstone: Duration::ZERO, fence: last })).await;
@@ -85,52 +99,54 @@ pub(super) async fn a_fence_that_the_client_gave_out_is_adopted(subject: Subject
     assert!(next > last, "{next} after {last}");
 }
 
-/// It fails if a request that holds the lock is added as a second holder.
+/// This check fails if a request that holds the lock is added as a second holder.
 pub(super) async fn acquiring_twice_is_one_hold(subject: Subject) {
     let (here, there) = Lock::two_handles(&subject).await;
     let request = reader();
     let first = here.must_get(&request).await;
     let second = there.must_get(&request).await;
-    // Another client of a quorum may propose a later fence for the same hold.
-    let is_fence_right = if here.has_queue() { first.fence == second.fence } else { first.fence <= second.fence };
+    // The hold keeps its fence. Only on a quorum, where each handle proposes a fence itself, may the second reply have a later one.
+    let is_fence_right = if here.is_quorum() { first.fence <= second.fence } else { first.fence == second.fence };
     assert!(is_fence_right && first.until <= second.until, "{first:?} {second:?}");
     let holders = &here.read().await.record.holders;
     assert_eq!(holders.len(), 1, "{holders:?}");
     let stored_until = holders[0].until;
-    let expected_until = if here.has_queue() {
-        second.until
-    } else {
-        // A slow node of a quorum may only know the first request. So any time between the two ends is right.
+    // The second request has extended the hold.
+    let expected_until = if here.is_quorum() {
+        // A slow node may only know the first request. So any time between the two ends is right: expect the nearest such time.
         stored_until.clamp(first.until, second.until)
+    } else {
+        second.until
     };
     assert!(here.is_same_time(stored_until, expected_until), "{holders:?}");
     assert_eq!(here.release(request.id).await, Role::Holder);
     here.must_get(&mutex()).await;
 }
 
-/// It fails if a renewal changes nothing, or if a shorter one shortens the hold.
+/// This check fails if a renewal changes nothing, or if a shorter one shortens the hold.
 pub(super) async fn a_renewal_extends_and_never_shortens(subject: Subject) {
     let lock = Lock::new(&subject).await;
     let request = mutex();
     let before = lock.must_get(&request).await;
-    let longer = Held::of(lock.renew(request.id, before.fence, LONG * 2).await).expect("it is held");
+    let longer = Held::from_reply(lock.renew(request.id, before.fence, LONG * 2).await).expect("it is held");
     assert_eq!(longer.until, longer.now + micros(LONG * 2));
     assert!(longer.fence == before.fence, "{longer:?} {before:?}");
     // A store whose holds expire with a delay may round down the time that is left. etcd counts in whole seconds.
     let rounding = lock.store.capabilities().expiry_delay.min(SECOND);
+    // Whether `until` is the end that the longer renewal has set, or at most `rounding` before it.
     let is_same_end = |until: Micros| {
         let nearest_right_end = until.clamp(longer.until - rounding, longer.until);
         let is_same = lock.is_same_time(until, nearest_right_end);
-        // Only a quorum may answer with another end at first, and is asked again. It does not wait long for a slow node, and then
-        // answers with what the others hold for certain.
-        if lock.has_queue() {
+        // A single store has to report the right end at once. A quorum is asked again if it reports another one: it does not wait
+        // long for a slow node, and then answers with what its other nodes hold for certain.
+        if !lock.is_quorum() {
             assert!(is_same, "it ends at {until} after {longer:?}");
         }
         is_same
     };
     wait_until("a shorter renewal keeps the end", async || {
         let reply = lock.renew(request.id, before.fence, SHORT).await;
-        is_same_end(Held::of(reply).expect("it is held").until)
+        is_same_end(Held::from_reply(reply).expect("it is held").until)
     })
     .await;
     wait_until("the record has the same end", async || is_same_end(lock.read().await.record.holders[0].until)).await;
@@ -140,27 +156,30 @@ pub(super) async fn a_renewal_extends_and_never_shortens(subject: Subject) {
 
 /// A renewal does not grant the lock to a request that is unknown, was released, has expired, or waits.
 ///
-/// It fails if a renewal grants the lock.
+/// This check fails if a renewal grants the lock.
 pub(super) async fn a_renewal_never_brings_back_a_hold(subject: Subject) {
     let lock = Lock::new(&subject).await;
     let not_held = Outcome::NotHeld { was: Role::None };
+    // A request that is unknown, and then one that was released.
     let request = mutex();
     assert_eq!(lock.renew(request.id, NO_FENCE, LONG).await.outcome, not_held);
     lock.must_get(&request).await;
     lock.release(request.id).await;
     assert_eq!(lock.renew(request.id, NO_FENCE, LONG).await.outcome, not_held);
 
-    let expires = mutex().ttl(SHORT);
-    let (_, expiry) = lock.expiring(SHORT, lock.must_get(&expires)).await;
+    // A request that has expired.
+    let short_lived = mutex().ttl(SHORT);
+    let (_, expiry) = lock.with_expiry_bounds(SHORT, lock.must_get(&short_lived)).await;
     wait_until("the hold expires", || async {
         let snapshot = lock.read().await;
         let must_have_expired = snapshot.now >= expiry.latest + expiry.delay;
         must_have_expired && snapshot.record.holders.is_empty()
     })
     .await;
-    assert_eq!(lock.renew(expires.id, NO_FENCE, LONG).await.outcome, not_held);
+    assert_eq!(lock.renew(short_lived.id, NO_FENCE, LONG).await.outcome, not_held);
     assert_eq!(lock.requests().await, Requests { holders: vec![], waiters: vec![] });
 
+    // A request that waits.
     let holder = mutex();
     let waiter = mutex().waiting(LONG);
     lock.must_get(&holder).await;
@@ -173,7 +192,7 @@ pub(super) async fn a_renewal_never_brings_back_a_hold(subject: Subject) {
 
 /// A release says whether the request was a holder or a waiter. A second release says that it was neither.
 ///
-/// It fails if a release removes the first or the last holder, or empties the queue.
+/// This check fails if a release removes the first or the last holder, or empties the queue.
 pub(super) async fn a_release_ends_only_its_own_request(subject: Subject) {
     let lock = Lock::new(&subject).await;
     let [reader1, reader2, reader3] = array_of::<3>(reader);
@@ -184,6 +203,7 @@ pub(super) async fn a_release_ends_only_its_own_request(subject: Subject) {
     for writer in [&writer1, &writer2, &writer3] {
         lock.must_not_get(writer).await;
     }
+    // Checks that the record has exactly these holders and, if the store has a queue, these waiters.
     let assert_requests = async |holders: &[&Acquire], waiters: &[&Acquire]| {
         let ids = |requests: &[&Acquire]| requests.iter().map(|request| request.id).collect::<Vec<_>>();
         let stored = lock.requests().await;
@@ -192,6 +212,7 @@ pub(super) async fn a_release_ends_only_its_own_request(subject: Subject) {
             assert!(stored.waiters == ids(waiters), "{:?}", stored.waiters);
         }
     };
+    // Release an unknown request, then the middle holder twice, and then the middle waiter twice.
     assert_eq!(lock.release(new_id()).await, Role::None);
     assert_eq!(lock.release(reader2.id).await, Role::Holder);
     assert_eq!(lock.release(reader2.id).await, Role::None);
@@ -204,44 +225,53 @@ pub(super) async fn a_release_ends_only_its_own_request(subject: Subject) {
     assert_requests(&[&reader1, &reader3], &[&writer1, &writer3]).await;
 }
 
-/// A tombstone keeps out an `Acquire` that was still on its way when the request was released.
+/// A release can leave a *tombstone*: the store then refuses the request's id for a given time. That keeps out an `Acquire` that was
+/// still on its way when the request was released.
 ///
-/// It fails if there is no tombstone, if it never expires, or if it refuses every request.
+/// This check fails if there is no tombstone, if it never expires, or if it refuses every request.
 pub(super) async fn a_tombstone_refuses_its_request(subject: Subject) {
     let (here, there) = Lock::two_handles(&subject).await;
     let refused = Outcome::Refused(Refusal::AlreadyReleased);
     let long_refused = mutex();
     let briefly_refused = mutex();
+    // The release arrives before its request.
     assert_eq!(here.release_with_tombstone(long_refused.id, LONG).await, Role::None);
     assert_eq!(there.acquire(&long_refused).await.outcome, refused);
     // When a tombstone has expired, its request is granted.
-    let (_, expiry) = here.expiring(SHORT, here.release_with_tombstone(briefly_refused.id, SHORT)).await;
-    there.until_expired(expiry, |_asked_at| async { Held::of(there.acquire(&briefly_refused).await).is_some() }).await;
+    let (_, expiry) = here.with_expiry_bounds(SHORT, here.release_with_tombstone(briefly_refused.id, SHORT)).await;
+    let is_granted = |_asked_at| async { Held::from_reply(there.acquire(&briefly_refused).await).is_some() };
+    there.assert_expires_within(expiry, is_granted).await;
+    // The release of a holder leaves a tombstone too. Requests with other ids are still granted.
     assert_eq!(here.release_with_tombstone(briefly_refused.id, LONG).await, Role::Holder);
     assert_eq!(there.acquire(&briefly_refused).await.outcome, refused);
     there.must_get(&mutex()).await;
 }
 
-/// The hold ends neither sooner nor later than its ttl says. The store tells a request that finds the lock busy to ask again by then.
+/// The hold ends neither sooner nor later than its ttl says. If a request finds the lock busy, the reply says when to ask again
+/// (`retry_in`), and that must not be after the end of the hold.
 ///
-/// It fails if holds do not expire, or if `next_expiry` is late. On a simulated clock, it fails if a hold expires five
-/// milliseconds early or late.
+/// This check fails if holds do not expire, or if `retry_in` is too long. On a simulated clock, it fails if a hold expires
+/// five milliseconds early or late.
 pub(super) async fn an_expired_hold_frees_the_lock(subject: Subject) {
+    // These are references, so that each `async move` block below gets a copy of them.
     let (here, there) = &Lock::two_handles(&subject).await;
-    let expires = &mutex().ttl(SHORT * 2);
+    let short_lived = &mutex().ttl(SHORT * 2);
     let next = &mutex();
-    let (grant, expiry) = here.expiring(expires.ttl, here.must_get(expires)).await;
-    // The end that the grant reports must agree with the ttl. If it is later, the hold ends sooner than the client was told.
+    let (grant, expiry) = here.with_expiry_bounds(short_lived.ttl, here.must_get(short_lived)).await;
+    // `grant.until` is the end that the store has promised, and `expiry` is the end that follows from the ttl. They must agree.
+    // Otherwise the ttl would end too soon or too late for that promise.
     assert!(grant.until <= expiry.latest + expiry.delay, "the ttl ends too soon for {grant:?}: {expiry:?}");
     assert!(grant.until >= expiry.earliest, "the ttl ends too late for {grant:?}: {expiry:?}");
+    // Asks for the lock with `next`. While the lock is busy, this also checks `retry_in`.
     let is_granted = |asked: Micros| async move {
         let reply = there.acquire(next).await;
         if let Outcome::Busy { retry_in, .. } = reply.outcome {
             let time_left = expiry.latest.saturating_sub(asked) + expiry.delay;
+            // `retry_in` may exceed the time that the hold has left by one millisecond.
             assert!(micros(retry_in) <= time_left + MILLISECOND, "told to ask again too late: {reply:?}, {expiry:?}");
         }
-        Held::of(reply).is_some()
+        Held::from_reply(reply).is_some()
     };
-    there.until_expired(expiry, is_granted).await;
-    assert_eq!(here.release(expires.id).await, Role::None);
+    there.assert_expires_within(expiry, is_granted).await;
+    assert_eq!(here.release(short_lived.id).await, Role::None);
 }

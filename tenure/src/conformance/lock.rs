@@ -1,4 +1,7 @@
 //! Helpers for the checks: a lock with a new name, and requests for it.
+//!
+//! A *handle* is one connection to the store, as one process would have it. A *quorum* is a store made of several nodes, of which a
+//! majority decides. A store is *held up* while it does not run or answer, as on an overloaded machine.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -23,7 +26,7 @@ pub(super) const SHORT: Duration = Duration::from_millis(50);
 
 /// The least difference that [`Lock::is_same_time`] tolerates.
 const LEAST_TOLERANCE: Micros = 20_000;
-/// [`Lock::until_expired`] counts at most this much of the time between two of its questions.
+/// [`Lock::assert_expires_within`] counts at most this much of the time between two calls of its closure.
 const LONGEST_COUNTED_GAP: Micros = 20_000;
 /// After a call that took this long, the store counts as held up.
 const HELD_UP: Duration = SHORT.saturating_mul(10);
@@ -48,7 +51,7 @@ pub(super) struct Held {
 
 impl Held {
     /// `None` if the reply has another outcome.
-    pub(super) fn of(reply: Reply) -> Option<Self> {
+    pub(super) fn from_reply(reply: Reply) -> Option<Self> {
         match reply.outcome {
             Outcome::Held { fence, until, waiting } => Some(Self { fence, until, waiting, now: reply.now }),
             _ => None,
@@ -88,10 +91,10 @@ impl Lock {
 
     /// A lock that nobody has used.
     pub(super) async fn new(subject: &Subject) -> Self {
-        Self::of(subject.open().await, new_key("lock-"))
+        Self::with_key(subject.open().await, new_key("lock-"))
     }
 
-    pub(super) fn of(store: Arc<dyn Store>, key: Key) -> Self {
+    pub(super) fn with_key(store: Arc<dyn Store>, key: Key) -> Self {
         Self { store, key, slowest_call: Arc::default() }
     }
 
@@ -105,10 +108,15 @@ impl Lock {
         self.store.capabilities().queue
     }
 
+    /// Whether the checks allow for what a quorum does. They do so for each store without a queue.
+    pub(super) fn is_quorum(&self) -> bool {
+        !self.has_queue()
+    }
+
     /// How far two times that the store reports may be apart, in microseconds. A store may count in milliseconds, and the nodes
     /// of a quorum have a clock each.
     pub(super) fn clock_error(&self) -> Micros {
-        let error = if self.has_queue() { Duration::from_millis(2) } else { SHORT };
+        let error = if self.is_quorum() { SHORT } else { Duration::from_millis(2) };
         micros(error)
     }
 
@@ -120,32 +128,41 @@ impl Lock {
         one.abs_diff(other) <= clock_error + 2 * slowest_call
     }
 
-    /// Runs an operation whose effect lasts for `ttl`, between two readings of the store's clock. A pause of the server or the
-    /// client moves the readings apart, so the bounds stay true.
-    pub(super) async fn expiring<T>(&self, ttl: Duration, operation: impl Future<Output = T>) -> (T, Expiry) {
+    /// Runs an operation whose effect lasts for `ttl`. Returns its output, and the times between which the effect must expire.
+    ///
+    /// The bounds come from readings of the store's clock before and after the operation. A pause of the server or the client moves
+    /// the readings apart, so the bounds stay true.
+    pub(super) async fn with_expiry_bounds<T>(&self, ttl: Duration, operation: impl Future<Output = T>) -> (T, Expiry) {
         let earliest = self.read().await.now + micros(ttl) - self.clock_error();
         let output = operation.await;
         let latest = self.read().await.now + micros(ttl) + self.clock_error();
         // A slow node of a quorum may only begin to count the ttl after the reply.
-        let delay_of_quorum = if self.has_queue() { 0 } else { 2 * micros(ttl) };
+        let delay_of_quorum = if self.is_quorum() { 2 * micros(ttl) } else { 0 };
         let delay = self.store.capabilities().expiry_delay + delay_of_quorum;
         (output, Expiry { earliest, latest, delay })
     }
 
-    /// Asks until something has expired, and checks the bounds. `is_over` gets the store's time from before the question.
-    pub(super) async fn until_expired<F: Future<Output = bool>>(&self, expiry: Expiry, is_over: impl Fn(Micros) -> F) {
-        // `overdue` is how long the store has run since `expiry.latest`, counted until `counted_until`. They are atomics only
-        // because the futures of the closure share them.
+    /// Calls `is_over` until it says that something has expired, and panics if that happens outside of the bounds `expiry`.
+    /// `is_over` gets the store's time from just before the call.
+    pub(super) async fn assert_expires_within<F: Future<Output = bool>>(
+        &self,
+        expiry: Expiry,
+        is_over: impl Fn(Micros) -> F,
+    ) {
+        // These two are atomics only because the futures of the closure share them.
+        // `overdue` adds up the time for which the store has been running after `expiry.latest`.
         let overdue = AtomicU64::new(0);
+        // The store's time up to which `overdue` is counted.
         let counted_until = AtomicU64::new(expiry.latest);
         wait_until("it expires", || async {
             let asked = self.read().await.now;
             if is_over(asked).await {
                 return true;
             }
+            // Count the time since the last call. Before `expiry.latest`, the gap is zero.
             let counted_before = counted_until.fetch_max(asked, Relaxed);
             let gap = asked.saturating_sub(counted_before);
-            // A server that is held up cannot remove anything, so a long gap between two questions counts as a short one.
+            // A server that is held up cannot remove anything, so a long gap between two calls counts as a short one.
             overdue.fetch_add(gap.min(LONGEST_COUNTED_GAP), Relaxed);
             assert!(overdue.load(Relaxed) <= expiry.delay, "it expires too late: not by {asked}, {expiry:?}");
             false
@@ -155,7 +172,8 @@ impl Lock {
         assert!(now >= expiry.earliest, "it expired too soon: by {now}, {expiry:?}");
     }
 
-    /// Applies an operation, and panics if the store fails.
+    /// Applies an operation, and records how long that took. It panics if the store fails, except that it repeats a request that
+    /// has expired while the store was held up. All times in the reply are on the store's clock.
     pub(super) async fn apply(&self, op: Op) -> Reply {
         let env = Env::system();
         let sent = env.now();
@@ -169,7 +187,8 @@ impl Lock {
             env.sleep(SHORT).await;
         };
         if reply.now == 0 {
-            // The store did not tell its clock, and `until` counts from the reply.
+            // A `now` of zero means that the store did not tell its time, and that `until` is a duration. So read the store's
+            // clock, and turn `until` into a time on it.
             reply.now = self.read().await.now;
             if let Outcome::Held { until, .. } = &mut reply.outcome {
                 *until += reply.now;
@@ -186,7 +205,7 @@ impl Lock {
     /// Acquires the lock. It must be granted.
     pub(super) async fn must_get(&self, request: &Acquire) -> Held {
         let reply = self.acquire(request).await;
-        Held::of(reply).unwrap_or_else(|| panic!("{request:?} was not granted: {reply:?}"))
+        Held::from_reply(reply).unwrap_or_else(|| panic!("{request:?} was not granted: {reply:?}"))
     }
 
     /// Tries to acquire the lock. It must be busy.
@@ -230,17 +249,18 @@ impl Lock {
     }
 
     /// Waits until nobody holds the lock or waits for it. A quorum releases what a minority of its nodes has in the background.
-    pub(super) async fn until_unused(&self) {
+    pub(super) async fn wait_until_unused(&self) {
         let nobody = Requests { holders: vec![], waiters: vec![] };
         wait_until("the lock is unused", || async { self.requests().await == nobody }).await;
     }
 }
 
-/// Whether the store was held up for longer than a ttl of the request, though for less than [`HANG_LIMIT`]. The store may then be
-/// unable to grant the request, as etcd is when its lease has expired.
+/// Whether the store was held up for longer than the `ttl` or `queue_ttl` of the request, though for less than [`HANG_LIMIT`]. The
+/// store may then be unable to grant the request, as etcd is when its lease has expired.
 fn expired_while_held_up(op: &Op, took: Duration) -> bool {
     let Op::Acquire(request) = op else { return false };
     let was_held_up = (HELD_UP..HANG_LIMIT).contains(&took);
+    // A `queue_ttl` of zero means that the request does not queue, so it cannot expire there.
     let has_expired = |ttl: Duration| !ttl.is_zero() && ttl < took;
     was_held_up && (has_expired(request.ttl) || has_expired(request.queue_ttl))
 }
@@ -254,7 +274,7 @@ pub(super) fn new_id() -> RequestId {
     RequestId::new(Env::system().bits())
 }
 
-/// A new request for `count` of a lock's `limit` permits. It holds the lock for long, and does not wait for it.
+/// A new request for `count` of a lock's `limit` permits. Its ttl is [`LONG`], and it does not queue.
 pub(super) fn permits_out_of(count: u32, limit: u32) -> Acquire {
     Acquire {
         id: new_id(),
@@ -265,6 +285,7 @@ pub(super) fn permits_out_of(count: u32, limit: u32) -> Acquire {
         owner_limit: 1,
         retention: Duration::ZERO,
         meta: Bytes::new(),
+        // The store chooses the fence.
         fence: 0,
     }
 }
@@ -321,7 +342,8 @@ pub(super) async fn eventually<T, F: Future<Output = Option<T>>>(what: &str, mut
             return answer;
         }
         assert!(env.now() < deadline, "not within {HANG_LIMIT:?}: {what}");
-        // This sleep follows the clock of the runtime, so its steps are exact if that is paused.
+        // Unlike `env`, `Env::steady` sleeps by the clock of the tokio runtime. So the steps are exact if a test has paused that
+        // clock. The seed is for random numbers, which a sleep does not need.
         let unused_seed = 0;
         Env::steady(unused_seed).sleep(Duration::from_millis(2)).await;
     }

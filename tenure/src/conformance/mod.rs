@@ -79,6 +79,7 @@ impl fmt::Debug for Subject {
 #[derive(Clone, Copy)]
 pub struct Promise {
     name: &'static str,
+    /// Whether a store has the capabilities that this promise needs.
     is_made_by: fn(&dyn Store) -> bool,
     check: fn(Subject) -> BoxFuture<'static, ()>,
 }
@@ -99,15 +100,15 @@ impl Promise {
     ///
     /// When the future is dropped, some locks with new names stay in the store until they expire.
     pub async fn check(&self, subject: Subject) -> bool {
-        // The handle is dropped before the check opens its own.
-        let is_made = {
+        // This handle only shows the store's capabilities. It is dropped before the check opens its own handles.
+        let store_makes_promise = {
             let store = subject.open().await;
             (self.is_made_by)(&*store)
         };
-        if is_made {
+        if store_makes_promise {
             (self.check)(subject).await;
         }
-        is_made
+        store_makes_promise
     }
 }
 
@@ -125,6 +126,7 @@ macro_rules! promise {
     ($name:ident $(if $capability:ident)*) => {
         Promise {
             name: stringify!($name),
+            // Every store makes a promise without an `if`. The closure does not use its argument then, hence the underscore.
             is_made_by: |_store| true $(&& _store.capabilities().$capability)*,
             check: |subject| Box::pin($name(subject)),
         }

@@ -1,6 +1,9 @@
 //! Notes, for the stores that have them.
 //!
-//! `here` and `there` are two handles of the store, as two processes would have them.
+//! * A *note* is a small value with a version, which never expires. `note(version, value)` makes one.
+//! * To *raise* a note is to write it, unless the stored one has the same or a higher version.
+//! * `here` and `there` are two handles of the store, as two processes would have them.
+//! * `new_key(prefix)` makes a name that nobody has used. `odd_names()` makes new names that are easily confused or encoded wrongly.
 
 use std::sync::Arc;
 
@@ -33,13 +36,14 @@ async fn remove(store: &Arc<dyn Store>, key: &Key) {
     notes(store).remove(key).await.expect("the note can be removed");
 }
 
-/// It fails if an equal version replaces the note.
+/// This check fails if an equal version replaces the note.
 pub(super) async fn only_a_higher_version_replaces_a_note(subject: Subject) {
     let here = subject.open().await;
     let there = subject.open().await;
     let key = new_key("");
     assert_eq!(get(&here, &key).await, None);
-    // A store that compares versions as text, doubles or signed numbers orders one of these wrongly with the version before it.
+    // The check writes the version just below each boundary, and then the boundary. A store that compares versions as text,
+    // as doubles or as signed numbers gets the order of one such pair wrong.
     let boundaries: [u128; 8] = [1, 10, 16, (1 << 53) + 1, 1 << 63, 1 << 64, 1 << 127, u128::MAX];
     let versions = boundaries.into_iter().flat_map(|boundary| [boundary - 1, boundary]);
     for version in versions {
@@ -53,14 +57,16 @@ pub(super) async fn only_a_higher_version_replaces_a_note(subject: Subject) {
     remove(&here, &key).await;
 }
 
-/// The writers may split the nodes of a quorum, so that none of them wins.
+/// Three writers write the same version at once. It is allowed that none of them wins: in a store of several nodes, each writer may
+/// reach only a minority of them first.
 ///
-/// It fails if an equal version replaces the note.
+/// This check fails if an equal version replaces the note.
 pub(super) async fn at_most_one_writer_gets_a_version_of_a_note(subject: Subject) {
-    let stores = join_all((0..3).map(|_| subject.open())).await;
+    let handles = join_all((0..3).map(|_| subject.open())).await;
     let key = &new_key("");
     for version in 1..=10 {
-        let writes = stores.iter().enumerate().map(|(writer, store)| async move {
+        // Each write says whether its writer has won, which means that the store kept this writer's value.
+        let writes = handles.iter().enumerate().map(|(writer, store)| async move {
             let own_note = note(version, [writer as u8]);
             let stored = notes(store).raise(key, &own_note).await;
             stored.is_ok_and(|stored| stored == own_note)
@@ -68,35 +74,39 @@ pub(super) async fn at_most_one_writer_gets_a_version_of_a_note(subject: Subject
         let has_won: Vec<bool> = join_all(writes).await;
         let winners = has_won.into_iter().filter(|has_won| *has_won).count();
         assert!(winners <= 1, "{winners} writers got version {version}");
-        assert_eq!(get(&stores[0], key).await.map(|note| note.version), Some(version));
+        assert_eq!(get(&handles[0], key).await.map(|note| note.version), Some(version));
     }
-    remove(&stores[0], key).await;
+    remove(&handles[0], key).await;
 }
 
-/// It fails if `remove` does nothing.
+/// This check fails if `remove` does nothing.
 pub(super) async fn notes_of_any_name_are_listed_and_removed(subject: Subject) {
     let here = subject.open().await;
     let there = subject.open().await;
     let names = odd_names();
+    let any_version = 7;
     for key in &names {
-        raise(&here, key, &note(7, key.as_str())).await;
+        raise(&here, key, &note(any_version, key.as_str())).await;
     }
     let listed = notes(&there).list().await.expect("the notes can be listed");
     assert!(listed.is_sorted_by(|one, next| one < next), "the list is sorted, and has each name once");
     for key in &names {
         assert!(listed.contains(key), "{key:?} is listed");
-        assert_eq!(get(&there, key).await, Some(note(7, key.as_str())));
+        assert_eq!(get(&there, key).await, Some(note(any_version, key.as_str())));
         remove(&there, key).await;
     }
     // Removing a note a second time is no error.
     remove(&there, &names[0]).await;
     let listed = notes(&here).list().await.expect("the notes can be listed");
     assert!(!names.iter().any(|key| listed.contains(key)), "removed notes are not listed");
+    // The store forgets the version of a removed note, so it now accepts a lower one.
     assert_eq!(raise(&here, &names[0], &note(1, "")).await, note(1, ""), "the version begins anew");
     remove(&here, &names[0]).await;
 }
 
-/// It fails if `remove` does nothing.
+/// A note and a lock may have the same name. `must_get` panics unless a request is granted, and `must_not_get` unless the lock is busy.
+///
+/// This check fails if `remove` does nothing.
 pub(super) async fn a_note_and_its_lock_leave_each_other_alone(subject: Subject) {
     let lock = Lock::new(&subject).await;
     let store = &lock.store;
@@ -104,13 +114,16 @@ pub(super) async fn a_note_and_its_lock_leave_each_other_alone(subject: Subject)
     let longest_value: Vec<u8> = (0..=u8::MAX).cycle().take(Note::MAX).collect();
     let longest = note(1, longest_value);
     raise(store, key, &longest).await;
+    // The list of locks must not have the note, not even under a name with a prefix or a suffix.
     let locks = store.scan().await.expect("the locks can be listed");
     assert!(!locks.iter().any(|name| name.as_str().contains(key.as_str())), "a note is no lock");
     let first = mutex();
     let second = mutex();
+    // Taking and releasing the lock leaves the note as it is.
     lock.must_get(&first).await;
     lock.release(first.id).await;
     assert_eq!(get(store, key).await, Some(longest));
+    // Removing the note leaves the lock held.
     lock.must_get(&second).await;
     remove(store, key).await;
     assert_eq!(get(store, key).await, None);

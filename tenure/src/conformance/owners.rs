@@ -1,7 +1,12 @@
 //! Owners that hold a lock more than once.
 //!
-//! `mutex()` and `reader()` each make a new request, which does not queue. With `.waiting(queue_ttl)` it does. `here` and
-//! `there` are two handles of the store, as two processes would have them.
+//! * An *owner* is a name under which requests do not exclude each other. `.owned_by(owner, limit)` gives a request an owner, who may
+//!   have `limit` requests at once. In an *upgrade*, an owner that holds the lock as a reader asks for it exclusively.
+//! * `mutex()` and `reader()` each make a new request with the ttl `LONG`. It does not queue if the lock is busy. With
+//!   `.waiting(queue_ttl)` it does, and stays queued for that time.
+//! * `must_get` sends a request and panics unless it is granted. `must_not_get` sends it and panics unless the lock is busy.
+//! * `here` and `there` are two handles of the store, as two processes would have them.
+//! * `LONG` is longer than any check takes.
 
 use super::Subject;
 use super::lock::{LONG, Lock, With, array_of, mutex, new_key, reader};
@@ -14,33 +19,34 @@ fn new_owner() -> Owner {
     Owner::new(new_key("owner-").as_str())
 }
 
-/// All holds of an owner have one fence. Others get the lock after the last of them. Requests without an owner have nothing in
-/// common.
+/// All holds of an owner have one fence. Others get the lock after the last of them. Requests without an owner do not count
+/// as requests of one owner.
 ///
-/// It fails if owners are not compared, if each hold has a fence of its own, or if a release ends all holds of the owner.
+/// This check fails if owners are not compared, if each hold has a fence of its own, or if a release ends all holds of the owner.
 pub(super) async fn an_owner_gets_the_lock_again(subject: Subject) {
     let (here, there) = Lock::two_handles(&subject).await;
-    let one = new_owner();
-    let other = new_owner();
-    let first = mutex().owned_by(&one, OWNER_LIMIT);
-    let again = mutex().owned_by(&one, OWNER_LIMIT);
-    let inner = reader().owned_by(&one, OWNER_LIMIT);
+    let owner = new_owner();
+    let other_owner = new_owner();
+    let first = mutex().owned_by(&owner, OWNER_LIMIT);
+    let again = mutex().owned_by(&owner, OWNER_LIMIT);
+    let as_reader = reader().owned_by(&owner, OWNER_LIMIT);
     let fence = here.must_get(&first).await.fence;
     assert_eq!(there.must_get(&again).await.fence, fence);
-    assert_eq!(there.must_get(&inner).await.fence, fence);
-    let requests_of_others = [mutex(), reader(), mutex().owned_by(&other, OWNER_LIMIT)];
-    for released in [inner, first, again] {
+    assert_eq!(there.must_get(&as_reader).await.fence, fence);
+    let requests_of_others = [mutex(), reader(), mutex().owned_by(&other_owner, OWNER_LIMIT)];
+    // The owner releases its holds in another order than it got them. Before each release, the lock is still busy for others.
+    for own_request in [as_reader, first, again] {
         for request in &requests_of_others {
             there.must_not_get(request).await;
         }
-        here.release(released.id).await;
+        here.release(own_request.id).await;
     }
     assert!(there.must_get(&requests_of_others[0]).await.fence > fence);
 }
 
-/// Holders and waiters count. Asking again for one of them does not.
+/// The owner's holders and waiters both count towards its limit. A request that is sent again counts only once.
 ///
-/// It fails if the limit is ignored, if it ignores waiters, or if a repeated request counts again.
+/// This check fails if the limit is ignored, if it ignores waiters, or if a repeated request counts again.
 pub(super) async fn an_owner_has_no_more_requests_than_its_limit(subject: Subject) {
     let lock = Lock::new(&subject).await;
     let owner = new_owner();
@@ -57,6 +63,7 @@ pub(super) async fn an_owner_has_no_more_requests_than_its_limit(subject: Subjec
         lock.release(request.id).await;
     }
     if lock.has_queue() {
+        // Now somebody else holds the lock, so the same three requests have to wait. The limit applies to them as waiters.
         lock.must_get(&mutex()).await;
         let waiters = requests.map(|request| request.waiting(LONG));
         lock.must_not_get(&waiters[0]).await;
@@ -67,9 +74,9 @@ pub(super) async fn an_owner_has_no_more_requests_than_its_limit(subject: Subjec
     }
 }
 
-/// The waiters wait for the owner, so it must not wait for them.
+/// The waiters wait for the owner that holds the lock. So a further request of that owner must not wait behind them.
 ///
-/// It fails if the queue has to be empty for the owner's next request.
+/// This check fails if the queue has to be empty for the owner's next request.
 pub(super) async fn an_owner_that_holds_the_lock_does_not_queue(subject: Subject) {
     let lock = Lock::new(&subject).await;
     let owner = new_owner();
@@ -87,7 +94,7 @@ pub(super) async fn an_owner_that_holds_the_lock_does_not_queue(subject: Subject
 
 /// A reader that wants to write waits at the front of the queue, and gets a later fence.
 ///
-/// It fails if it waits at the back, if it does not wait, or if it keeps the fence of the reader.
+/// This check fails if the upgrade waits at the back, does not wait, or keeps the fence of the reader.
 pub(super) async fn an_upgrade_waits_for_the_other_readers_only(subject: Subject) {
     let lock = Lock::new(&subject).await;
     let owner = new_owner();
@@ -103,6 +110,7 @@ pub(super) async fn an_upgrade_waits_for_the_other_readers_only(subject: Subject
     lock.release(other_reader.id).await;
     lock.must_not_get(&writer).await;
     assert!(lock.must_get(&upgrade).await.fence > fence);
+    // The writer has to wait until the owner has released both of its holds.
     for request in [read, upgrade] {
         lock.must_not_get(&writer).await;
         lock.release(request.id).await;
@@ -113,7 +121,7 @@ pub(super) async fn an_upgrade_waits_for_the_other_readers_only(subject: Subject
 /// Two readers that want to write would wait for each other. The second one is refused, and the first gets the lock when the
 /// second has released its own.
 ///
-/// It fails if the store does not look for a waiter that holds the lock.
+/// This check fails if the store does not look for a waiter that holds the lock.
 pub(super) async fn two_upgrades_are_a_deadlock(subject: Subject) {
     let (here, there) = Lock::two_handles(&subject).await;
     let one = new_owner();

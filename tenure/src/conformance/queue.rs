@@ -1,8 +1,17 @@
 //! The queue, and notifications.
 //!
-//! `mutex()` and `reader()` each make a new request, which does not queue. With `.waiting(queue_ttl)` it does. `here` and
-//! `there` are two handles of the store, as two processes would have them.
-//! `expiring` runs an operation and also returns the times between which its effect must end. `until_expired` checks those times.
+//! * `mutex()` and `reader()` each make a new request with the ttl `LONG`. It does not queue if the lock is busy. With
+//!   `.waiting(queue_ttl)` it does, and stays queued for that time.
+//! * `must_get` sends a request and panics unless it is granted. `must_not_get` sends it and panics unless the lock is busy.
+//! * `release` returns the role that the request had before: holder, waiter, or none.
+//! * `here` and `there` are two handles of the store, as two processes would have them.
+//! * `LONG` is longer than any check takes. `SHORT` is a time whose end a check waits for. No wait may take `HANG_LIMIT`.
+//! * The *record* is the state of a lock in the store. In it and in replies, `until` is the time at which an entry expires, and `now`
+//!   is the store's clock. Both are in microseconds.
+//! * `with_expiry_bounds(ttl, operation)` runs the operation, and also returns the times between which its effect must expire.
+//!   `assert_expires_within` asks a closure again and again whether the effect has expired, and checks those times.
+//! * A *watch* receives the notifications for one request.
+//! * When a waiter is granted the lock, it *confirms* the grant by sending its request again.
 
 use std::sync::Weak;
 use std::time::Duration;
@@ -18,16 +27,18 @@ use crate::client::client::Client;
 use crate::record::{RequestId, Role, micros};
 use crate::store::{HoldListener, Wakeup, Watch};
 
-/// It fails if the last waiter is granted first.
+/// This check fails if the last waiter is granted first.
 pub(super) async fn the_queue_is_served_in_order(subject: Subject) {
     let (here, there) = Lock::two_handles(&subject).await;
     let first = mutex();
     here.must_get(&first).await;
     let waiters = array_of::<4>(|| mutex().waiting(LONG));
+    // The waiters queue up through the two handles in turn.
     for (i, waiter) in waiters.iter().enumerate() {
         let lock = if i % 2 == 0 { &there } else { &here };
         assert_eq!(lock.must_not_get(waiter).await.ahead, i as u32, "waiters ahead");
     }
+    // After each release, the later waiters ask first. Still only the first one in the queue may get the lock.
     let mut holder = first.id;
     for (i, waiter) in waiters.iter().enumerate() {
         assert_eq!(here.release(holder).await, Role::Holder);
@@ -41,9 +52,9 @@ pub(super) async fn the_queue_is_served_in_order(subject: Subject) {
     }
 }
 
-/// Not even a reader that would fit beside the readers that hold the lock.
+/// Even a new reader has to wait behind a waiting writer, although it would fit beside the readers that hold the lock.
 ///
-/// It fails if the queue need not be empty for a new request.
+/// This check fails if the store grants a new request while others are queued.
 pub(super) async fn a_new_request_does_not_overtake_waiters(subject: Subject) {
     let lock = Lock::new(&subject).await;
     let first = reader();
@@ -62,7 +73,7 @@ pub(super) async fn a_new_request_does_not_overtake_waiters(subject: Subject) {
 
 /// A waiter that asks again stays queued for its `queue_ttl` from then on, and never for less than before.
 ///
-/// It fails if the waiter moves to the back, if its expiry stays as it was, or if a shorter `queue_ttl` shortens it.
+/// This check fails if the waiter moves to the back, if its expiry stays as it was, or if a shorter `queue_ttl` shortens it.
 pub(super) async fn asking_again_keeps_the_position(subject: Subject) {
     let lock = Lock::new(&subject).await;
     let next = mutex().waiting(LONG);
@@ -76,15 +87,17 @@ pub(super) async fn asking_again_keeps_the_position(subject: Subject) {
     assert_eq!(queue.iter().map(|entry| entry.id).collect::<Vec<_>>(), [next.id, last.id]);
     let until_before = before.record.queue[0].until;
     let until_after = queue[0].until;
-    // Waiters ask a store without notifications often. So it need not extend an entry before half of its time has passed.
+    // Asking again has to extend the entry to a whole `queue_ttl`. But waiters ask a store without notifications often, so such a
+    // store may put that off until half of the time has passed.
     let least_ttl = if lock.store.capabilities().notifications { LONG } else { LONG / 2 };
     assert!(until_after >= before.now + micros(least_ttl));
     assert!(until_after >= until_before);
+    // Asking again with a shorter `queue_ttl` must not shorten the entry.
     lock.must_not_get(&next.clone().waiting(SHORT)).await;
     assert!(lock.read().await.record.queue[0].until >= until_after, "it expires sooner");
 }
 
-/// It fails if only holders expire, or only the head of the queue.
+/// This check fails if only holders expire, or only the head of the queue.
 pub(super) async fn waiters_expire_anywhere_in_the_queue(subject: Subject) {
     let lock = Lock::new(&subject).await;
     let holder = mutex();
@@ -94,35 +107,38 @@ pub(super) async fn waiters_expire_anywhere_in_the_queue(subject: Subject) {
     for waiter in earlier_waiters {
         lock.acquire(waiter).await;
     }
-    let (_, expiry) = lock.expiring(SHORT, lock.acquire(last_waiter)).await;
+    // Of the three waiters with the `SHORT` time, the last one expires last. So its bounds serve for all three.
+    let (_, expiry) = lock.with_expiry_bounds(SHORT, lock.acquire(last_waiter)).await;
     let long_waiters = [waiters[1].id, waiters[3].id];
-    lock.until_expired(expiry, |_asked_at| async { lock.requests().await.waiters == long_waiters }).await;
-    // A read only hides the expired waiters. The release has to remove them, and must not grant the lock to one.
+    lock.assert_expires_within(expiry, |_asked_at| async { lock.requests().await.waiters == long_waiters }).await;
+    // A read leaves out expired waiters, but the store may still have them. The release must not grant the lock to one of them.
     lock.release(holder.id).await;
     assert_eq!(lock.requests().await, Requests { holders: vec![long_waiters[0]], waiters: vec![long_waiters[1]] });
 }
 
-/// The waiters need not ask again.
+/// The release itself grants the lock: the waiters need not ask again for that.
 ///
-/// It fails if waiters are granted the lock only by their next request, or if two grants in one microsecond have one fence.
+/// This check fails if waiters are granted the lock only by their next request, or if two grants in one microsecond have one fence.
 pub(super) async fn a_release_grants_the_lock_to_the_next_waiters(subject: Subject) {
     let (here, there) = Lock::two_handles(&subject).await;
     let first = mutex();
     let second = reader().waiting(LONG);
     let third = reader().waiting(LONG);
-    let before = here.must_get(&first).await;
+    let first_grant = here.must_get(&first).await;
     there.must_not_get(&second).await;
     there.must_not_get(&third).await;
     here.release(first.id).await;
     let fences: Vec<u64> = there.read().await.record.holders.iter().map(|entry| entry.fence).collect();
     assert_eq!(here.requests().await, Requests { holders: vec![second.id, third.id], waiters: vec![] });
-    assert!(before.fence < fences[0] && fences[0] < fences[1], "{} then {fences:?}", before.fence);
+    assert!(first_grant.fence < fences[0] && fences[0] < fences[1], "{} then {fences:?}", first_grant.fence);
     assert_eq!(there.must_get(&second).await.fence, fences[0]);
 }
 
-/// A notification has the fence of the grant, or says that something has changed. One of ten may be lost.
+/// A notification has the fence of the grant, or says that something has changed. Notifications are best effort, so one of ten
+/// may be lost.
 ///
-/// It fails if nothing is delivered, if the fence is wrong, if all waiters are notified, or if a request has one watch at most.
+/// This check fails if nothing is delivered, if the fence is wrong, if all waiters are notified, or if dropping a second
+/// watch of a request ends the first one.
 pub(super) async fn a_waiter_is_notified_of_its_grant(subject: Subject) {
     let env = Env::system();
     let (here, there) = Lock::two_handles(&subject).await;
@@ -134,21 +150,23 @@ pub(super) async fn a_waiter_is_notified_of_its_grant(subject: Subject) {
         let next = mutex().waiting(LONG);
         let last = mutex().waiting(LONG);
         here.must_get(&holder).await;
-        let mut watch = handle.store.watch(&handle.key, next.id);
+        let mut watch_of_next = handle.store.watch(&handle.key, next.id);
         let mut watch_of_last = handle.store.watch(&handle.key, last.id);
         // Dropping a second watch of a request leaves the first one as it is.
         drop(handle.store.watch(&handle.key, next.id));
         handle.must_not_get(&next).await;
         handle.must_not_get(&last).await;
         here.release(holder.id).await;
-        let notified = env.timeout(HANG_LIMIT / 2, notified_fence(handle, next.id, &mut watch)).await;
+        // The release has granted the lock to `next`. If its notification does not come within this time, it counts as lost.
+        let notified = env.timeout(HANG_LIMIT / 2, notified_fence(handle, next.id, &mut watch_of_next)).await;
         let fence = handle.must_get(&next).await.fence;
         match notified {
             Some(notified) => assert_eq!(notified, fence, "the fence of the notification, and that of the hold"),
             None => lost += 1,
         }
-        let other = env.timeout(Duration::from_millis(1), watch_of_last.next()).await;
-        assert!(!matches!(other, Some(Wakeup::Granted(_))), "the waiter behind it was notified: {other:?}");
+        // `last` still waits. It may learn that something has changed, but must not be notified of a grant.
+        let wakeup = env.timeout(Duration::from_millis(1), watch_of_last.next()).await;
+        assert!(!matches!(wakeup, Some(Wakeup::Granted(_))), "the waiter behind it was notified: {wakeup:?}");
         for request in [last, next] {
             handle.release(request.id).await;
         }
@@ -173,14 +191,16 @@ async fn notified_fence(lock: &Lock, id: RequestId, watch: &mut Watch) -> u64 {
     }
 }
 
-/// It fails if nobody is notified, or if a notification does not make the client ask the store.
+/// This check fails if nobody is notified, or if a notification does not make the client ask the store.
 pub(super) async fn a_holder_is_notified_that_its_lock_was_broken(subject: Subject) {
     until_a_holder_is_notified(subject, |ours, theirs, name| async move {
+        // Without renewals in the background, only a notification can tell our client that it has lost the lock.
         let guard = ours.lock(&*name).watchdog(false).await?;
         theirs.break_lock(&name).await?;
         let loss = guard.lost().await;
+        // `Gone` means that the store no longer has the hold, and not that its time ran out.
         assert!(loss == Loss::Gone, "{guard:?}");
-        // If the notification says who broke the lock, it names this process.
+        // If the notification says who broke the lock, it names this process as `host:pid`.
         if let Some(broken_by) = guard.broken_by() {
             assert!(broken_by.ends_with(&format!(":{}", std::process::id())), "{guard:?}");
         }
@@ -189,22 +209,25 @@ pub(super) async fn a_holder_is_notified_that_its_lock_was_broken(subject: Subje
     .await;
 }
 
-/// It fails if the store does not notify a holder that somebody else asks.
+/// With `keep_for`, a client *keeps* a lock after its guard is dropped, until another client asks for it.
+///
+/// This check fails if the store does not notify a holder that somebody else asks.
 pub(super) async fn a_kept_lock_is_released_when_another_client_asks(subject: Subject) {
     until_a_holder_is_notified(subject, |ours, theirs, name| async move {
-        // The client releases the lock by itself after two thirds of this time, which must be longer than `HANG_LIMIT`.
-        let kept_lock = |client: &Client| client.lock(&*name).keep_for(2 * LONG);
-        let our_guard = kept_lock(&ours).await?;
+        // Without a notification, the client releases a kept lock after two thirds of `keep_for`. With `2 * LONG`, the check has
+        // failed by then.
+        let lock_and_keep = |client: &Client| client.lock(&*name).keep_for(2 * LONG);
+        let our_guard = lock_and_keep(&ours).await?;
         // Our client keeps the lock, until a notification says that the other client wants it.
         drop(our_guard);
-        let their_guard = kept_lock(&theirs).await?;
+        let their_guard = lock_and_keep(&theirs).await?;
         drop(their_guard);
         Ok(())
     })
     .await;
 }
 
-/// Runs a scenario with two clients and the name of a lock, which only a notification can end.
+/// Runs `scenario`, which gets two clients and the name of a new lock. The scenario ends only if a holder gets a notification.
 ///
 /// A store loses notifications until it has subscribed, and does not say when that is. So each second the scenario also begins on
 /// a new lock, while the earlier ones go on waiting. It is enough that one of them ends.
@@ -212,10 +235,13 @@ async fn until_a_holder_is_notified<F>(subject: Subject, scenario: fn(Client, Cl
 where
     F: Future<Output = Result<()>>,
 {
-    let client = |store| Client::builder(store).ttl(2 * LONG).op_timeout(LONG).build().expect("the options are valid");
-    let ours = client(subject.open().await);
-    let theirs = client(subject.open().await);
-    // `listen` says whether the store notifies holders. This listener is never called, because the `Weak` is empty.
+    // These times are so long that neither an expiry nor a timeout can end a scenario.
+    let new_client =
+        |store| Client::builder(store).ttl(2 * LONG).op_timeout(LONG).build().expect("the options are valid");
+    let ours = new_client(subject.open().await);
+    let theirs = new_client(subject.open().await);
+    // `listen` adds a listener, and returns whether the store notifies holders at all. Only that answer is needed here, so the
+    // listener is an empty `Weak`, which is never called.
     let notifies_holders = ours.store().listen(Weak::<Nobody>::new());
     if !notifies_holders {
         return;
@@ -228,6 +254,7 @@ where
         match first_result {
             Some(Ok(())) => return,
             Some(Err(error)) => panic!("{error}"),
+            // No scenario has ended within this second.
             None => {}
         }
     }
@@ -243,12 +270,14 @@ impl HoldListener for Nobody {
     fn broken(&self, _: RequestId, _: &str) {}
 }
 
-/// The client counts that time from its last request. When it asks again, the hold gets its whole ttl.
+/// A grant to a waiter first lasts only until its entry in the queue would have expired. When the waiter confirms the grant, the
+/// hold gets its whole ttl.
 ///
-/// It fails if the grant lasts for the ttl from the start, or if asking again does not extend it.
+/// This check fails if the grant lasts for the ttl from the start, or if asking again does not extend it.
 pub(super) async fn a_grant_lasts_as_long_as_the_waiter_would_have_waited(subject: Subject) {
     let lock = Lock::new(&subject).await;
     let first = mutex();
+    // The `queue_ttl` and the ttl are far apart, so that the check can tell which one the grant has.
     let second = mutex().waiting(LONG / 2).ttl(LONG * 2);
     lock.must_get(&first).await;
     lock.must_not_get(&second).await;
@@ -261,18 +290,21 @@ pub(super) async fn a_grant_lasts_as_long_as_the_waiter_would_have_waited(subjec
     assert_eq!(confirmed.until, confirmed.now + micros(second.ttl));
 }
 
-/// A waiter that died is granted the lock. The next one gets it when the dead one would have left the queue.
+/// A waiter that died is granted the lock, and never confirms the grant. The next waiter gets the lock when the dead one would have
+/// left the queue.
 ///
-/// It fails if the grant lasts for the ttl from the start.
+/// This check fails if the grant lasts for the ttl from the start.
 pub(super) async fn an_unconfirmed_grant_expires(subject: Subject) {
     let (here, there) = Lock::two_handles(&subject).await;
     let first = mutex();
+    // This waiter asks only once. Its `queue_ttl` leaves time for the release below, and is short enough to wait for its end.
     let dead = mutex().waiting(SHORT * 4);
     let alive = mutex().waiting(LONG);
     here.must_get(&first).await;
-    let (_, expiry) = here.expiring(dead.queue_ttl, here.acquire(&dead)).await;
+    let (_, expiry) = here.with_expiry_bounds(dead.queue_ttl, here.acquire(&dead)).await;
     there.must_not_get(&alive).await;
     here.release(first.id).await;
-    there.until_expired(expiry, |_asked_at| async { Held::of(there.acquire(&alive).await).is_some() }).await;
+    let alive_is_granted = |_asked_at| async { Held::from_reply(there.acquire(&alive).await).is_some() };
+    there.assert_expires_within(expiry, alive_is_granted).await;
     assert_eq!(here.requests().await, Requests { holders: vec![alive.id], waiters: vec![] });
 }

@@ -1,8 +1,16 @@
 //! The store as a whole: several operations at once, reading, and what is left behind.
 //!
-//! `mutex()`, `reader()` and `permits_out_of(count, limit)` each make a new request, which does not queue. With
-//! `.waiting(queue_ttl)` it does. `here` and `there` are two handles of the store, as two processes would have them.
-//! `expiring` runs an operation and also returns the times between which its effect must end. `until_expired` checks those times.
+//! * `mutex()`, `reader()` and `permits_out_of(count, limit)` each make a new request with the ttl `LONG`. It does not queue if the lock
+//!   is busy. With `.waiting(queue_ttl)` it does, and stays queued for that time.
+//! * `must_get` sends a request and panics unless it is granted. `must_not_get` sends it and panics unless the lock is busy.
+//! * `release` returns the role that the request had before: holder, waiter, or none.
+//! * `here` and `there` are two handles of the store, as two processes would have them.
+//! * `LONG` is longer than any check takes. `SHORT` is a time whose end a check waits for.
+//! * The *record* is the state of a lock in the store. In it and in replies, `until` is the time at which an entry expires, and `now`
+//!   is the store's clock. Both are in microseconds.
+//! * `with_expiry_bounds(ttl, operation)` runs the operation, and also returns the times between which its effect must expire.
+//!   `assert_expires_within` asks a closure again and again whether the effect has expired, and checks those times.
+//! * A release can leave a *tombstone*: the store then refuses the request's id for a given time.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -26,17 +34,18 @@ const DELAY_OF_FORGETTING: Micros = 2_000_000;
 /// The store may or may not have carried out a call whose future was dropped. A release with a tombstone ends the request in both
 /// cases, and the calls of others go on.
 ///
-/// It fails if there is no tombstone, and in most runs if a store ends when nobody takes an answer.
+/// This check fails if there is no tombstone, and in most runs if a store stops working when the receiver of an answer is gone.
 pub(super) async fn a_dropped_call_does_no_harm(subject: Subject) {
     let (here, there) = Lock::two_handles(&subject).await;
     for round in 0..200 {
         let request = mutex();
         let op = Op::Acquire(request.clone());
         let call = here.store.apply(&here.key, &op);
-        // The first call is never polled, the second once, and each further one for longer.
+        // Each round drops the future `call` at another stage. Round 0 never polls it, and each later round polls it for longer.
         if round > 0 {
+            let yields = round * 2 - 1;
             let give_up = pin!(async {
-                for _ in 1..round * 2 {
+                for _ in 0..yields {
                     tokio::task::yield_now().await;
                 }
             });
@@ -45,27 +54,31 @@ pub(super) async fn a_dropped_call_does_no_harm(subject: Subject) {
         }
         here.release_with_tombstone(request.id, LONG).await;
         assert_eq!(here.acquire(&request).await.outcome, Outcome::Refused(Refusal::AlreadyReleased));
+        // The lock is free again, and still works for another handle.
         let other = mutex();
         there.must_get(&other).await;
         assert_eq!(there.release(other.id).await, Role::Holder);
     }
-    here.until_unused().await;
+    here.wait_until_unused().await;
 }
 
 /// An operation that is refused does not affect the others.
 ///
-/// It fails if the replies have another order, or if the store stops at the first refusal.
+/// This check fails if the replies have another order, or if the store stops at the first refusal.
 pub(super) async fn many_operations_are_answered_in_order(subject: Subject) {
     let store = subject.open().await;
     assert!(store.apply_many(&[]).await.is_empty());
     let keys: Vec<Key> = (0..60).map(|_| new_key("many-")).collect();
+    // Each key has one of three cases, in turn: its request is refused, stays held, or is released. So neighbours have different
+    // replies, and a wrong order shows.
     let cases: Vec<Case> = Case::ALL.into_iter().cycle().take(keys.len()).collect();
     for (key, case) in keys.iter().zip(&cases) {
         if *case == Case::Refused {
-            Lock::of(store.clone(), key.clone()).must_get(&permits_out_of(1, 2)).await;
+            // Use the lock as a semaphore with the limit 2, so that the store refuses the request for a mutex below.
+            Lock::with_key(store.clone(), key.clone()).must_get(&permits_out_of(1, 2)).await;
         }
     }
-    // Applies one operation to each of the keys.
+    // Sends one batch, in which `ops[i]` is for `keys[i]`, and returns the outcomes.
     let apply_many = async |ops: Vec<Op>| {
         let ops_with_keys: Vec<(Key, Op)> = keys.iter().cloned().zip(ops).collect();
         let mut outcomes = Vec::new();
@@ -75,6 +88,7 @@ pub(super) async fn many_operations_are_answered_in_order(subject: Subject) {
         outcomes
     };
 
+    // The first batch asks for each lock as a mutex.
     let requests: Vec<Acquire> = keys.iter().map(|_| mutex()).collect();
     let outcomes = apply_many(requests.iter().cloned().map(Op::Acquire).collect()).await;
     assert_eq!(outcomes.len(), keys.len());
@@ -86,9 +100,11 @@ pub(super) async fn many_operations_are_answered_in_order(subject: Subject) {
         }
     }
 
+    // The second batch has a release for each lock. The store answers each with `NotHeld`, and the role that the request had.
     let mut releases = Vec::new();
     let mut expected = Vec::new();
     for (request, case) in requests.iter().zip(cases) {
+        // A release with an unknown id leaves the lock held.
         let id = if case == Case::StaysHeld { new_id() } else { request.id };
         releases.push(Op::Release(Release::new(id)));
         let was = if case == Case::Released { Role::Holder } else { Role::None };
@@ -114,13 +130,16 @@ impl Case {
 
 /// Anybody can read the holders and waiters: in order, with owner, permits, times, fence, and their metadata byte for byte.
 ///
-/// It fails if metadata is read as text, if waiters are missing, or if a waiter is shown that has expired.
+/// This check fails if metadata is read as text, if waiters are missing, or if a waiter is shown that has expired.
 pub(super) async fn reading_shows_holders_and_waiters(subject: Subject) {
     let (here, there) = Lock::two_handles(&subject).await;
     let every_byte: Bytes = (0..=255).collect();
+    // The name has characters that a store may encode wrongly.
     let owner = Owner::new("an owner: \u{1f512} \0 \"'");
+    // An owner's limit is how many requests it may have at once. Neither owner exceeds its limit here.
     let first_owner_limit = 5;
     let third_owner_limit = 1;
+    // `first` and `second` take all three permits of a semaphore, so `third` has to wait.
     let first = Acquire { meta: every_byte.clone(), ..permits_out_of(2, 3).owned_by(&owner, first_owner_limit) };
     let second = Acquire { meta: Bytes::from_static(b"second"), ..permits_out_of(1, 3) };
     let third = Acquire {
@@ -130,6 +149,7 @@ pub(super) async fn reading_shows_holders_and_waiters(subject: Subject) {
     let first_grant = here.must_get(&first).await;
     let second_grant = there.must_get(&second).await;
     let queued_at = here.acquire(&third).await.now;
+    // A further waiter expires soon, and a read must not show it afterwards.
     here.must_not_get(&permits_out_of(1, 3).waiting(SHORT)).await;
 
     wait_until("the last waiter expires", || async { there.requests().await.waiters == [third.id] }).await;
@@ -163,21 +183,24 @@ pub(super) async fn reading_shows_holders_and_waiters(subject: Subject) {
     assert_eq!(waiter.permits, 3);
     assert_eq!(waiter.since, queued_at);
     assert_eq!(waiter.until, queued_at + micros(LONG));
+    // A waiter has no fence yet.
     assert_eq!(waiter.fence, 0);
     assert_eq!(waiter.meta, every_byte);
 }
 
 /// The list is sorted, and has each name once, as it was given.
 ///
-/// It fails if names are listed in their stored form, or in any order.
+/// This check fails if names are listed in their stored form, or in any order.
 pub(super) async fn scanning_lists_every_name(subject: Subject) {
     let store = subject.open().await;
+    // These are new names that are easily confused or encoded wrongly.
     let mut names = odd_names();
     for key in &names {
-        Lock::of(store.clone(), key.clone()).must_get(&mutex()).await;
+        Lock::with_key(store.clone(), key.clone()).must_get(&mutex()).await;
     }
     let listed = subject.open().await.scan().await.expect("the store can be scanned");
     assert!(listed.is_sorted(), "{listed:?}");
+    // The list also has the locks of other checks.
     let ours: Vec<Key> = listed.into_iter().filter(|key| names.contains(key)).collect();
     names.sort();
     assert_eq!(ours, names);
@@ -185,39 +208,44 @@ pub(super) async fn scanning_lists_every_name(subject: Subject) {
 
 /// The store remembers the lock's fence for its `retention`, and then forgets the lock.
 ///
-/// It fails if the record stays, or if it goes with the last holder.
+/// This check fails if the record stays, or if it goes with the last holder.
 pub(super) async fn an_unused_lock_is_forgotten(subject: Subject) {
     let (here, there) = Lock::two_handles(&subject).await;
     let retention = SHORT * 2;
-    // Only a node of a quorum has to remember the fence. A store cannot be one if it does not know since when it has kept its data.
+    // Only a store that can be a node of a quorum has to remember the fence for the whole retention. Such a store must know since
+    // when it has kept its data. A `kept_since` of `Micros::MAX` says that it does not know.
     let may_forget_early = here.store.capabilities().kept_since == Micros::MAX;
-    // The first hold is released, and the second one expires.
+    // In the first round the hold is released. In the second round it expires, and the retention counts from the end of its ttl.
     for is_released in [true, false] {
         let ttl = if is_released { LONG } else { SHORT };
         let request = Acquire { retention, ..mutex().ttl(ttl) };
-        let (held, mut expiry) = here.expiring(ttl + retention, here.must_get(&request)).await;
+        let (held, mut expiry) = here.with_expiry_bounds(ttl + retention, here.must_get(&request)).await;
         if is_released {
             // The retention counts from the release.
-            let (_, expiry_after_release) = here.expiring(retention, here.release(request.id)).await;
+            let (_, expiry_after_release) = here.with_expiry_bounds(retention, here.release(request.id)).await;
             expiry = expiry_after_release;
         }
+        // Returns whether the lock is gone from the list and has an empty record. It panics if the fence is forgotten too early.
         let is_forgotten = |_asked_at| async {
             let record = there.read().await.record;
             let names = there.store.scan().await.expect("it can be scanned");
-            let may_forget = may_forget_early || there.read().await.now >= expiry.earliest;
-            assert!(record.fence == held.fence || may_forget, "before {expiry:?}: {record:?}");
-            !names.contains(&there.key) && record.fence == 0 && record.is_empty()
+            let may_be_forgotten_by_now = may_forget_early || there.read().await.now >= expiry.earliest;
+            let remembers_fence = record.fence == held.fence;
+            assert!(remembers_fence || may_be_forgotten_by_now, "before {expiry:?}: {record:?}");
+            let is_listed = names.contains(&there.key);
+            let is_record_blank = record.fence == 0 && record.is_empty();
+            !is_listed && is_record_blank
         };
-        // `is_forgotten` checks the earliest time, so `until_expired` only has to check the latest.
+        // `is_forgotten` already checks the earliest time, so `assert_expires_within` only has to check the latest.
         let upper_bound = Expiry { earliest: 0, latest: expiry.latest, delay: expiry.delay + DELAY_OF_FORGETTING };
-        there.until_expired(upper_bound, is_forgotten).await;
+        there.assert_expires_within(upper_bound, is_forgotten).await;
     }
 }
 
 /// 32 tasks with four handles acquire a mutex, and then a semaphore. Each of them gets the lock each time, and the fences of the
 /// mutex rise.
 ///
-/// It fails if holders are not counted, or if a store loads and writes the record in two steps.
+/// This check fails if holders are not counted, or if a store loads and writes the record in two steps.
 pub(super) async fn many_tasks_never_exceed_the_limit(subject: Subject) {
     run_many_tasks(&subject, Contest { new_request: mutex, limit: 1 }).await;
     run_many_tasks(&subject, Contest { new_request: || permits_out_of(1, 3), limit: 3 }).await;
@@ -241,6 +269,7 @@ struct Observed {
     last_grant_at: AtomicU64,
 }
 
+/// Lets many tasks compete for one new lock, and checks that it is unused afterwards.
 async fn run_many_tasks(subject: &Subject, contest: Contest) {
     const HANDLES: usize = 4;
     const TASKS_PER_HANDLE: usize = 8;
@@ -254,9 +283,10 @@ async fn run_many_tasks(subject: &Subject, contest: Contest) {
             tasks.push(task.expect("a tokio runtime"));
         }
     }
-    while let Some(task) = tasks.next().await {
-        // The other tasks may wait for the one that failed, so it has to end the check.
-        task.expect("no task fails");
+    // Take the results in the order in which the tasks end. The first failure has to end the check, because the other tasks may
+    // wait for a lock that the failed task still holds.
+    while let Some(result) = tasks.next().await {
+        result.expect("no task fails");
     }
     assert_eq!(lock.requests().await, Requests { holders: vec![], waiters: vec![] });
 }
@@ -268,30 +298,36 @@ async fn acquire_often(lock: Lock, contest: Contest, observed: Arc<Observed>) {
     let has_notifications = lock.store.capabilities().notifications;
     for _ in 0..4 {
         let request = new_request().waiting(LONG);
+        // The watch receives the store's notifications for this request.
         let mut watch = lock.store.watch(&lock.key, request.id);
         let begun = env.now();
+        // Ask until the request is granted.
         let fence = loop {
             let asked = env.now();
             let outcome = lock.acquire(&request).await.outcome;
             let took = env.now() - asked;
             let pause = match outcome {
                 Outcome::Held { fence, .. } => break fence,
-                // A client asks again within a third of its `queue_ttl`, which would be 10 s here.
+                // A notification usually ends this pause. If it is lost, a real client would ask again after up to 10 s, which is a
+                // third of its `queue_ttl`. The check does so sooner.
                 Outcome::Busy { .. } if has_notifications => Duration::from_millis(500),
                 Outcome::Busy { ahead, .. } => polling_pause(ahead, took),
                 other => panic!("neither granted nor busy: {other:?}"),
             };
+            // A task may wait for long while others get the lock. The check only fails if no task gets it.
             let last_grant_at = Moment(observed.last_grant_at.load(SeqCst));
             let without_progress_since = begun.max(last_grant_at);
             assert!(env.now() - without_progress_since < LONG, "nobody got the lock for {LONG:?}");
+            // Wait for a notification, or until the pause is over.
             env.timeout(pause, watch.next()).await;
         };
-        let Moment(granted_at) = env.now();
-        observed.last_grant_at.store(granted_at, SeqCst);
+        let Moment(granted_at_micros) = env.now();
+        observed.last_grant_at.store(granted_at_micros, SeqCst);
         let other_holders = observed.holders.fetch_add(1, SeqCst);
         let holders = other_holders + 1;
         assert!(holders <= limit, "{holders} hold it, and the limit is {limit}");
         let fence_before = observed.last_fence.fetch_max(fence, SeqCst);
+        // Several holders of a semaphore may get here in any order, so only the fences of a mutex are compared.
         let is_mutex = limit == 1;
         if is_mutex {
             assert!(fence_before < fence, "{fence} was granted after {fence_before}");
@@ -305,7 +341,7 @@ async fn acquire_often(lock: Lock, contest: Contest, observed: Arc<Observed>) {
 
 /// How long a waiter pauses before it asks a store without notifications again. `took` is the time of its last operation.
 fn polling_pause(waiters_ahead: u32, took: Duration) -> Duration {
-    // Each waiter ahead needs two operations. Asking sooner would only keep a slow store from carrying them out.
+    // Each waiter ahead needs two operations: a request and a release. Asking sooner would only keep a slow store from carrying them out.
     let operations_ahead = 2 * u64::from(waiters_ahead);
     let millis_per_operation = (took.as_millis() as u64).max(1);
     let time_for_those_ahead = Duration::from_millis(operations_ahead * millis_per_operation);
