@@ -56,7 +56,9 @@ impl LockBuilder {
 impl Guard {
     old! {
         "use `owner`, `fence`, `held_for`, `remaining` and `expires_at`" pub fn info(&self) -> HoldInfo {
-            let Meta { host, pid, .. } = Meta::here(None);
+            let no_purpose = None;
+            let Meta { host, pid, .. } = Meta::here(no_purpose);
+            // `HoldInfo` always names an owner. For a lock without one, it names this process.
             let owner = match self.owner() {
                 Some(owner) => owner.to_owned(),
                 None => format!("{host}:{pid}"),
@@ -143,6 +145,7 @@ impl EventKind {
                 Self::Committed { .. } => "committed",
                 Self::RolledBack { .. } => "rolled_back",
                 Self::CommitUnknown { .. } => "commit_unknown",
+                // These states of a transaction had names of their own. All other states are "transaction_decided".
                 Self::Transaction { state: "unknown", .. } => "transaction_unknown",
                 Self::Transaction { state: "unreadable", .. } => "record_unreadable",
                 Self::Transaction { state: "step_failed", .. } => "saga_step_failed",

@@ -1,4 +1,4 @@
-//! The names of earlier versions, as aliases and forwarding methods. `docs/renamed.md` lists them.
+//! The names of earlier versions, as aliases and forwarding methods. The note of each one says what replaces it.
 //!
 //! It may use all layers. Nothing else uses it: `lib.rs` and `store/mod.rs` only export `in_root` and `in_store`.
 //! `in_store` and its types import from the folders of `store/`, and not from `store/mod.rs`, which imports them.

@@ -1,4 +1,6 @@
 //! A store made of a compare-and-swap.
+//!
+//! The user's `Register` stores the *record* of each lock, which is its state, as bytes with a version. `Atomic` makes a `Store` of it.
 
 use std::fmt::Debug;
 
@@ -8,12 +10,13 @@ use crate::record::{Inbox, Micros, Notification, NotificationKind, Op, Record, R
 use crate::store::shared::{Capabilities, Hub, Snapshot, Store, Watch};
 use crate::{Error, ErrorKind, Key, Result};
 
-/// How often another client may change the record first before an operation fails.
-const RACES: usize = 1_000;
+/// An operation fails after it has lost this many races, in which another client changed the record first.
+const MAX_LOST_RACES: usize = 1_000;
 
 #[async_trait]
 pub trait Register: Debug + Send + Sync + 'static {
     async fn load(&self, key: &Key) -> Result<Loaded>;
+    /// Writes `value` if the key still has `version`. Returns whether it did.
     async fn swap(&self, key: &Key, version: u64, value: Vec<u8>, expires: Micros) -> Result<bool>;
     async fn keys(&self) -> Result<Vec<Key>>;
     fn inbox(&self) -> Inbox;
@@ -65,12 +68,14 @@ impl<R> Atomic<R> {
 
 #[async_trait]
 impl<R: Register> Store for Atomic<R> {
+    /// Loads the record, applies `op` to it, and writes it back. It begins again if another client wrote in between.
     async fn apply(&self, key: &Key, op: &Op) -> Result<Reply> {
         let Self(register) = self;
-        for _ in 0..RACES {
+        for _ in 0..MAX_LOST_RACES {
             let loaded = register.load(key).await?;
             let before = loaded.record(key)?;
             let mut record = before.clone();
+            // This changes only our copy. The inbox is the address at which this process receives notifications.
             let (reply, notifications) = record.apply(op, loaded.now, &register.inbox());
             if record != before {
                 let is_written = register.swap(key, loaded.version, record.to_bytes(), record.expires).await?;
@@ -79,7 +84,7 @@ impl<R: Register> Store for Atomic<R> {
                     continue;
                 }
             }
-            // A register can only deliver grants.
+            // `push` can only tell a waiter that it was granted the lock, so all other notifications are dropped.
             for notification in &notifications {
                 if matches!(notification.kind, NotificationKind::Granted(_)) {
                     register.push(notification);
@@ -89,7 +94,7 @@ impl<R: Register> Store for Atomic<R> {
         }
         Err(Error::new(
             ErrorKind::Unavailable,
-            format!("lock {key:?}: others changed it first, {RACES} times. Try again"),
+            format!("lock {key:?}: others changed it first, {MAX_LOST_RACES} times. Try again"),
         ))
     }
 

@@ -18,9 +18,10 @@ impl<F: Fn(&Event) + Send + Sync + 'static> Sink for F {
 }
 
 impl ClientBuilder {
-    /// Each sink gets each event, also if another one panics.
+    /// Adds a sink after those that were added before. Each sink gets each event, also if an earlier one panics.
     #[doc(hidden)]
     pub fn sink(mut self, sink: impl Sink) -> Self {
+        // A builder has only one callback. So the new one first calls the earlier one, and holds back its panic until `sink` has run.
         let earlier_callback = self.on_event.take();
         self.on_event(move |event| {
             let earlier_call = match &earlier_callback {
