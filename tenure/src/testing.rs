@@ -56,11 +56,13 @@ pub struct TestStore {
 impl TestStore {
     /// An empty store that is up.
     pub fn new() -> Self {
+        // The store and its clients share clocks that follow the tokio runtime, and random numbers from a fixed seed.
         let env = Env::steady(SEED);
         let store = Arc::new(Switched { memory: Memory::on(env.clone()), is_down: AtomicBool::new(false) });
         let mut builder = Client::builder(store.clone());
         builder.env = env;
-        // All clients share one watch of the notes. Otherwise idle jobs would poll the store, and a simulated month would take long.
+        // Jobs keep their state in small values of the store, called notes. With a shared watch, each client learns of a change
+        // directly. Otherwise idle jobs would poll the store, and a simulated month would take long.
         builder.note_watch = Some(Arc::new(NoteWatch::shared_by_all()));
         Self { builder, store }
     }
@@ -92,7 +94,7 @@ struct Switched {
 
 impl Switched {
     /// The memory store, or the error of the outage.
-    fn reach(&self) -> Result<&Memory> {
+    fn memory_if_up(&self) -> Result<&Memory> {
         if self.is_down.load(Relaxed) {
             return Err(Error::new(ErrorKind::Unavailable, "the test store is down until `set_down(false)`"));
         }
@@ -103,15 +105,15 @@ impl Switched {
 #[async_trait]
 impl Store for Switched {
     async fn apply(&self, key: &Key, op: &Op) -> Result<Reply> {
-        self.reach()?.apply(key, op).await
+        self.memory_if_up()?.apply(key, op).await
     }
 
     async fn read(&self, key: &Key) -> Result<Snapshot> {
-        self.reach()?.read(key).await
+        self.memory_if_up()?.read(key).await
     }
 
     async fn scan(&self) -> Result<Vec<Key>> {
-        self.reach()?.scan().await
+        self.memory_if_up()?.scan().await
     }
 
     fn watch(&self, key: &Key, id: RequestId) -> Watch {
@@ -123,7 +125,7 @@ impl Store for Switched {
     }
 
     async fn notify(&self, key: &Key, notification: Notification) {
-        if let Ok(memory) = self.reach() {
+        if let Ok(memory) = self.memory_if_up() {
             memory.notify(key, notification).await;
         }
     }
@@ -140,18 +142,18 @@ impl Store for Switched {
 #[async_trait]
 impl NoteStore for Switched {
     async fn get(&self, key: &Key) -> Result<Option<Note>> {
-        self.reach()?.get(key).await
+        self.memory_if_up()?.get(key).await
     }
 
     async fn raise(&self, key: &Key, note: &Note) -> Result<Note> {
-        self.reach()?.raise(key, note).await
+        self.memory_if_up()?.raise(key, note).await
     }
 
     async fn list(&self) -> Result<Vec<Key>> {
-        self.reach()?.list().await
+        self.memory_if_up()?.list().await
     }
 
     async fn remove(&self, key: &Key) -> Result<()> {
-        self.reach()?.remove(key).await
+        self.memory_if_up()?.remove(key).await
     }
 }
