@@ -34,7 +34,7 @@ pub fn parse(text: &str) -> Result<Duration, &'static str> {
     }
     let span: Span = text.parse().map_err(|_| ADVICE)?;
     let signed = span.to_duration(SpanRelativeTo::days_are_24_hours()).map_err(|_| ADVICE)?;
-    // This refuses a negative duration.
+    // The conversion fails for a negative duration.
     Duration::try_from(signed).map_err(|_| ADVICE)
 }
 
@@ -74,6 +74,7 @@ pub(crate) fn text(duration: Duration) -> String {
             return format!("{count}{name}");
         }
     }
+    // The duration is no whole number of milliseconds.
     format!("{duration:?}")
 }
 

@@ -56,8 +56,7 @@ struct Simulated {
     skew: AtomicI64,
     /// How far all clocks are ahead, in microseconds.
     shift: AtomicI64,
-    /// The longest single sleep.
-    slice: Duration,
+    longest_sleep: Duration,
 }
 
 impl Simulated {
@@ -75,7 +74,7 @@ impl fmt::Debug for Simulated {
 }
 
 /// The longest single sleep. A timer stands still during a suspend, and is late by no more than this.
-const SLICE: Duration = Duration::from_secs(1);
+const LONGEST_SLEEP: Duration = Duration::from_secs(1);
 
 impl Env {
     /// The system's clocks, and the operating system's randomness.
@@ -86,21 +85,21 @@ impl Env {
     /// For tests: the clock of the present tokio runtime, which can be paused, and random numbers from a seed.
     #[cfg(any(test, feature = "internals"))]
     pub fn simulated(seed: u64) -> Self {
-        Self::with_slice(seed, SLICE)
+        Self::with_longest_sleep(seed, LONGEST_SLEEP)
     }
 
-    /// Simulated clocks that nobody shifts. A sleep need not look at them, so months pass quickly.
+    /// Simulated clocks that nobody shifts. A sleep reads them only once a day, so months pass quickly.
     pub fn steady(seed: u64) -> Self {
-        Self::with_slice(seed, Duration::from_secs(86_400))
+        Self::with_longest_sleep(seed, Duration::from_secs(86_400))
     }
 
-    fn with_slice(seed: u64, slice: Duration) -> Self {
+    fn with_longest_sleep(seed: u64, longest_sleep: Duration) -> Self {
         let simulated = Simulated {
             start: Instant::now(),
             random: Mutex::new(StdRng::seed_from_u64(seed)),
             skew: AtomicI64::new(0),
             shift: AtomicI64::new(0),
-            slice,
+            longest_sleep,
         };
         Self(Kind::Simulated(Arc::new(simulated)))
     }
@@ -157,16 +156,16 @@ impl Env {
             if left.is_zero() {
                 return;
             }
-            // A timer stands still during a suspend, so a long sleep reads the clock again after each slice.
-            tokio::time::sleep(left.min(self.slice())).await;
+            // A timer stands still while the machine is suspended. So a long sleep is cut into parts, and reads the clock after each.
+            tokio::time::sleep(left.min(self.longest_sleep())).await;
         }
     }
 
     /// The longest single sleep.
-    fn slice(&self) -> Duration {
+    fn longest_sleep(&self) -> Duration {
         match &self.0 {
-            Kind::System => SLICE,
-            Kind::Simulated(simulated) => simulated.slice,
+            Kind::System => LONGEST_SLEEP,
+            Kind::Simulated(simulated) => simulated.longest_sleep,
         }
     }
 
@@ -225,6 +224,7 @@ impl Env {
     }
 }
 
+/// Fills `bytes` from the random generator of this thread. It seeds the generator at the thread's first call, and after each fork.
 fn fill_randomly(bytes: &mut [u8]) {
     thread_local! {
         /// The process in which this thread has last seeded its generator.
@@ -234,7 +234,11 @@ fn fill_randomly(bytes: &mut [u8]) {
     // The child of a fork needs a new seed. Otherwise it would draw the same request ids as its parent, and the store would grant
     // a lock to both.
     SEEDED_IN.with_borrow_mut(|seeded_in| {
-        let needs_seed = seeded_in.as_ref().is_none_or(Process::is_inherited);
+        let needs_seed = match seeded_in {
+            // This is the thread's first call. Other code may have seeded the generator before a fork.
+            None => true,
+            Some(process) => process.is_inherited(),
+        };
         if needs_seed {
             random.reseed().expect("the operating system has no random numbers");
             let this_process = Process::default();
@@ -258,7 +262,7 @@ fn runtime() -> Option<Handle> {
     if let Ok(of_caller) = Handle::try_current() {
         return Some(of_caller);
     }
-    let of_block_on = BLOCKING.get().get()?;
+    let of_block_on = BLOCK_ON_RUNTIME.get().get()?;
     Some(of_block_on.handle().clone())
 }
 
@@ -267,19 +271,20 @@ pub(crate) fn runtime_id() -> Option<tokio::runtime::Id> {
     Handle::try_current().ok().map(|runtime| runtime.id())
 }
 
-/// Spawns a task, but takes its first step at once. So a request is sent before this returns, and no thread has to wake up for it.
+/// Polls `future` once in the caller, and spawns it if it has not ended by then. So a request is sent before this returns, and no
+/// thread has to wake up for it.
 pub(crate) fn start(future: impl Future<Output = ()> + Send + 'static) {
     let mut future = Box::pin(future);
-    // The first step needs no waker, because the runtime polls each new task.
-    let first_step = future.as_mut().poll(&mut Context::from_waker(Waker::noop()));
-    if first_step.is_pending() {
+    // The first poll needs no waker, because the runtime polls each new task.
+    let first_poll = future.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+    if first_poll.is_pending() {
         spawn(future);
     }
 }
 
-/// Whether the caller can [`start`] a task of that executor.
+/// Whether the calling thread can [`start`] a task of that executor, for which it needs a runtime.
 pub(crate) fn can_start(executor: Executor) -> bool {
-    // Loom's models do the work of background tasks themselves.
+    // The tests under the model checker loom start no tasks. They do the work of background tasks themselves.
     if cfg!(loom) {
         return false;
     }
@@ -287,14 +292,14 @@ pub(crate) fn can_start(executor: Executor) -> bool {
         Ok(_) => true,
         // A thread that is ending cannot enter a runtime.
         Err(error) if error.is_thread_local_destroyed() => false,
-        // The caller has no runtime, but tenure's thread has one.
+        // The caller has no runtime. That is only enough for `Executor::Thread`, which has a runtime of its own.
         Err(_) => executor == Executor::Thread,
     }
 }
 
 /// The runtime of [`block_on`]. It is never dropped, because a guard may live until the process ends. The program can spawn tasks
 /// on it, so it is not the one of tenure's own thread.
-static BLOCKING: PerProcess<OnceLock<Runtime>> = PerProcess::new();
+static BLOCK_ON_RUNTIME: PerProcess<OnceLock<Runtime>> = PerProcess::new();
 
 /// Waits for a future on the calling thread: this is how a program without async uses this crate.
 ///
@@ -316,20 +321,20 @@ static BLOCKING: PerProcess<OnceLock<Runtime>> = PerProcess::new();
 ///
 /// In async code, whose thread it would block, and if the operating system refuses to start the thread.
 pub fn block_on<F: IntoFuture>(future: F) -> F::Output {
-    blocking().block_on(future.into_future())
+    block_on_runtime().block_on(future.into_future())
 }
 
-fn blocking() -> &'static Runtime {
+fn block_on_runtime() -> &'static Runtime {
     let start = || {
-        let runtime = build(Builder::new_multi_thread().worker_threads(1), "tenure-block-on");
+        let runtime = build_runtime(Builder::new_multi_thread().worker_threads(1), "tenure-block-on");
         runtime.expect("the operating system refused to start a thread")
     };
-    BLOCKING.get().get_or_init(start)
+    BLOCK_ON_RUNTIME.get().get_or_init(start)
 }
 
-/// Builds a runtime that keeps no idle thread. With tokio's feature `parking_lot`, such a thread waits in a global list. The child of
-/// a fork gives its memory to a new thread, which damages that list, and the child can hang.
-fn build(builder: &mut Builder, thread_name: &str) -> std::io::Result<Runtime> {
+/// Builds a runtime that keeps no idle thread, because an idle thread can make the child of a fork hang. With tokio's feature
+/// `parking_lot`, an idle thread waits in a global list. The child reuses that thread's memory for a new thread, which damages the list.
+fn build_runtime(builder: &mut Builder, thread_name: &str) -> std::io::Result<Runtime> {
     builder.thread_name(thread_name).thread_keep_alive(Duration::ZERO).enable_all().build()
 }
 

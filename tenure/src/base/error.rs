@@ -74,13 +74,14 @@ pub enum Cause {
 }
 
 impl Cause {
-    /// The cause of an error that sums up those of several servers. The causes for which another attempt may help go first.
+    /// Chooses one cause for an error that sums up the errors of several servers. It prefers a cause for which another attempt may
+    /// help. Without any error, the cause is `Other`.
     pub(crate) fn of_all<'a>(errors: impl IntoIterator<Item = &'a Error>) -> Self {
         // The cause with the lowest rank is chosen.
         let rank = |cause: &Self| match cause {
             Self::HungUp => 0,
             Self::Silent => 1,
-            // This one says nothing, so it comes after all others.
+            // `Other` says nothing, so it even comes after the remaining causes, which the last arm ranks.
             Self::Other => 3,
             _ => 2,
         };
@@ -105,7 +106,7 @@ struct Inner {
     node: Option<Arc<str>>,
     message: String,
     /// A sentence that says that the store may have acted. It is shown after the message, as long as the error is ambiguous.
-    doubt: &'static str,
+    ambiguity_hint: &'static str,
     source: Option<Arc<dyn std::error::Error + Send + Sync>>,
 }
 
@@ -120,7 +121,7 @@ impl Error {
             cause: Cause::Other,
             node: None,
             message: message.into(),
-            doubt: "",
+            ambiguity_hint: "",
             source: None,
         }))
     }
@@ -139,7 +140,7 @@ impl Error {
             cause,
             node: None,
             message: message.into(),
-            doubt: "",
+            ambiguity_hint: "",
             source: Some(Arc::from(source)),
         }))
     }
@@ -163,7 +164,7 @@ impl Error {
     /// The same error with a last sentence about what the store may have done.
     #[cfg(feature = "redis")]
     pub(crate) fn with_doubt(mut self, doubt: &'static str) -> Self {
-        Arc::make_mut(&mut self.0).doubt = doubt;
+        Arc::make_mut(&mut self.0).ambiguity_hint = doubt;
         self
     }
 
@@ -177,10 +178,10 @@ impl Error {
         self.0.node.as_deref()
     }
 
-    /// The message without the name of the node.
+    /// The message without the name of the node. If the error is ambiguous, it ends with the hint that the store may have acted.
     pub(crate) fn reason(&self) -> String {
-        let doubt = if self.is_ambiguous() { self.0.doubt } else { "" };
-        format!("{}{doubt}", self.0.message)
+        let hint = if self.is_ambiguous() { self.0.ambiguity_hint } else { "" };
+        format!("{}{hint}", self.0.message)
     }
 
     pub(crate) fn is_hang_up(&self) -> bool {

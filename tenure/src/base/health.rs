@@ -1,5 +1,7 @@
 //! The measured health of a node: how long its answers take, how often it fails, and what that means for time limits and renewals.
 //!
+//! A *node* is one server of a store. A *quorum* is a store of several nodes, its *members*, of which a majority decides.
+//!
 //! A time limit only [grows](Health::limit) after a slow answer, which a dead node never gives.
 //!
 //! Every operation of the client is a sample, at most one for each round trip. So requests that fail together count as one
@@ -51,7 +53,9 @@ pub struct NodeHealth {
 }
 
 /// How many failures in a row are an outage.
-const DOWN_AT: u32 = 3;
+const FAILURES_UNTIL_DOWN: u32 = 3;
+/// Each sample moves the failure rate an eighth of the way towards 0 for an answer, or towards 1 for a failure.
+const FAILURE_SMOOTHING: f64 = 8.0;
 /// How far a time limit grows, and for how long a late answer is awaited and remembered.
 pub(crate) const LONGEST_ANSWER: Duration = Duration::from_secs(60);
 
@@ -64,7 +68,7 @@ pub(crate) struct Health {
     has_just_failed: AtomicBool,
     samples: Mutex<Samples>,
     /// See [`Health::of_member`].
-    is_member: bool,
+    is_quorum_member: bool,
 }
 
 #[derive(Debug, Default)]
@@ -72,7 +76,7 @@ struct Samples {
     /// The time of the answers, and of the waits that ended without a reply.
     round_trip: Option<RoundTrip>,
     /// The time of the answers alone.
-    answer: Option<RoundTrip>,
+    answers_only: Option<RoundTrip>,
     failure_rate: f64,
     /// The failures in a row.
     failures: u32,
@@ -111,7 +115,7 @@ pub(crate) struct Estimate {
 }
 
 /// How exact timers are, in seconds. Without it, an answer that takes as long as always would be too late.
-const TICK: f64 = 0.002;
+const TIMER_PRECISION: f64 = 0.002;
 /// The range of [`Estimate::silence`].
 const SHORTEST_SILENCE: Duration = Duration::from_millis(100);
 const LONGEST_SILENCE: Duration = Duration::from_secs(1);
@@ -120,30 +124,34 @@ impl Health {
     /// For a node of a quorum. Its limit grows further and shrinks more slowly, because a quorum cannot use a late answer, and quick
     /// reads must not hide slow writes.
     pub(crate) fn of_member() -> Self {
-        Self { is_member: true, ..Self::default() }
+        Self { is_quorum_member: true, ..Self::default() }
     }
 
-    /// Notes how long an answer took. A quicker one halves the time of the slowest for each period that has passed.
+    /// Updates the time of the slowest recent answer with an answer that `took` so long.
+    ///
+    /// The stored time fades: it halves for each half-life that has passed since it was stored. The longer of the faded time and
+    /// `took` is stored in its place.
     pub(crate) fn took(&self, took: Duration, now: Moment) {
         // The divisor below has to fit into a `u32`.
         const MOST_HALVINGS: u64 = 31;
         let mut samples = self.samples.lock();
-        let periods = (now - samples.slowest_at).as_secs() / self.seconds_per_period(samples.slowest);
-        if took < samples.slowest && periods == 0 {
+        let half_lives_passed = (now - samples.slowest_at).as_secs() / self.half_life_in_seconds(samples.slowest);
+        if took < samples.slowest && half_lives_passed == 0 {
+            // Nothing changes. `slowest_at` must stay too, because otherwise frequent answers would keep the time from ever fading.
             return;
         }
-        let halvings = periods.min(MOST_HALVINGS) as u32;
+        let halvings = half_lives_passed.min(MOST_HALVINGS) as u32;
         let faded = samples.slowest / 2_u32.pow(halvings);
         samples.slowest = took.max(faded).min(LONGEST_ANSWER);
         samples.slowest_at = now;
     }
 
     /// After how many seconds the time of the slowest answer halves. That takes longer for a [member](Self::of_member) of a quorum.
-    fn seconds_per_period(&self, slowest: Duration) -> u64 {
-        if self.is_member { (4 * slowest).as_secs().max(1) } else { 1 }
+    fn half_life_in_seconds(&self, slowest: Duration) -> u64 {
+        if self.is_quorum_member { (4 * slowest).as_secs().max(1) } else { 1 }
     }
 
-    /// The time of the slowest recent answer.
+    /// The time of the slowest recent answer; zero if no answer was noted within [`LONGEST_ANSWER`].
     pub(crate) fn slowest(&self, now: Moment) -> Duration {
         let samples = self.samples.lock();
         if now - samples.slowest_at < LONGEST_ANSWER { samples.slowest } else { Duration::ZERO }
@@ -152,22 +160,23 @@ impl Health {
     /// The time limit to use in place of `usual`. It is longer while the node is slow.
     pub(crate) fn limit(&self, usual: Duration, now: Moment) -> Duration {
         let slowest = self.slowest(now);
-        let is_slow_member = self.is_member && slowest > usual / 2;
-        // The usual factor is small. If the connection dies next, a hold must still have the time for another attempt.
+        let is_slow_member = self.is_quorum_member && slowest > usual / 2;
+        // A slow member of a quorum gets a wide margin, because a quorum cannot use a late answer. All other nodes get a small margin,
+        // so that a hold still has the time for another attempt if the connection dies next.
         let wanted = if is_slow_member { 4 * slowest } else { slowest * 3 / 2 };
         wanted.min(LONGEST_ANSWER).max(usual)
     }
 
     /// The smoothed time of the answers; zero before the first one.
     pub(crate) fn latency(&self) -> Duration {
-        let answer = self.samples.lock().answer.unwrap_or_default();
+        let answer = self.samples.lock().answers_only.unwrap_or_default();
         Duration::from_secs_f64(answer.smoothed)
     }
 
-    /// Records an answer to what was sent at `sent`.
+    /// Records an answer to a request that was sent at `sent`. Returns [`NodeChange::Up`] if the node was down until now.
     pub(crate) fn answered(&self, sent: Moment, now: Moment) -> Option<NodeChange> {
         // Requests that were under way together are one sample. But after a failure, each answer counts.
-        if self.is_before_last_sample(sent) && !self.has_just_failed.load(Relaxed) {
+        if self.was_sent_before_last_sample(sent) && !self.has_just_failed.load(Relaxed) {
             return None;
         }
         let mut samples = self.samples.lock();
@@ -176,11 +185,14 @@ impl Health {
         samples.add_answer(now - sent, now)
     }
 
-    /// Records a failure of what was sent at `sent`. `no_reply`: the client gave up waiting.
+    /// Records the failure of a request that was sent at `sent`. Returns [`NodeChange::Down`] if that makes the node count as down.
+    ///
+    /// `no_reply` is true if the client got no reply, and false if the request was refused.
     pub(crate) fn failed(&self, sent: Moment, now: Moment, no_reply: bool) -> Option<NodeChange> {
         let mut samples = self.samples.lock();
-        // Requests that were under way together are one sample. This check needs the mutex, because many may fail at the same moment.
-        if self.is_before_last_sample(sent) {
+        // Requests that were under way together are one sample, so only the first of them to fail counts. The mutex is locked before
+        // this check, because many requests may fail at the same moment.
+        if self.was_sent_before_last_sample(sent) {
             return None;
         }
         self.sampled_at.store(now.0, Relaxed);
@@ -188,6 +200,7 @@ impl Health {
         if no_reply {
             let waited = now - sent;
             if samples.is_too_short_to_count(waited) {
+                // Short waits add up. Once their sum is long, the next one counts as a failure.
                 samples.short_waits += waited;
                 return None;
             }
@@ -196,7 +209,7 @@ impl Health {
         samples.add_failure()
     }
 
-    fn is_before_last_sample(&self, sent: Moment) -> bool {
+    fn was_sent_before_last_sample(&self, sent: Moment) -> bool {
         sent < Moment(self.sampled_at.load(Relaxed))
     }
 
@@ -217,19 +230,20 @@ impl Health {
 
     /// The longest time that an answer usually takes; `None` before the first one.
     pub(crate) fn usual(&self) -> Option<Duration> {
-        self.samples.lock().answer.map(RoundTrip::longest_usual)
+        self.samples.lock().answers_only.map(RoundTrip::longest_usual)
     }
 
+    /// The measurements that decide when and how long to renew.
     pub(crate) fn estimate(&self) -> Estimate {
         let samples = self.samples.lock();
-        let silence = match samples.answer {
+        let allowed_silence = match samples.answers_only {
             Some(answer) => (2 * answer.longest_usual()).clamp(SHORTEST_SILENCE, LONGEST_SILENCE),
             None => SHORTEST_SILENCE,
         };
-        Estimate { attempt: samples.attempt(), failure_rate: samples.failure_rate, silence }
+        Estimate { attempt: samples.time_for_attempt(), failure_rate: samples.failure_rate, silence: allowed_silence }
     }
 
-    /// The measurements for the user. The caller knows the holds that depend on the node.
+    /// The measurements for the user. The caller gives the number of the holds that depend on the node, and their first deadline.
     pub(crate) fn health(&self, node: String, holds: usize, soonest_deadline: Option<Duration>) -> NodeHealth {
         let samples = self.samples.lock();
         let round_trip = samples.round_trip.unwrap_or_default();
@@ -262,21 +276,23 @@ impl RoundTrip {
 
     /// The longest time that a round trip usually takes.
     fn longest_usual(self) -> Duration {
-        let margin = (4.0 * self.deviation).max(TICK);
+        let margin = (4.0 * self.deviation).max(TIMER_PRECISION);
         Duration::from_secs_f64(self.smoothed + margin)
     }
 }
 
 impl Samples {
-    /// What one renewal may take.
-    fn attempt(&self) -> Duration {
+    /// How long one attempt to renew may take: `attempt` in the formulas above. Zero before the first sample.
+    fn time_for_attempt(&self) -> Duration {
         self.round_trip.map_or(Duration::ZERO, RoundTrip::longest_usual)
     }
 
+    /// Adds the time of an answer, and ends a series of failures. Returns [`NodeChange::Up`] if the node was down until now.
     fn add_answer(&mut self, took: Duration, now: Moment) -> Option<NodeChange> {
+        // An answer counts in both estimates. A wait without a reply would count only in the first.
         RoundTrip::add_sample(&mut self.round_trip, took);
-        RoundTrip::add_sample(&mut self.answer, took);
-        self.failure_rate -= self.failure_rate / 8.0;
+        RoundTrip::add_sample(&mut self.answers_only, took);
+        self.failure_rate -= self.failure_rate / FAILURE_SMOOTHING;
         if self.failures > 0 {
             self.recovered_at = Some(now);
         }
@@ -292,13 +308,13 @@ impl Samples {
     /// Whether a wait that ended without a reply was too short to count as a failure. A short wait shows nothing about a node that
     /// answers other requests. But many short waits without any answer do.
     fn is_too_short_to_count(&self, waited: Duration) -> bool {
-        let attempt = self.attempt();
-        let is_short = waited < attempt;
-        let seems_to_work = self.failures == 0 && self.short_waits < 2 * attempt;
+        let usual_time = self.time_for_attempt();
+        let is_short = waited < usual_time;
+        let seems_to_work = self.failures == 0 && self.short_waits < 2 * usual_time;
         is_short && seems_to_work
     }
 
-    /// Counts the wait as a round trip, if it was longer than the smoothed one.
+    /// Counts the wait as a round trip, if it was longer than the smoothed one or if it is the first sample.
     fn add_wait_without_reply(&mut self, waited: Duration) {
         let is_longer = self.round_trip.is_none_or(|round_trip| waited.as_secs_f64() > round_trip.smoothed);
         if is_longer {
@@ -306,10 +322,11 @@ impl Samples {
         }
     }
 
+    /// Counts a failure. Returns [`NodeChange::Down`] if the node counts as down from now on.
     fn add_failure(&mut self) -> Option<NodeChange> {
-        self.failure_rate += (1.0 - self.failure_rate) / 8.0;
+        self.failure_rate += (1.0 - self.failure_rate) / FAILURE_SMOOTHING;
         self.failures = self.failures.saturating_add(1);
-        if self.failures >= DOWN_AT && !self.is_down {
+        if self.failures >= FAILURES_UNTIL_DOWN && !self.is_down {
             self.is_down = true;
             return Some(NodeChange::Down);
         }
@@ -327,7 +344,7 @@ impl Estimate {
         without_failures.mul_f64(success_rate).max(ttl / 10)
     }
 
-    /// After what time an attempt to renew is repeated, with `left` remaining and after so many failures in a row.
+    /// The time limit of an attempt to renew a hold. The hold has the time `left`, and its last `failures` attempts have failed.
     pub(crate) fn limit(self, left: Duration, failures: u8, op_timeout: Duration) -> Duration {
         let wanted = (left / 3).max(self.attempt);
         // The first two attempts leave time for another one, if the time is enough for two.

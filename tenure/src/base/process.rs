@@ -17,6 +17,8 @@ impl Process {
         self.0.has_forked()
     }
 
+    /// Checks that the caller is in that process, and not in the child of a fork.
+    ///
     /// # Errors
     ///
     /// [`ErrorKind::Unsupported`] in a child of that process.
@@ -63,6 +65,7 @@ impl<T: Default> PerProcess<T> {
         let create =
             || Box::new(Generation { process: Process::default(), value: T::default(), of_child: Self::new() });
         let generation = self.0.get_or_init(create);
+        // After a fork, this generation is that of an ancestor, so the search goes on with the next one.
         if generation.process.is_inherited() { generation.of_child.get() } else { &generation.value }
     }
 }

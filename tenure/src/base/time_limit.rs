@@ -15,13 +15,14 @@ use crate::base::error::{Error, Result};
 use crate::base::health::{Health, LONGEST_ANSWER};
 use crate::base::sync::Mutex;
 
-/// If a timer is this late, the process was frozen.
-const FREEZE: Duration = Duration::from_millis(100);
+/// If a timer fires this late, the process was frozen, for example by a suspend or by `SIGSTOP`.
+const LATENESS_OF_FREEZE: Duration = Duration::from_millis(100);
 /// After a freeze, timers fire before sockets are read. An answer that has arrived meanwhile gets this time, also for further round trips.
-const AFTER_FREEZE: Duration = Duration::from_millis(250);
+const EXTRA_TIME_AFTER_FREEZE: Duration = Duration::from_millis(250);
 
 tokio::task_local! {
-    /// A store cannot see in another way whether its caller has a timer, because a wrapper of the program may be in between.
+    /// Tells a store whether its caller limits the time of the present operation. No argument can say that, because the user may
+    /// have put a wrapper between the client and the store.
     static CALLER_HAS_TIMER: bool;
 }
 
@@ -43,20 +44,21 @@ pub(crate) fn under_same_timer<F: Future>(work: F) -> impl Future<Output = F::Ou
 }
 
 pub(crate) enum Timed<T> {
+    /// The operation has ended before its limit, with a success or an error.
     InTime(Result<T>),
     /// The limit has passed. The operation goes on while this future is polled, and ends when it is dropped.
     Overdue(BoxFuture<'static, Result<T>>),
 }
 
-/// Waits for an answer until the time that `due` returns, which may become later meanwhile. `health` learns how long the answer
-/// takes, also if it is late.
+/// Waits for `answer` until the time that `due` returns. When that time has come, it calls `due` again, and waits on if the time has
+/// moved. It records in `health` how long the answer takes, also if the answer is late.
 pub(crate) fn wait<'a, T: Send + 'static>(
     env: &'a Env,
     health: Option<&'a Arc<Health>>,
     due: impl Fn() -> Moment + 'a,
     answer: impl Future<Output = Result<T>> + Send + 'static,
 ) -> impl Future<Output = Timed<T>> + 'a {
-    // The operation is boxed outside of the async block, so that the caller's future need not have room for it.
+    // The operation is boxed outside of the async block, so that the caller's future stays small.
     let mut answer: BoxFuture<'static, Result<T>> = Box::pin(CALLER_HAS_TIMER.scope(true, answer));
     async move {
         let sent = env.now();
@@ -65,20 +67,22 @@ pub(crate) fn wait<'a, T: Send + 'static>(
         loop {
             let mut answered = env.timeout(due_at - now, &mut answer).await;
             now = env.now();
-            let was_frozen = now - due_at >= FREEZE;
+            let was_frozen = now - due_at >= LATENESS_OF_FREEZE;
             if answered.is_none() && was_frozen {
-                answered = env.timeout(AFTER_FREEZE, &mut answer).await;
+                // The answer may have arrived during the freeze, and just not be read yet.
+                answered = env.timeout(EXTRA_TIME_AFTER_FREEZE, &mut answer).await;
                 now = env.now();
             }
-            // The time beyond the limit does not count. If this process was frozen, that time says nothing about the node.
+            // The wait counts only up to the limit. Any time beyond it passed in this process, and says nothing about the node.
             let waited = now.min(due_at) - sent;
             if let Some(result) = answered {
-                note_time(health, &result, waited, now);
+                record_answer_time(health, &result, waited, now);
                 return Timed::InTime(result);
             }
             // The limit may have grown during the wait.
             due_at = due();
             if due_at <= now {
+                // This only creates the future. The caller decides whether to wait for the late answer.
                 let late = await_late_answer(env.clone(), health.cloned(), waited, now, answer);
                 return Timed::Overdue(Box::pin(late));
             }
@@ -86,7 +90,7 @@ pub(crate) fn wait<'a, T: Send + 'static>(
     }
 }
 
-/// Goes on waiting for an answer that became overdue at `overdue_at`, after a wait of `waited`.
+/// Goes on waiting for an answer that became overdue at `overdue_at`, after a wait of `waited`. It records the whole time in `health`.
 async fn await_late_answer<T>(
     env: Env,
     health: Option<Arc<Health>>,
@@ -97,12 +101,12 @@ async fn await_late_answer<T>(
     let result = answer.await;
     let now = env.now();
     let took = waited + (now - overdue_at);
-    note_time(health.as_ref(), &result, took, now);
+    record_answer_time(health.as_ref(), &result, took, now);
     result
 }
 
 /// Tells `health` how long an answer took. A transient error is no answer of the node.
-fn note_time<T>(health: Option<&Arc<Health>>, result: &Result<T>, took: Duration, now: Moment) {
+fn record_answer_time<T>(health: Option<&Arc<Health>>, result: &Result<T>, took: Duration, now: Moment) {
     if result.as_ref().is_err_and(Error::is_transient) {
         return;
     }
@@ -117,10 +121,12 @@ fn note_time<T>(health: Option<&Arc<Health>>, result: &Result<T>, took: Duration
 pub(crate) struct Straggler(Mutex<Option<JoinHandle<()>>>);
 
 impl Straggler {
-    /// Drops `answer` if an earlier one is still awaited.
+    /// Spawns a task that waits for `answer`, for [`LONGEST_ANSWER`] at most. If the task for an earlier answer is still running, it
+    /// drops `answer` instead.
     pub(crate) fn await_answer(&self, env: &Env, executor: Executor, answer: impl Future + Send + 'static) {
         let mut task = self.0.lock();
-        if task.as_ref().is_none_or(JoinHandle::is_finished) {
+        let is_idle = task.as_ref().is_none_or(JoinHandle::is_finished);
+        if is_idle {
             let env = env.clone();
             *task = executor.spawn(async move {
                 env.timeout(LONGEST_ANSWER, answer).await;

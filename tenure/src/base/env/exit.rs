@@ -1,7 +1,8 @@
 //! Lets the end of the process wait a moment for the releases of dropped guards. tenure's thread runs until then.
 //!
-//! The program's other threads also run until then, and the program may exit in order to stop their work. So the process never waits
-//! beyond the deadline of a hold, it does not wait once it has lost a hold, and it gets no further lock.
+//! The other threads of the user's program also run until then. But the program may exit in order to stop their work, which must not
+//! go on without its lock. So an exiting process never waits beyond the deadline of a hold (a granted lock), it does not wait once it
+//! has lost a hold, and it gets no further lock.
 
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicUsize};
@@ -14,6 +15,7 @@ use super::{Env, Executor, Moment, NEVER};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::process::{PerProcess, Process};
 
+/// How long an exiting process waits at most.
 const LONGEST_WAIT: Duration = Duration::from_secs(1);
 
 static EXIT: PerProcess<Exit> = PerProcess::new();
@@ -23,7 +25,7 @@ struct Exit {
     process: Process,
     has_begun: AtomicBool,
     /// How many [`DelaysExit`] there are.
-    unfinished: AtomicUsize,
+    unfinished_releases: AtomicUsize,
     /// We cannot know whether the program has stopped the work of a lost hold, so this is never reset.
     has_lost_a_hold: AtomicBool,
     /// One for each [`ExitLimit`]. This is the mutex of the standard library, because the exit does not wait if it is poisoned.
@@ -35,6 +37,7 @@ struct Exit {
 pub(crate) struct DelaysExit(&'static Exit);
 
 impl DelaysExit {
+    /// The first call also registers the hook that waits when the process exits.
     pub(crate) fn new() -> Self {
         static IS_REGISTERED: AtomicBool = AtomicBool::new(false);
         let was_registered = IS_REGISTERED.swap(true, Relaxed);
@@ -42,14 +45,14 @@ impl DelaysExit {
             shutdown_hooks::add_shutdown_hook(wait_at_exit);
         }
         let exit = EXIT.get();
-        exit.unfinished.fetch_add(1, Relaxed);
+        exit.unfinished_releases.fetch_add(1, Relaxed);
         Self(exit)
     }
 }
 
 impl Drop for DelaysExit {
     fn drop(&mut self) {
-        self.0.unfinished.fetch_sub(1, Relaxed);
+        self.0.unfinished_releases.fetch_sub(1, Relaxed);
     }
 }
 
@@ -63,6 +66,7 @@ pub(crate) struct ExitLimit(Option<Entry>);
 #[derive(Debug)]
 struct Entry {
     exit: &'static Exit,
+    /// The position of the deadline in `exit.deadlines`.
     key: usize,
 }
 
@@ -83,6 +87,7 @@ impl ExitLimit {
         }
     }
 
+    /// Removes the limit, so that it neither ends the wait of an exit nor counts as a loss when it is dropped.
     pub(crate) fn lift(&self) {
         self.move_to(NEVER);
     }
@@ -94,7 +99,7 @@ impl ExitLimit {
         }
     }
 
-    /// `None` in the child of a fork. The entry is the parent's there, and its mutex may be locked for ever.
+    /// `None` for the default value, and in the child of a fork. The entry is the parent's there, and its mutex may be locked for ever.
     fn entry(&self) -> Option<&Entry> {
         self.0.as_ref().filter(|entry| !entry.exit.process.is_inherited())
     }
@@ -105,16 +110,20 @@ impl Drop for ExitLimit {
         let Some(entry) = self.entry() else { return };
         let mut deadlines = entry.exit.deadlines();
         let deadline = deadlines.remove(entry.key);
-        let is_near_or_past = deadline <= Env::system().now() + LONGEST_WAIT;
-        if is_near_or_past {
+        // A hold that has ended well has lifted its limit. Any other hold counts as lost if its deadline has passed, or would pass
+        // during the wait of an exit.
+        let counts_as_lost = deadline <= Env::system().now() + LONGEST_WAIT;
+        if counts_as_lost {
             // The mutex is still locked, so that `may_wait_until` sees either the deadline or the loss.
             self.note_loss();
         }
     }
 }
 
-/// Returns what was granted, unless the process has begun to exit. Then it drops that, and waits for the end of the process: an
-/// error could make a thread of the program panic, and so change the exit code.
+/// Returns `granted`, which holds a lock that was just granted.
+///
+/// If the process has begun to exit, this drops `granted` instead, and waits for the end of the process. It returns no error at once,
+/// because an error could make a thread of the program panic, and so change the exit code.
 ///
 /// # Errors
 ///
@@ -124,13 +133,14 @@ pub(crate) async fn unless_exiting<T>(granted: T) -> Result<T> {
         return Ok(granted);
     }
     drop(granted);
-    // The process normally ends during this sleep, which is longer than the wait of the exit.
-    let sleep = Executor::Thread.run(async {
+    // The process normally ends during this sleep, which is longer than the wait of the exit. The sleep runs on tenure's own thread,
+    // and begins at the `await` below.
+    let sleep_future = Executor::Thread.run(async {
         Env::system().sleep(2 * LONGEST_WAIT).await;
         Ok(())
     });
-    // In a box, so that the future of a free lock stays small.
-    Box::pin(sleep).await?;
+    // The box keeps this rare case from making the future of each acquisition larger.
+    Box::pin(sleep_future).await?;
     Err(Error::new(ErrorKind::Closed, "this process is exiting, so it gets no further lock"))
 }
 
@@ -139,17 +149,19 @@ impl Exit {
         self.deadlines.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether no hold was lost, and no deadline comes before that time.
+    /// Whether the exit may wait until `time`: no hold was lost, and all deadlines are later.
     fn may_wait_until(&self, time: Moment) -> bool {
-        let are_in_time = match self.deadlines.try_lock() {
+        let are_deadlines_later = match self.deadlines.try_lock() {
             Ok(deadlines) => deadlines.iter().all(|(_, deadline)| *deadline > time),
-            // Another thread has the mutex for a moment. We do not wait for it: if a signal handler has called `exit`
-            // on the thread that has the mutex, that wait would never end.
+            // The mutex is locked, so we skip this check, and the caller asks again after its next pause. Waiting for the mutex could
+            // hang: a signal handler may have called `exit` on the very thread that has locked it.
             Err(TryLockError::WouldBlock) => true,
+            // After a panic the deadlines may be wrong, so the exit does not wait.
             Err(TryLockError::Poisoned(_)) => false,
         };
-        // A limit that is dropped notes its loss before it unlocks the mutex, so the loss is read last.
-        are_in_time && !self.has_lost_a_hold.load(SeqCst)
+        // The loss is read after the deadlines. The drop of an `ExitLimit` removes its deadline and notes its loss under the mutex, so
+        // in this order we cannot miss both.
+        are_deadlines_later && !self.has_lost_a_hold.load(SeqCst)
     }
 }
 
@@ -159,9 +171,10 @@ impl Exit {
 extern "C" fn wait_at_exit() {
     const PAUSE: Duration = Duration::from_millis(1);
     let exit = EXIT.get();
+    // From now on, `unless_exiting` hands out no further lock.
     exit.has_begun.store(true, SeqCst);
     let give_up_at = Env::system().now() + LONGEST_WAIT;
-    while exit.unfinished.load(Relaxed) > 0 {
+    while exit.unfinished_releases.load(Relaxed) > 0 {
         let pause_ends_at = Env::system().now() + PAUSE;
         if pause_ends_at > give_up_at || !exit.may_wait_until(pause_ends_at) {
             return;

@@ -1,4 +1,6 @@
 //! Work that begins in its caller, and then needs no further poll of the caller.
+//!
+//! *Tenure's thread* is the background thread that runs the connections and the renewals. A *step* is one poll of a piece of work.
 
 use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::pin::Pin;
@@ -34,11 +36,12 @@ impl<T> Future for Started<T> {
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<T>> {
         let finished = match &mut *self {
             Self::InRuntime(receiver) => ready!(receiver.poll_unpin(context)).ok(),
-            // `cooperative` makes the caller yield from time to time. So it lets other tasks run, even if all its operations fail
-            // at once.
+            // `cooperative` makes the caller yield from time to time. Otherwise a caller whose operations all end at once, for example
+            // with an error, would never let other tasks run.
             Self::OnThread(task) => ready!(cooperative(task).poll_unpin(context)),
         };
         let Some(result_or_panic) = finished else {
+            // The task was dropped before the work had ended.
             let message = "the runtime of a task of tenure has ended. Try again";
             return Poll::Ready(Err(Error::new(ErrorKind::NoReply, message)));
         };
@@ -49,7 +52,7 @@ impl<T> Future for Started<T> {
     }
 }
 
-/// Splits `work` into a task, and a future for its result.
+/// Splits `work` into two futures. The first one does the work, and the caller has to spawn it. The second one waits for the result.
 pub(crate) fn with_result<T>(work: impl Future<Output = Result<T>>) -> (impl Future<Output = ()>, Started<T>) {
     let (mut sender, receiver) = oneshot::channel();
     let task = async move {
@@ -65,45 +68,54 @@ pub(crate) fn with_result<T>(work: impl Future<Output = Result<T>>) -> (impl Fut
     (task, Started::InRuntime(receiver))
 }
 
-/// With more operations under way than this, tenure's thread is awake anyway. An operation then costs less if it stays there.
+/// With more operations under way than this, tenure's thread is awake anyway. An operation then costs less if that thread takes all
+/// its steps, also the first one.
 const FEW_OPERATIONS: usize = 8;
-/// A step is one poll of an operation. After so many steps at most, the thread lets the connections and the renewal task run,
-/// because a step on a lock with many waiters can take a millisecond.
+/// After so many steps at most, the thread lets the connections and the renewal task run, because a step on a lock with many waiters
+/// can take a millisecond.
 const STEPS_IN_A_ROW: usize = 32;
 
-/// Runs `work` on tenure's `thread`, or else in the caller's runtime. Unless the thread is busy, the caller takes the first step.
-/// So a request is sent before this returns, and the thread only wakes up for the reply. The work stays in the caller's span.
+/// Starts `work`, and returns a future for its result. The work stays in the caller's span.
+///
+/// `thread` is the runtime of tenure's thread, on which the work then runs. With `None`, the work runs in the caller's runtime.
+///
+/// The caller takes the first step itself, unless tenure's thread is busy. So a request is sent before this returns, and the thread
+/// only wakes up for the reply.
 pub(crate) fn start_on<T: Send + 'static>(
     thread: Option<Handle>,
     work: impl Future<Output = Result<T>> + Send + 'static,
 ) -> Started<T> {
     let Some(runtime) = thread else {
         let (task, result) = with_result(Trace::carry_with_span(work).boxed());
+        // This polls the task once, and then spawns it in the caller's runtime.
         super::start(task);
         return result;
     };
-    let queue = queue(&runtime);
+    let queue = new_queue_sender(&runtime);
     let work = AssertUnwindSafe(Trace::carry_with_span(work)).catch_unwind();
-    // Each operation that is under way has one sender of the queue.
+    // Each operation that is under way owns one sender of the queue, so the number of senders shows how busy the thread is.
     let is_thread_busy = queue.strong_count() > FEW_OPERATIONS;
-    // `async_task` calls this whenever the work is woken.
+    // `async_task` calls this whenever the work is woken. Tenure's thread then takes the step from the queue.
     let queue_step = move |step| {
         let _ = queue.send(step);
     };
-    // `unconstrained` exempts the work from tokio's budget, which belongs to the task that happens to take the step.
+    // Tokio makes a task yield when it has used up its budget of polls. `unconstrained` exempts the work from that, because the budget
+    // would be that of whichever task takes the step.
     let (first_step, task) = async_task::spawn(unconstrained(work), queue_step);
     if is_thread_busy {
+        // This calls `queue_step`, so tenure's thread takes the first step too.
         first_step.schedule();
     } else {
-        // The timers that the step creates must belong to the thread's runtime.
+        // The caller takes the first step now. The timers that the step creates must still belong to the thread's runtime.
         let _entered = runtime.enter();
         first_step.run();
     }
+    // A fallible task returns `None` instead of panicking if its work was dropped.
     Started::OnThread(task.fallible())
 }
 
 /// A new sender for the queue of the steps that tenure's thread is to take. The first call spawns the task that takes them.
-fn queue(runtime: &Handle) -> UnboundedSender<Runnable> {
+fn new_queue_sender(runtime: &Handle) -> UnboundedSender<Runnable> {
     static QUEUE: PerProcess<OnceLock<UnboundedSender<Runnable>>> = PerProcess::new();
     let start = || {
         let (sender, receiver) = unbounded_channel();
@@ -126,6 +138,7 @@ async fn take_steps(mut queue: UnboundedReceiver<Runnable>) {
             step.run();
         }
         if !queue.is_empty() {
+            // The next `recv_many` would not wait, so the other tasks need this yield in order to run.
             yield_now().await;
         }
     }

@@ -1,7 +1,8 @@
-//! tenure's own thread. It has the renewals and the connections of all clients of a process.
+//! tenure's own thread. It runs the renewals and the connections of all clients of a process.
 //!
-//! The program may block its runtimes, let them rest, or end them, and this thread goes on. Nothing here may block, so
-//! [`call_program`], [`unblock`] and [`log`] move the program's callbacks, its files and its log to other threads.
+//! *The program* is the user's code, which calls this crate. It may block its runtimes, let them rest, or end them, and this thread
+//! goes on. Nothing on this thread may block, so [`call_program`], [`unblock`] and [`log`] move the program's callbacks, the use of
+//! files and the log to other threads.
 //!
 //! The thread starts with the first connection. It sleeps while nothing is due, and does not keep the process from
 //! ending.
@@ -27,14 +28,15 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::process::PerProcess;
 use crate::base::sync::Mutex;
 
-/// How many host names may be looked up at once. Each blocks a thread. A file that hangs must not use up this room.
-const LOOKUPS: usize = 32;
+/// How many host names may be looked up at once. Each blocks a thread. Files have a limit of their own, so that files that hang do
+/// not keep names from being looked up.
+const MOST_LOOKUP_THREADS: usize = 32;
 /// How many files may be used at once. Each blocks a thread.
-const FILES: usize = 128;
+const MOST_FILE_THREADS: usize = 128;
 /// How many futures of the program may run at once. Each has a thread.
-const CALLS: usize = 512;
+const MOST_CALLBACK_THREADS: usize = 512;
 /// How many lines may wait for a log that is stuck. Further ones are dropped.
-const LINES: usize = 4_096;
+const MOST_QUEUED_LINES: usize = 4_096;
 
 thread_local! {
     /// Whether the present thread is tenure's own.
@@ -64,22 +66,27 @@ impl Executor {
         Some(self.runtime()?.spawn(Trace::carry(future)))
     }
 
-    /// Lets the caller poll a future that a task of this executor may have to finish. Its timers then belong to the
-    /// executor's runtime, and not to that of the caller, which may be blocked or have ended by then.
+    /// Awaits `future`, and enters the runtime of this executor for each poll. So the timers of `future` belong to that runtime.
+    ///
+    /// Use it for a future that the caller begins, and that a task of this executor may have to finish. The caller's runtime may be
+    /// blocked or have ended by then.
     pub(crate) async fn bind<F: Future>(self, future: F) -> F::Output {
-        let must_enter = self == Self::Thread && !IS_OWN_THREAD.get();
-        let runtime = if must_enter { own_runtime().ok() } else { None };
+        let is_in_executor_already = self == Self::Caller || IS_OWN_THREAD.get();
+        // If tenure's thread cannot start, the future stays in the caller's runtime.
+        let runtime_to_enter = if is_in_executor_already { None } else { own_runtime().ok() };
         let mut future = pin!(future);
         poll_fn(|context| {
             // The runtime stays entered until the end of this poll.
-            let _entered = runtime.map(Handle::enter);
+            let _entered = runtime_to_enter.map(Handle::enter);
             future.as_mut().poll(context)
         })
         .await
     }
 
-    /// Runs `work`. On the thread, it begins at the first poll, and needs no further polls. The sockets and timers that it
-    /// creates belong to the thread.
+    /// Runs `work` on this executor, and returns its result.
+    ///
+    /// With [`Executor::Thread`], the first poll moves the work to tenure's thread, where it goes on without further polls. The
+    /// sockets and timers that the work creates then belong to that thread.
     ///
     /// # Cancel safety
     ///
@@ -92,37 +99,40 @@ impl Executor {
         if self == Self::Caller || IS_OWN_THREAD.get() {
             return work.await;
         }
+        // `task` does the work and logs to the caller's subscriber. `result` is a future for the work's result.
         let (task, result) = with_result(Trace::carry(work));
         own_runtime()?.spawn(task);
         result.await
     }
 }
 
-/// Calls `work`, which may block, as each use of a file may. It gets another thread if the caller is on tenure's thread.
+/// Calls `work`, which may block, for example because it uses a file. If the caller is on tenure's thread, which must never block,
+/// the work runs on a new thread. Any other caller does the work itself.
 #[allow(dead_code, reason = "only stores with files or servers use it")]
 pub(crate) async fn unblock<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
-    static ROOM: PerProcess<OnceLock<Semaphore>> = PerProcess::new();
+    static THREAD_LIMIT: PerProcess<OnceLock<Semaphore>> = PerProcess::new();
     if !IS_OWN_THREAD.get() {
         return work();
     }
-    let room = ROOM.get().get_or_init(|| Semaphore::new(FILES));
-    match in_thread(room, work).await {
+    let thread_limit = THREAD_LIMIT.get().get_or_init(|| Semaphore::new(MOST_FILE_THREADS));
+    match call_on_new_thread(thread_limit, work).await {
         Ok(result) => result,
-        Err(error) => Err(no_thread(error)),
+        Err(error) => Err(no_thread_error(error)),
     }
 }
 
 /// Calls `work`, which looks up a host's name, on a new thread.
 #[allow(dead_code, reason = "only stores with servers use it")]
 pub(crate) async fn look_up<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
-    static ROOM: PerProcess<OnceLock<Semaphore>> = PerProcess::new();
-    let room = ROOM.get().get_or_init(|| Semaphore::new(LOOKUPS));
-    in_thread(room, work).await
+    static THREAD_LIMIT: PerProcess<OnceLock<Semaphore>> = PerProcess::new();
+    let thread_limit = THREAD_LIMIT.get().get_or_init(|| Semaphore::new(MOST_LOOKUP_THREADS));
+    call_on_new_thread(thread_limit, work).await
 }
 
-/// Calls `work` on a new thread. Unlike tokio's `spawn_blocking`, it does not panic if that thread cannot start.
-async fn in_thread<T: Send + 'static>(
-    room: &'static Semaphore,
+/// Calls `work` on a new thread, as soon as `thread_limit` has a permit for one. A panic of `work` is passed on to the caller. Unlike
+/// tokio's `spawn_blocking`, this does not panic if the thread cannot start.
+async fn call_on_new_thread<T: Send + 'static>(
+    thread_limit: &'static Semaphore,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<T> {
     let (sender, receiver) = oneshot::channel();
@@ -130,7 +140,7 @@ async fn in_thread<T: Send + 'static>(
         let value_or_panic = catch_unwind(AssertUnwindSafe(work));
         let _ = sender.send(value_or_panic);
     };
-    spawn_in(room, "tenure-lookup", run).await?;
+    spawn_thread_within(thread_limit, "tenure-lookup", run).await?;
     let value_or_panic = receiver.await.map_err(io::Error::other)?;
     match value_or_panic {
         Ok(value) => Ok(value),
@@ -138,9 +148,13 @@ async fn in_thread<T: Send + 'static>(
     }
 }
 
-/// Waits for room, and starts a thread that keeps that room until it ends.
-async fn spawn_in(room: &'static Semaphore, name: &str, run: impl FnOnce() + Send + 'static) -> io::Result<()> {
-    let permit = room.acquire().await;
+/// Waits for a permit of `thread_limit`, and starts a thread that keeps the permit until `run` has returned.
+async fn spawn_thread_within(
+    thread_limit: &'static Semaphore,
+    name: &str,
+    run: impl FnOnce() + Send + 'static,
+) -> io::Result<()> {
+    let permit = thread_limit.acquire().await;
     let started = spawn_thread(name, move || {
         run();
         drop(permit);
@@ -148,7 +162,7 @@ async fn spawn_in(room: &'static Semaphore, name: &str, run: impl FnOnce() + Sen
     started.map_err(|error| io::Error::other(format!("a thread cannot start: {error}. Raise the limit on threads")))
 }
 
-fn no_thread(error: io::Error) -> Error {
+fn no_thread_error(error: io::Error) -> Error {
     Error::with_source(ErrorKind::Unavailable, error.to_string(), error)
 }
 
@@ -159,18 +173,21 @@ pub(crate) fn check_may_block() {
     debug_assert!(!IS_OWN_THREAD.get(), "this may block tenure's thread: call it through `env::unblock`");
 }
 
-/// Runs a future of the program, such as a password provider. It may block, so it gets a thread of its own if the
-/// caller is on tenure's thread. The tasks that it spawns run in the runtime of [`block_on`](super::block_on).
+/// Runs `work`, which is a callback of the user, such as a password provider.
+///
+/// A callback may block. So if the caller is on tenure's thread, the callback gets a thread of its own, and its panic becomes an error.
+/// The tasks that it spawns there run in the runtime of [`block_on`](super::block_on).
 pub(crate) async fn call_program<T: Send + 'static>(
     work: impl Future<Output = Result<T>> + Send + 'static,
 ) -> Result<T> {
-    static ROOM: PerProcess<OnceLock<Semaphore>> = PerProcess::new();
+    static THREAD_LIMIT: PerProcess<OnceLock<Semaphore>> = PerProcess::new();
     if !IS_OWN_THREAD.get() {
         return work.await;
     }
+    // `task` does the work and logs to the caller's subscriber. `result` is a future for the work's result, and panics if the work does.
     let (task, result) = with_result(Trace::carry(work));
-    let room = ROOM.get().get_or_init(|| Semaphore::new(CALLS));
-    spawn_in(room, "tenure-call", || super::block_on(task)).await.map_err(no_thread)?;
+    let thread_limit = THREAD_LIMIT.get().get_or_init(|| Semaphore::new(MOST_CALLBACK_THREADS));
+    spawn_thread_within(thread_limit, "tenure-call", || super::block_on(task)).await.map_err(no_thread_error)?;
     match AssertUnwindSafe(result).catch_unwind().await {
         Ok(result) => result,
         Err(_panic) => Err(Error::new(ErrorKind::NoReply, "a function that tenure has called has panicked. Try again")),
@@ -206,12 +223,13 @@ fn own_runtime() -> Result<&'static Handle> {
 /// Starts the thread, and waits until it has built its runtime.
 fn start_own_thread() -> io::Result<Handle> {
     let (sender, receiver) = sync_channel(1);
-    // The thread builds its runtime itself, because tokio panics if async code drops one.
+    // The new thread builds the runtime itself. Our caller may be async code, and tokio would panic if that had to drop a runtime.
     spawn_thread("tenure", move || {
         IS_OWN_THREAD.set(true);
         let mut builder = Builder::new_current_thread();
-        builder.max_blocking_threads(LOOKUPS);
-        match super::build(&mut builder, "tenure-lookup") {
+        // Libraries look up host names on the runtime's blocking threads, so those get the limit and the name of lookup threads.
+        builder.max_blocking_threads(MOST_LOOKUP_THREADS);
+        match super::build_runtime(&mut builder, "tenure-lookup") {
             Ok(runtime) => {
                 let _ = sender.send(Ok(runtime.handle().clone()));
                 // This runs the spawned tasks until the process ends.
@@ -232,17 +250,20 @@ fn start_own_thread() -> io::Result<Handle> {
 type Line = Box<dyn FnOnce() + Send>;
 
 /// The queue of the thread that writes the log lines of tenure's thread; `None` if that thread could not start.
-static LOG: PerProcess<OnceLock<Option<SyncSender<Line>>>> = PerProcess::new();
+static LOG_QUEUE: PerProcess<OnceLock<Option<SyncSender<Line>>>> = PerProcess::new();
 
-/// Calls `write`, which writes one line of that level to the program's log. A log blocks if nobody reads it, so tenure's
-/// thread leaves this to another thread.
+/// Calls `write`, which writes one line of that level to the program's log.
+///
+/// A log blocks if nobody reads it. So tenure's thread does not call `write` itself, but queues it for the thread that writes the log.
 pub(crate) fn log(level: Level, write: impl FnOnce() + Send + 'static) {
+    // Only tenure's thread must not block. And a line that is filtered out writes nothing, so it cannot block.
     if !IS_OWN_THREAD.get() || is_filtered_out(level) {
         write();
         return;
     }
+    // This remembers the current span and its subscriber, so that the line is written within them on the other thread.
     let span = Trace::begin(Span::current);
-    let Some(queue) = LOG.get().get_or_init(start_log_thread) else {
+    let Some(queue) = LOG_QUEUE.get().get_or_init(start_log_thread) else {
         // The thread for the log could not start.
         write();
         return;
@@ -260,7 +281,7 @@ fn is_filtered_out(level: Level) -> bool {
 
 /// Starts the thread that writes the log, and returns its queue.
 fn start_log_thread() -> Option<SyncSender<Line>> {
-    let (queue, lines) = sync_channel::<Line>(LINES);
+    let (queue, lines) = sync_channel::<Line>(MOST_QUEUED_LINES);
     let write_all = move || {
         for write in lines {
             // A subscriber that panics for one line still gets the next ones.
@@ -273,7 +294,10 @@ fn start_log_thread() -> Option<SyncSender<Line>> {
 
 /// Completes when the lines that wait for the log now are written, or at once if the log is stuck.
 pub(crate) async fn until_logged() {
-    let Some(queue) = LOG.get().get().and_then(Option::as_ref) else { return };
+    let Some(Some(queue)) = LOG_QUEUE.get().get() else {
+        // The thread for the log was never needed, or could not start. So no line waits.
+        return;
+    };
     let (sender, receiver) = oneshot::channel();
     // The thread reaches this entry after all earlier ones. If the queue is full, the entry is dropped, which also ends the wait.
     let report_written = move || {
@@ -286,7 +310,7 @@ pub(crate) async fn until_logged() {
 #[cfg(test)]
 #[test]
 fn an_idle_thread_does_not_wait_for_more_work() {
-    let runtime = super::build(Builder::new_current_thread().max_blocking_threads(1), "test").unwrap();
+    let runtime = super::build_runtime(Builder::new_current_thread().max_blocking_threads(1), "test").unwrap();
     let thread = || runtime.block_on(runtime.spawn_blocking(|| std::thread::current().id())).unwrap();
     let first = thread();
     testkit::eventually("another thread does the work", || thread() != first);
@@ -297,7 +321,7 @@ fn an_idle_thread_does_not_wait_for_more_work() {
 async fn files_that_hang_keep_no_name_from_being_looked_up() {
     let (began, mut reads) = tokio::sync::mpsc::unbounded_channel();
     let mut ends = Vec::new();
-    for _ in 0..LOOKUPS {
+    for _ in 0..MOST_LOOKUP_THREADS {
         // Each read hangs until its `end` is dropped, at the end of the test.
         let (end, ended) = sync_channel::<()>(0);
         let began = began.clone();

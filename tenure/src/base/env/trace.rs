@@ -1,10 +1,10 @@
 //! A span that outlives a call or crosses a thread, together with its subscriber.
 //!
-//! A program may have a subscriber for one thread or one future, as tests do. `tracing` sends events and new spans to the
-//! subscriber of the present thread, and also asks that one to close the parent of a span. A subscriber panics if it gets the id
-//! of another one's span. So nothing in tenure keeps a bare [`Span`].
+//! *The program* is the user's code, which calls this crate. It may have a subscriber for one thread or one future, as tests do.
+//! `tracing` sends events and new spans to the subscriber of the present thread, and also asks that one to close the parent of a span.
+//! A subscriber panics if it gets the id of another one's span. So nothing in tenure keeps a bare [`Span`].
 //!
-//! A program that only has a global subscriber never sees a `set_default` of ours, which would slow down its log on all threads.
+//! If the program only has a global subscriber, this file never calls `set_default`, because that would slow down the log on all threads.
 
 use std::io::Write;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -37,7 +37,7 @@ pub(crate) fn has_subscriber() -> bool {
 
 /// Whether this is the program's global subscriber. `tracing` only says that in its `Debug` text. If that text changes, the global
 /// subscriber is treated like any other.
-fn is_global(subscriber: &Dispatch) -> bool {
+fn is_global_subscriber(subscriber: &Dispatch) -> bool {
     const GLOBAL: &[u8] = b"Dispatch::Global";
     let mut start_of_text = [0; GLOBAL.len()];
     // The write fails when the buffer is full, which leaves the start of the text in it.
@@ -46,13 +46,15 @@ fn is_global(subscriber: &Dispatch) -> bool {
 }
 
 impl Trace {
-    /// The subscriber of this thread, with the span that `begin` makes if there is a subscriber.
-    pub fn begin(begin: impl FnOnce() -> Span) -> Self {
+    /// Remembers the subscriber of this thread, and the span that `make_span` returns. Without a subscriber, the trace is empty, and
+    /// `make_span` is not called.
+    pub fn begin(make_span: impl FnOnce() -> Span) -> Self {
         if !has_subscriber() {
             return Self::default();
         }
-        let span = begin();
-        let (subscriber, is_global) = get_default(|subscriber| (subscriber.downgrade(), is_global(subscriber)));
+        let span = make_span();
+        // `get_default` lends the subscriber of this thread to the closure.
+        let (subscriber, is_global) = get_default(|current| (current.downgrade(), is_global_subscriber(current)));
         // Each thread finds the global subscriber by itself, so there is nothing to remember without a span.
         if is_global && span.is_disabled() {
             return Self::default();
@@ -76,9 +78,9 @@ impl Trace {
     }
 
     /// Begins another span of the same subscriber.
-    pub(crate) fn begin_another(&self, begin: impl FnOnce() -> Span) -> Self {
+    pub(crate) fn begin_another(&self, make_span: impl FnOnce() -> Span) -> Self {
         let _default = self.make_default();
-        Self::begin(begin)
+        Self::begin(make_span)
     }
 
     /// The span, unless it is disabled.
@@ -117,15 +119,16 @@ impl Trace {
         self.in_span(work)
     }
 
-    /// Calls `work` within the span. The work may be the program's, so it keeps the subscriber that it has.
+    /// Calls `work` within the span. The work may be the program's, so its events still go to the subscriber of this thread.
     pub(crate) fn in_span<T>(&self, work: impl FnOnce() -> T) -> T {
         let Some(span) = self.span() else { return work() };
         let _in_span = InSpan { trace: self, entered: Some(span.enter()) };
         work()
     }
 
-    /// Polls and drops `future` within the span. It keeps the subscriber that it has.
+    /// Polls and drops `future` within the span. The events of `future` still go to the subscriber of the thread that polls it.
     pub fn around<F: Future>(self, future: F) -> impl Future<Output = F::Output> {
+        // The future only gets the span, so a trace without one is of no use to it.
         let trace = if self.span().is_some() { self } else { Self::default() };
         Traced { future: Some(future), trace, kind: FutureKind::OfProgram }
     }
@@ -136,10 +139,11 @@ impl Trace {
 }
 
 impl Inner {
-    /// Makes the subscriber that of this thread, until the guard is dropped. `None` if it is gone, or if this is not needed.
+    /// Makes our subscriber the default of this thread, until the guard is dropped. `None` if the subscriber is gone, or if it is the
+    /// default already.
     fn make_default(&self) -> Option<DefaultGuard> {
         let subscriber = self.subscriber.upgrade()?;
-        let is_default_already = self.is_global && get_default(is_global);
+        let is_default_already = self.is_global && get_default(is_global_subscriber);
         if is_default_already {
             return None;
         }
@@ -149,7 +153,7 @@ impl Inner {
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        // The span has to close while its own subscriber is that of the thread.
+        // The assignment below drops the span, which closes it. The span's own subscriber has to be the thread's default meanwhile.
         let _default = if self.span.id().is_some() { self.make_default() } else { None };
         self.span = Span::none();
     }
@@ -177,6 +181,7 @@ enum FutureKind {
 }
 
 pin_project_lite::pin_project! {
+    /// A future that is polled and dropped within a trace. `future` is only `None` during the drop.
     struct Traced<F> {
         #[pin]
         future: Option<F>,
@@ -188,9 +193,11 @@ pin_project_lite::pin_project! {
         fn drop(this: Pin<&mut Self>) {
             let mut this = this.project();
             let kind = *this.kind;
-            let drop_future = || within_trace(this.trace, kind, || this.future.set(None));
-            let dropped = catch_unwind(AssertUnwindSafe(drop_future));
-            // The panic of a task ends here, because `async_task` would abort the process for a panic in the drop of a task.
+            let trace: &Trace = this.trace;
+            let drop_future = || this.future.set(None);
+            let dropped = catch_unwind(AssertUnwindSafe(|| within_trace(trace, kind, drop_future)));
+            // A panic in the drop of the program's future is passed on. A panic in the drop of one of tenure's tasks ends here,
+            // because `async_task` would abort the process for it.
             if let Err(panic) = dropped && kind == FutureKind::OfProgram {
                 resume_unwind(panic);
             }

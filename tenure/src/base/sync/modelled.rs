@@ -66,6 +66,7 @@ impl Notify {
     }
 
     pub(crate) fn notified(&self) -> tokio::sync::futures::Notified<'_> {
+        // Adding zero changes nothing, but it lets loom order this call with those of `notify_one` and `notify_waiters`.
         self.order.fetch_add(0, atomic::Ordering::SeqCst);
         self.inner.notified()
     }

@@ -30,8 +30,10 @@ pub(crate) fn user_name() -> Option<String> {
     whoami::username().ok()
 }
 
-/// Lets the system find out that the other end of a connection is gone. On Linux, it also ends a connection whose data is not
-/// acknowledged within `limit`, or 10 s if that is longer. If the system refuses a setting, the connection works without it.
+/// Turns on TCP keepalive, so that the system finds out if the other end of a connection is gone.
+///
+/// On Linux, the system also ends the connection if sent data is not acknowledged within `limit`, but it waits for at least 10 s.
+/// Errors are ignored, because the connection also works without these settings.
 #[cfg(any(feature = "redis", feature = "etcd"))]
 pub(crate) fn keep_alive(
     stream: &tokio::net::TcpStream,
@@ -42,8 +44,10 @@ pub(crate) fn keep_alive(
     let socket = socket2::SockRef::from(stream);
     #[cfg(target_os = "linux")]
     let _ = socket.set_tcp_user_timeout(Some(limit.max(Duration::from_secs(10))));
-    // Send probes after 10 s without traffic. A connection that only receives notifications would not notice a dead server otherwise.
+    // The system sends probes after 10 s without traffic. Otherwise a connection that only receives notifications would not notice a
+    // dead server.
     let probes = socket2::TcpKeepalive::new().with_time(Duration::from_secs(10));
+    // Where the system allows it, an unanswered probe is repeated each second.
     #[cfg(any(target_os = "linux", target_os = "macos", windows))]
     let probes = probes.with_interval(Duration::from_secs(1));
     let _ = socket.set_tcp_keepalive(&probes);

@@ -25,14 +25,16 @@ pub(in crate::base) fn now() -> u64 {
     time.tv_sec as u64 * 1_000_000 + time.tv_nsec as u64 / 1_000
 }
 
-/// Names the clock of [`now`]. Only Linux has a name for it.
+/// Names the clock of [`now`], so that two processes can tell whether they read the same clock. On Linux, the name is made of the id
+/// of this boot and the time namespace. On other systems it is empty.
 #[cfg(feature = "sqlite")]
 pub(in crate::base) fn clock_name() -> io::Result<String> {
     if cfg!(not(target_os = "linux")) {
         return Ok(String::new());
     }
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
-    // The clock of a time namespace may differ from the machine's. Kernels without them have no such link.
+    // The clock of a time namespace may differ from the machine's. A kernel without time namespaces has no such link, and this part of
+    // the name is then empty.
     let namespace = std::fs::read_link("/proc/self/ns/time").unwrap_or_default();
     Ok(format!("{} {}", boot.trim(), namespace.display()))
 }
