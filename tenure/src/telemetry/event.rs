@@ -201,7 +201,7 @@ impl fmt::Display for Event {
 }
 
 impl Event {
-    /// Writes the event to the log: as a warning where somebody may have to act.
+    /// Writes the event to the log: as a warning if somebody may have to act, and otherwise at the level `DEBUG`.
     pub(super) fn log(&self) {
         let is_warning = matches!(
             self.kind,
@@ -213,6 +213,7 @@ impl Event {
                 | EventKind::CommitUnknown { .. }
                 | EventKind::Transaction { state: "unknown" | "unreadable" | "stuck", .. }
         );
+        // `env::log` may write the line later and on another thread, so its closure needs a copy.
         let event = self.clone();
         if is_warning {
             env::log(Level::WARN, move || tracing::warn!(target: "tenure", "{event}"));

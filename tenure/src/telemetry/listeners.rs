@@ -14,7 +14,7 @@ use crate::base::key::Key;
 use crate::telemetry::event::{Callback, Event, EventKind, Events};
 
 /// How many events may wait for the slowest reader, and for the callback.
-const QUEUE: usize = 1024;
+const MOST_QUEUED_EVENTS: usize = 1024;
 
 /// The readers and the callback of one client.
 pub(super) struct Listeners {
@@ -41,15 +41,16 @@ impl Listeners {
     }
 
     pub(super) fn subscribe(&self) -> Events {
-        let readers = self.readers.get_or_init(|| broadcast::Sender::new(QUEUE));
+        let readers = self.readers.get_or_init(|| broadcast::Sender::new(MOST_QUEUED_EVENTS));
         Events::new(readers.subscribe())
     }
 
     /// Logs the event, and sends it to the readers and the callback. The line in the log is within `span`, or within the current
-    /// span if `span` is empty.
+    /// span if `span` is empty. The result says whether the callback has missed the event.
     pub(super) fn send(&self, name: &Key, span: &Trace, kind: EventKind) -> Delivery {
+        // This is `None` if nobody has ever subscribed, or if all readers are gone.
         let readers = self.readers.get().filter(|readers| readers.receiver_count() > 0);
-        // A span that is not empty brings its own subscriber.
+        // The log needs a subscriber of `tracing`. A `Trace` that is not empty carries one; otherwise this thread may have one.
         let has_log = !span.is_empty() || env::has_subscriber();
         let is_wanted = has_log || readers.is_some() || self.callback.is_some();
         if !is_wanted {
@@ -73,6 +74,7 @@ impl Listeners {
         env::until_logged().await;
         if let Some(queue) = &self.callback {
             let queued = queue.queued.load(Relaxed);
+            // The wait only fails if the callback's thread has ended, and then there is nothing to wait for.
             let _ = queue.handled.clone().wait_for(|handled| *handled >= queued).await;
         }
     }
@@ -94,15 +96,16 @@ struct CallbackQueue {
 }
 
 impl CallbackQueue {
-    /// Starts a thread that calls the callback for each event. In a task, a callback that blocks would stop the renewals.
+    /// Starts a thread that calls the callback for each event. The callback needs a thread of its own because it may block, which in a
+    /// task would stop the renewals of locks.
     fn start(callback: Callback) -> Result<Self> {
-        let (sender, events) = sync_channel::<Event>(QUEUE);
+        let (sender, events) = sync_channel::<Event>(MOST_QUEUED_EVENTS);
         let (handled_sender, handled) = watch::channel(0);
-        // The thread logs to the subscriber of our caller.
+        // This remembers our caller's subscriber of `tracing`, so that the new thread logs to the same one.
         let trace = Trace::detached();
         let call_for_each = move || {
             for event in events {
-                call(&callback, &event, &trace);
+                call_catching_panic(&callback, &event, &trace);
                 handled_sender.send_modify(|handled| *handled += 1);
             }
         };
@@ -126,7 +129,7 @@ impl CallbackQueue {
 }
 
 /// Calls the callback. Its panic is only logged, so that it still gets the next events.
-fn call(callback: &Callback, event: &Event, trace: &Trace) {
+fn call_catching_panic(callback: &Callback, event: &Event, trace: &Trace) {
     let call_in_scope = || trace.in_scope(|| callback(event));
     let has_panicked = catch_unwind(AssertUnwindSafe(call_in_scope)).is_err();
     if has_panicked {

@@ -16,6 +16,7 @@ impl LockKind {
 
     /// The kind of a lock that is taken with these permits.
     pub(super) fn of(permits: Permits) -> Self {
+        // Only a semaphore limits the permits. Of any other lock, a writer takes all permits, and a reader takes one.
         if permits.limit() != Permits::ALL {
             Self::Semaphore
         } else if permits.count() == Permits::ALL {

@@ -178,7 +178,7 @@ pub(super) fn measure(event: &EventKind, record: impl Fn(Measurement)) {
             record(Time(Timer::Wait, waited));
         }
         EventKind::NotAcquired { error, .. } => {
-            record(CountOutcome(Counter::Failed, outcome(error)));
+            record(CountOutcome(Counter::Failed, failure_outcome(error)));
             if error == Some(ErrorKind::Timeout) {
                 record(Count(Counter::Timeouts));
             }
@@ -198,6 +198,7 @@ pub(super) fn measure(event: &EventKind, record: impl Fn(Measurement)) {
             record(Count(Counter::PassedOn));
             record(Time(Timer::Hold, held));
         }
+        // The store has failed, and the caller goes on with another lock, or without any.
         EventKind::Degraded { locked: true, .. } => record(CountOutcome(Counter::Degraded, "lock")),
         EventKind::Degraded { locked: false, .. } => record(CountOutcome(Counter::Degraded, "unlocked")),
         EventKind::Committed { took, .. } => {
@@ -212,12 +213,13 @@ pub(super) fn measure(event: &EventKind, record: impl Fn(Measurement)) {
             record(CountOutcome(Counter::CommitsUnknown, cause));
             record(Time(Timer::Commit, took));
         }
+        // No metric counts the other events.
         _ => {}
     }
 }
 
 /// The label `outcome` of an attempt that ended without a lock.
-fn outcome(error: Option<ErrorKind>) -> &'static str {
+fn failure_outcome(error: Option<ErrorKind>) -> &'static str {
     use ErrorKind::{Closed, Deadlock, Invalid, Lost, Mismatch, ReentryLimit, Timeout};
     match error {
         None => "busy",
@@ -239,11 +241,12 @@ pub struct Histogram {
 }
 
 impl Histogram {
-    /// The bound below which a share `q` of the durations lies, from 0 to 1. It is up to twice the true value, and zero if there
-    /// are no durations.
+    /// The duration below which the share `q` of all durations lies. `q` is from 0 to 1, such as 0.99.
+    ///
+    /// The result is the upper bound of a bucket, so it is up to twice the true value. It is zero if there are no durations.
     pub fn quantile(&self, q: f64) -> Duration {
         let share = q.clamp(0.0, 1.0);
-        // How many durations have to be below the bound.
+        // So many durations have to be below the bound. It is at least one, so a share of zero gives the first bucket.
         let needed = (share * self.count as f64).ceil().max(1.0) as u64;
         let mut below = 0;
         for (bound, count) in &self.buckets {
@@ -280,6 +283,7 @@ fn upper_bound(duration: Duration) -> Duration {
     // With this limit, the bound fits into a `u64`.
     const MOST_MICROS: u128 = 1 << 60;
     let micros = duration.as_micros().min(MOST_MICROS) as u64;
+    // The `+ 1` puts a duration that is a power of two itself into the next bucket, so each duration is below its bound.
     Duration::from_micros((micros + 1).next_power_of_two())
 }
 
@@ -337,6 +341,7 @@ impl Metrics {
         for power in SHOWN_POWERS {
             let bound = Duration::from_micros(2_u64.pow(power));
             let count = histogram.count_up_to(bound);
+            // The label `le` means "less or equal".
             writeln!(f, "{name}_bucket{{le=\"{}\"}} {count}", bound.as_secs_f64())?;
         }
         writeln!(f, "{name}_bucket{{le=\"+Inf\"}} {}", histogram.count)?;
@@ -355,6 +360,7 @@ impl fmt::Display for Metrics {
             self.write_number(f, "counter", metric, value)?;
         }
         self.write_number(f, "counter", &EVENTS_DROPPED, self.events_dropped)?;
+        // `HANDED_ON` is the deprecated name of the counter `passed_on`.
         self.write_number(f, "counter", &HANDED_ON, self.passed_on)?;
 
         let [held, waiting] = &GAUGES;

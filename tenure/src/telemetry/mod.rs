@@ -1,6 +1,6 @@
 //! What a client reports: events, metrics and spans. They are made of plain values, and know no lock, guard or store.
 //!
-//! The end of each step is reported once, with what is known there:
+//! A *step* is an acquisition, a hold, a renewal or a commit. The end of each step is reported once, with what is known there:
 //!
 //! ```text
 //!   report(name, permits, span, event) ─┬─▶ metrics     counters and durations
@@ -67,6 +67,7 @@ pub(crate) struct Telemetry {
 }
 
 impl Telemetry {
+    /// Checks the prefix of the metrics. With a `callback`, it also starts the thread that calls it.
     pub(crate) fn new(callback: Option<Callback>, export: Export) -> Result<Self> {
         let prefix = export.prefix.clone();
         if !is_valid_prefix(&prefix) {
@@ -81,14 +82,16 @@ impl Telemetry {
         })
     }
 
-    /// Reports what happened to a lock. `span` is the one of the step that ended; it may be none.
+    /// Reports what happened to a lock: to the metrics, the span, the log and the listeners. `span` is the span of the step that has
+    /// ended, and may be empty.
     pub(crate) fn report(&self, name: &Key, permits: Permits, span: &Trace, event: EventKind) {
         metrics::measure(&event, |measurement| self.record(name, permits, measurement));
         span::record(span, &event);
         self.send(name, span, event);
     }
 
-    /// Reports what no metric counts: what happened to a node, or to a transaction of another crate.
+    /// Sends an event to the log and the listeners, without measuring it. That is enough for what happened to a node, or to a
+    /// transaction of another crate. If the callback misses the event, the metric `events_dropped` counts that.
     pub(crate) fn send(&self, name: &Key, span: &Trace, event: EventKind) {
         let delivery = self.listeners.send(name, span, event);
         if delivery == Delivery::MissedByCallback && self.has_metrics {
@@ -103,6 +106,7 @@ impl Telemetry {
         self.record(name, permits, Measurement::Change(gauge, change));
     }
 
+    /// Adds a measurement to the client's own metrics, and passes it on to the `metrics` crate.
     fn record(&self, name: &Key, permits: Permits, measurement: Measurement) {
         if !self.has_metrics {
             return;
@@ -110,11 +114,13 @@ impl Telemetry {
         self.metrics.lock().record(measurement);
         #[cfg(feature = "metrics")]
         self.recorder.record(name, permits, measurement);
+        // Only the recorder needs these two, for its labels.
         #[cfg(not(feature = "metrics"))]
         let _ = (name, permits);
     }
 
-    /// Passes the health of the nodes on to the `metrics` crate: at once where it `changed`, and else once a second.
+    /// Passes the health of the nodes on to the `metrics` crate: at once if a node has `changed` between up and down, and otherwise
+    /// once a second.
     #[cfg(feature = "metrics")]
     pub(crate) fn report_nodes(&self, now: Moment, changed: bool, nodes: impl FnOnce() -> Vec<NodeHealth>) {
         let is_due = self.recorder.claim_due_report_of_nodes(now);
@@ -136,6 +142,7 @@ impl Telemetry {
         self.metrics.lock().snapshot()
     }
 
+    /// Returns the metrics, and sets their counters and histograms to zero.
     pub(crate) fn take_metrics(&self) -> Metrics {
         let mut metrics = self.metrics.lock();
         let taken = metrics.snapshot();

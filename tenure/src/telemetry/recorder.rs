@@ -39,7 +39,7 @@ const NODE_FAILURE_RATE: Definition =
 const NODES_EVERY: Duration = Duration::from_secs(1);
 
 pub(super) struct Recorder {
-    register: Register,
+    registrar: Registrar,
     /// The handles without the label `lock`, in the order of [`LockKind`]. All locks use them if `max_names` is zero.
     by_kind: [Arc<Handles>; LockKind::ALL.len()],
     events_dropped: Counter,
@@ -58,7 +58,7 @@ type ByKind = [Option<Arc<Handles>>; LockKind::ALL.len()];
 struct Handles {
     /// In the order of [`COUNTERS`]. Each has one handle for each of its outcomes, or a single one if it has no outcomes.
     counters: Vec<Vec<Counter>>,
-    handed_on: Counter,
+    passed_on_by_old_name: Counter,
     /// In the order of [`GAUGES`].
     gauges: [Gauge; 2],
     /// In the order of [`TIMERS`].
@@ -72,15 +72,18 @@ struct NodeGauges {
 }
 
 impl Recorder {
+    /// Describes all metrics to the exporter, and registers the handles for each kind of lock.
     pub(super) fn new(export: Export) -> Self {
         let Export { enabled, prefix, exporter, max_names } = export;
+        // Disabled metrics need an exporter that ignores them, because `None` would mean the one that the program has installed.
         let exporter: Option<Exporter> = if enabled { exporter } else { Some(Arc::new(metrics::NoopRecorder)) };
-        let register = Register { exporter, prefix };
-        register.describe_all();
-        let by_kind = LockKind::ALL.map(|kind| Arc::new(register.handles(&[kind_label(kind)])));
-        let events_dropped = register.counter(&EVENTS_DROPPED, &[]);
+        let registrar = Registrar { exporter, prefix };
+        registrar.describe_all();
+        let register_kind = |kind: LockKind| Arc::new(registrar.register_handles(&[kind_label(kind)]));
+        let by_kind = LockKind::ALL.map(register_kind);
+        let events_dropped = registrar.counter(&EVENTS_DROPPED, &[]);
         Self {
-            register,
+            registrar,
             by_kind,
             events_dropped,
             by_name: Mutex::default(),
@@ -90,10 +93,13 @@ impl Recorder {
         }
     }
 
-    /// The handles that count for a lock.
+    /// The handles into which the measurements of a lock go. The first call for a name and a kind registers them.
+    ///
+    /// The first `max_names` locks have their name in the label `lock`. All further locks share the label [`OTHER`].
     fn handles(&self, name: &Key, permits: Permits) -> Arc<Handles> {
         let kind = LockKind::of(permits);
         if self.max_names == 0 {
+            // The user wants no label `lock`, so all locks of a kind share their handles.
             return self.by_kind[kind as usize].clone();
         }
         let mut by_name = self.by_name.lock();
@@ -101,26 +107,27 @@ impl Recorder {
         let label = if has_own_label { name.as_str() } else { OTHER };
         let register = || {
             let labels = [kind_label(kind), Label::new("lock", label.to_owned())];
-            Arc::new(self.register.handles(&labels))
+            Arc::new(self.registrar.register_handles(&labels))
         };
         let by_kind = by_name.entry(Arc::from(label)).or_default();
         by_kind[kind as usize].get_or_insert_with(register).clone()
     }
 
+    /// Passes one measurement on to the exporter. The variants of counters, timers and gauges are the positions of their handles.
     pub(super) fn record(&self, name: &Key, permits: Permits, measurement: Measurement) {
         let handles = self.handles(name, permits);
         match measurement {
             Measurement::Count(counter) => {
                 // A counter without outcomes has a single handle.
                 handles.counters[counter as usize][0].increment(1);
-                // `handed_on` is the deprecated name of this counter.
+                // This counter is also exported under its deprecated name, which users' dashboards may still have.
                 if matches!(counter, PassedOn) {
-                    handles.handed_on.increment(1);
+                    handles.passed_on_by_old_name.increment(1);
                 }
             }
             Measurement::CountOutcome(counter, outcome) => {
                 let outcomes = COUNTERS[counter as usize].outcomes;
-                // An unknown outcome counts as the first one.
+                // Each outcome that `metrics.rs` measures is in this list. If one were missing, it would count as the first one.
                 let position = outcomes.iter().position(|known| *known == outcome).unwrap_or(0);
                 handles.counters[counter as usize][position].increment(1);
             }
@@ -144,10 +151,12 @@ impl Recorder {
         self.nodes_due_at.compare_exchange(due_at.0, next_at.0, Relaxed, Relaxed).is_ok()
     }
 
-    /// Reports the health of the nodes. The gauges of a node that is no longer a member become `NaN`: neither up nor down.
+    /// Reports the health of the `members`, which are the nodes that the store has now. The gauges of a node that has left the store
+    /// become `NaN`, so that the node is neither up nor down.
     pub(super) fn record_nodes(&self, members: &[NodeHealth]) {
         let mut nodes = self.nodes.lock();
         let is_member = |node: &str| members.iter().any(|member| member.node == node);
+        // The loop over this iterator also removes the former members from the map.
         let former_members = nodes.extract_if(|node, _| !is_member(node));
         for (_, gauges) in former_members {
             gauges.up.set(f64::NAN);
@@ -155,7 +164,8 @@ impl Recorder {
             gauges.failure_rate.set(f64::NAN);
         }
         for member in members {
-            let gauges = nodes.entry(member.node.clone()).or_insert_with(|| self.register.node_gauges(&member.node));
+            let register = || self.registrar.register_node_gauges(&member.node);
+            let gauges = nodes.entry(member.node.clone()).or_insert_with(register);
             gauges.up.set(if member.up { 1.0 } else { 0.0 });
             gauges.latency.set(member.latency.as_secs_f64());
             gauges.failure_rate.set(member.failure_rate);
@@ -170,13 +180,13 @@ impl fmt::Debug for Recorder {
 }
 
 /// Registers metrics with the exporter.
-struct Register {
+struct Registrar {
     /// `None` stands for the exporter that the program has installed.
     exporter: Option<Exporter>,
     prefix: String,
 }
 
-impl Register {
+impl Registrar {
     fn name(&self, metric: &Definition) -> KeyName {
         KeyName::from(format!("{}_{}", self.prefix, metric.name))
     }
@@ -197,10 +207,10 @@ impl Register {
     }
 
     /// Registers all metrics of locks with these labels.
-    fn handles(&self, labels: &[Label]) -> Handles {
+    fn register_handles(&self, labels: &[Label]) -> Handles {
         Handles {
             counters: COUNTERS.iter().map(|metric| self.counters_by_outcome(metric, labels)).collect(),
-            handed_on: self.counter(&HANDED_ON, labels),
+            passed_on_by_old_name: self.counter(&HANDED_ON, labels),
             gauges: GAUGES.map(|metric| self.gauge(&metric, labels)),
             histograms: TIMERS.map(|metric| self.histogram(&metric, labels)),
         }
@@ -220,7 +230,7 @@ impl Register {
         counters
     }
 
-    fn node_gauges(&self, node: &str) -> NodeGauges {
+    fn register_node_gauges(&self, node: &str) -> NodeGauges {
         let labels = [Label::new("node", node.to_owned())];
         NodeGauges {
             up: self.gauge(&NODE_UP, &labels),

@@ -13,6 +13,9 @@
 //!
 //! They have the level `DEBUG` and the target `tenure`. A span that the global subscriber ignores allocates nothing. The
 //! names of their fields follow OpenTelemetry's rules; `docs/monitoring.md` lists them.
+//!
+//! A [`Trace`] is a span together with its subscriber. If the subscriber ignores our spans, [`Trace::span`] is `None`. A field that
+//! begins as `Empty` gets its value from [`record`], when the step ends.
 
 use std::time::Duration;
 
@@ -37,6 +40,7 @@ pub(crate) struct LockSpan {
 }
 
 impl LockSpan {
+    /// Begins the span of an acquisition, and remembers the caller's span. `store` is the kind of the store.
     pub(crate) fn begin(name: &Key, permits: Permits, store: &'static str) -> Self {
         let span = Trace::begin(|| {
             debug_span!(
@@ -52,11 +56,12 @@ impl LockSpan {
         Self { caller, span }
     }
 
-    /// Begins the span of the hold that was granted.
+    /// Begins the span of the hold that was granted. It is a child of the caller's span, and follows from the span of the acquisition.
     pub(crate) fn hold(&self, name: &Key, permits: Permits, fence: Fence) -> HoldSpan {
-        let caller = id(&self.caller);
+        let caller = span_id(&self.caller);
         let Some(lock_span) = self.span.span() else {
-            // The subscriber wants no spans. The hold remembers that subscriber, which still gets the hold's warnings.
+            // The subscriber ignores our spans, so the hold gets none. It still gets a copy of our `Trace`, because that carries the
+            // subscriber to which the hold's warnings go.
             return HoldSpan { span: self.span.clone(), caller };
         };
         let hold = self.span.begin_another(|| {
@@ -83,8 +88,10 @@ pub(crate) struct HoldSpan {
 }
 
 impl HoldSpan {
-    /// The span in which work under the hold runs. Work that is called from where the lock was asked for runs in the span of
-    /// the hold. Other work stays in the span of its caller.
+    /// The span in which work under the hold is to run.
+    ///
+    /// If the current span is still the one in which the lock was asked for, the result is the span of the hold. Otherwise the result
+    /// is empty, so that the work stays in the span of its caller.
     pub(crate) fn for_work(self) -> Trace {
         let is_enabled = self.span.span().is_some();
         if is_enabled && Span::current().id() == self.caller { self.span } else { Trace::default() }
@@ -100,7 +107,7 @@ pub(crate) fn is_on() -> bool {
 pub(crate) fn release(hold: &Trace, name: &Key, fence: Fence, held: impl Fn() -> Duration) -> Trace {
     hold.begin_another(|| {
         debug_span!(
-            target: "tenure", parent: id(hold), "tenure.release", otel.kind = "client",
+            target: "tenure", parent: span_id(hold), "tenure.release", otel.kind = "client",
             tenure.lock.name = name.as_str(), tenure.lock.fence = as_i64(fence),
             tenure.lock.held = held().as_secs_f64(),
         )
@@ -109,30 +116,32 @@ pub(crate) fn release(hold: &Trace, name: &Key, fence: Fence, held: impl Fn() ->
 
 /// The span of one request that renews these holds.
 pub(crate) fn renewals(holds: impl ExactSizeIterator<Item = Trace>) -> Trace {
-    let begin = |size| {
+    let make_span = |size| {
         debug_span!(
             target: "tenure", parent: None, "tenure.renew", otel.kind = "client", tenure.batch = size,
         )
     };
-    batch(holds, begin)
+    batch_span(holds, make_span)
 }
 
 /// The span of one request that releases in the background. `ended` has the spans of the holds and attempts that it releases.
 pub(crate) fn releases(ended: impl ExactSizeIterator<Item = Trace>) -> Trace {
-    let begin = |size| {
+    let make_span = |size| {
         debug_span!(
             target: "tenure", parent: None, "tenure.release", otel.kind = "client", tenure.batch = size,
         )
     };
-    batch(ended, begin)
+    batch_span(ended, make_span)
 }
 
-/// The span of a batch belongs to the subscriber of its first member, and follows only from that subscriber's spans.
-fn batch(members: impl ExactSizeIterator<Item = Trace>, begin: fn(usize) -> Span) -> Trace {
+/// Begins the span of one request that serves several holds or attempts, whose spans are the `members`. `make_span` gets their number.
+///
+/// The new span belongs to the subscriber of the first member, and follows from each member that has the same subscriber.
+fn batch_span(members: impl ExactSizeIterator<Item = Trace>, make_span: fn(usize) -> Span) -> Trace {
     let size = members.len();
     let mut members = members.peekable();
     let Some(first) = members.peek() else { return Trace::default() };
-    let batch = first.begin_another(|| begin(size));
+    let batch = first.begin_another(|| make_span(size));
     let is_enabled = batch.span().is_some();
     if is_enabled {
         for member in members {
@@ -152,11 +161,11 @@ pub(crate) fn commit(txid: &dyn std::fmt::Display, locks: usize, steps: usize) -
     })
 }
 
-fn id(trace: &Trace) -> Option<Id> {
+fn span_id(trace: &Trace) -> Option<Id> {
     trace.span()?.id()
 }
 
-/// Writes how a step ended into the fields of its span. A lock that was busy, and a cancelled wait, are no errors.
+/// Writes into the fields of a span how its acquisition, hold or commit has ended. A busy lock and a cancelled wait are no errors.
 pub(super) fn record(trace: &Trace, event: &EventKind) {
     let Some(span) = trace.span() else { return };
     match event {
@@ -183,6 +192,8 @@ pub(super) fn record(trace: &Trace, event: &EventKind) {
         }
         EventKind::RolledBack { cause, .. } => {
             span.record("tenure.tx.outcome", "rolled_back");
+            // A commit is an error if its lock was lost, if one of its commands was refused, or if the store failed. It is no error if
+            // it found an unexpected value, was resolved before, or came too late.
             let is_error = matches!(*cause, "lost" | "refused" | "store");
             if is_error {
                 record_error(span, cause);
@@ -192,6 +203,7 @@ pub(super) fn record(trace: &Trace, event: &EventKind) {
             span.record("tenure.tx.outcome", "unknown");
             record_error(span, cause);
         }
+        // The spans have no fields for the other events.
         _ => {}
     }
 }
