@@ -1,4 +1,7 @@
 //! The operations whose callers only want an answer in time. Each is one [attempt](super::attempt).
+//!
+//! An attempt sends its operation and waits for the answer within a time limit. If the server hangs up, the attempt sends the operation
+//! a second time. It runs on the store's *executor*, which is tenure's own thread or the caller's runtime.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,9 +17,9 @@ use crate::store::client_store::ClientStore;
 use crate::store::shared::{Snapshot, Store};
 
 /// A listing may take this many times as long as one answer.
-const LISTING: u32 = 10;
+const LISTING_LIMIT_FACTOR: u32 = 10;
 
-/// Carries out one attempt on the executor. It may call `send` twice.
+/// Carries out one attempt on the executor. It may call `send` twice. If no answer comes within `limit`, the result is an error.
 pub(crate) async fn once<T, F>(
     store: &Arc<ClientStore>,
     purpose: Purpose,
@@ -28,13 +31,16 @@ where
     T: Send + 'static,
     F: Future<Output = Result<T>> + Send + 'static,
 {
+    // This fails in the child of a fork, which must not use the connections of its parent.
     store.process.check()?;
     let task_store = store.clone();
     let key = key.cloned();
     let work = async move {
         let plan = Plan { purpose, key: key.as_ref(), operations: 1, limit };
+        // `carry_out` passes the number of operations that may be sent, which is always one here.
         let send_one = |_count| send(task_store.inner.clone());
         let ending = attempt::carry_out(&task_store, plan, send_one).await;
+        // This turns an overdue answer into an error.
         ending.in_time(&task_store)
     };
     store.start(work).await
@@ -49,7 +55,7 @@ pub(crate) fn apply<'a>(
     limit: Duration,
 ) -> impl Future<Output = Result<Answer<Reply>>> + 'a {
     let owned_key = key.clone();
-    // Each future that this returns needs its own copies, because it may outlive the attempt.
+    // Each future that `send` returns needs its own key and operation, because a late answer may be awaited after this call has ended.
     let send = move |inner: Arc<dyn Store>| {
         let key = owned_key.clone();
         let op = op.clone();
@@ -58,14 +64,15 @@ pub(crate) fn apply<'a>(
     once(store, purpose, Some(key), limit, send)
 }
 
-/// Releases a hold, and says whether the store still had it.
+/// Releases a hold. The reply says whether the store still had it.
 pub(crate) async fn release(store: &Arc<ClientStore>, key: &Key, op: Op, limit: Duration) -> Result<Reply> {
     let Answer { value: reply, unanswered } = apply(store, Purpose::Release, key, op, limit).await?;
-    let was_holder = reply.outcome == Outcome::NotHeld { was: Role::Holder };
+    // This outcome says that the request held the lock until this release.
+    let has_ended_hold = reply.outcome == Outcome::NotHeld { was: Role::Holder };
     match unanswered {
-        // The release was sent twice, and the second one found no hold. We cannot tell whether the first one has arrived, or the
-        // store has lost the hold.
-        Some(first_error) if !was_holder => Err(first_error),
+        // The first release got no reply, so it was sent again, and the second one found no hold. We cannot tell whether the first
+        // release has ended the hold, or the store had lost it. So the caller gets the first error, which says that this is unknown.
+        Some(first_error) if !has_ended_hold => Err(first_error),
         _ => Ok(reply),
     }
 }
@@ -93,7 +100,7 @@ pub(crate) fn read_or_write<'a, T: Send + 'static>(
     limit: Duration,
     operation: impl for<'b> Fn(&'b dyn Store, &'b Key) -> BoxFuture<'b, Result<T>> + Send + Sync + 'static,
 ) -> BoxFuture<'a, Result<T>> {
-    // Each future that `send` returns shares these two, because it may outlive the attempt.
+    // Each future that `send` returns keeps these two alive, because a late answer may be awaited after this call has ended.
     let key_and_operation = Arc::new((key.clone(), operation));
     let send = move |inner: Arc<dyn Store>| {
         let key_and_operation = key_and_operation.clone();
@@ -108,7 +115,7 @@ pub(crate) fn read_or_write<'a, T: Send + 'static>(
     })
 }
 
-/// Lists names, or reads many records. That may take [several times](LISTING) as long as `limit`.
+/// Lists names, or reads many records. That may take [several times](LISTING_LIMIT_FACTOR) as long as `limit`.
 pub(crate) async fn list<T, F>(
     store: &Arc<ClientStore>,
     limit: Duration,
@@ -118,8 +125,10 @@ where
     T: Send + 'static,
     F: Future<Output = Result<T>> + Send + 'static,
 {
+    // A listing has many answers. Only the store sees each of them, so the store also applies its own time limit to each.
     let send = move |inner| under_limits_of_store(list(inner));
+    // A listing is not about one lock.
     let no_key = None;
-    let answer = once(store, Purpose::Listing, no_key, LISTING * limit, send).await?;
+    let answer = once(store, Purpose::Listing, no_key, LISTING_LIMIT_FACTOR * limit, send).await?;
     Ok(answer.value)
 }

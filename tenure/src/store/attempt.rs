@@ -7,6 +7,10 @@
 //! ```
 //!
 //! Only [`carry_out`] does these steps. Its callers decide what to do next.
+//!
+//! A client limits how many operations it has under way at each *node*, which is one server of the store. An operation has *room*
+//! when it fits into that limit. Each kind of operation waits in a *lane* of its own. An error is *ambiguous* if the store may have
+//! carried out the operation although no reply came.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -56,14 +60,15 @@ impl Purpose {
         }
     }
 
-    /// Whether its limit grows while the node is slow. The others use a late answer, or have promised their caller a time.
+    /// Whether its time limit grows while the node is slow. The remaining purposes need no growth: they can use a late answer, or
+    /// have promised their caller a time.
     fn has_growing_limit(self) -> bool {
         matches!(self, Self::Lease | Self::Release | Self::Job | Self::Hint)
     }
 
     /// Whether it counts for the node's health. A replica may answer a read, a listing takes many round trips, and the server of a
     /// hint may be down while those of our locks are up.
-    fn is_sample(self) -> bool {
+    fn counts_for_health(self) -> bool {
         !matches!(self, Self::Read | Self::Listing | Self::Hint)
     }
 }
@@ -72,7 +77,7 @@ impl Purpose {
 #[derive(Clone, Copy)]
 pub(crate) struct Plan<'a> {
     pub(crate) purpose: Purpose,
-    /// The lock that decides the node. Only an attempt that waits for room needs it.
+    /// The lock, whose name decides at which node the attempt waits for room. With `None`, the attempt does not wait.
     pub(crate) key: Option<&'a Key>,
     /// How many operations the caller would like to send together.
     pub(crate) operations: usize,
@@ -100,9 +105,12 @@ pub(crate) struct Answer<T> {
     pub(crate) unanswered: Option<Error>,
 }
 
-/// Carries out an attempt. `send` gets the number of operations for which there is room, and may be called twice.
+/// Carries out an attempt: waits for room, sends the operations, waits for the answer, and records the node's health.
 ///
-/// Poll it on the store's executor, and never in a future of the program. Otherwise the limit would measure the program.
+/// `send` gets the number of operations for which there is room. It is called a second time if the server hangs up.
+///
+/// Poll this on the store's executor, and never in a future of the user's program. The program may poll late, and that delay would
+/// count against the time limit.
 pub(crate) async fn carry_out<T, F>(
     store: &Arc<ClientStore>,
     plan: Plan<'_>,
@@ -112,34 +120,38 @@ where
     T: Send + 'static,
     F: Future<Output = Result<T>> + Send + 'static,
 {
-    if let Err(inherited) = store.process.check() {
-        return Ending::Failed(inherited);
+    // The child of a fork must not use the connections of its parent.
+    if let Err(fork_error) = store.process.check() {
+        return Ending::Failed(fork_error);
     }
     let Plan { purpose, key, operations, limit: usual_limit } = plan;
     let room = match (purpose.lane(), key) {
-        (Some(lane), Some(key)) => Some(store.admit(lane, key, operations, usual_limit).await),
+        (Some(lane), Some(key)) => Some(store.wait_for_room(lane, key, operations, usual_limit).await),
+        // An attempt without a lane or without a lock is sent at once, with all its operations.
         _ => None,
     };
     let count = match &room {
-        Some(room) => room.count(operations),
+        Some(room) => room.operations_to_send(operations),
         None => operations,
     };
     let sent = match &room {
-        Some(room) => room.at,
+        Some(room) => room.admitted_at,
         None => store.env.now(),
     };
     // The limit is computed anew for each use, because it may grow during the wait.
     let current_limit =
         || if purpose.has_growing_limit() { store.health.limit(usual_limit, store.env.now()) } else { usual_limit };
-    let health = if purpose.is_sample() { Some(&store.health) } else { None };
+    // The timer records in this health how long the answer takes.
+    let health = if purpose.counts_for_health() { Some(&store.health) } else { None };
 
     let mut has_hung_up = false;
+    // This keeps the error of the first send, if the store may have carried out that operation.
     let mut unanswered = None;
     let timed = loop {
         let due = || sent + current_limit();
         match time_limit::wait(&store.env, health, due, send(count)).await {
-            // After the first hang-up, the loop sends once more. The server may have closed an idle connection, for example while
-            // this process was frozen.
+            // After the first hang-up, the loop sends once more, because a new connection may work. The server may only have closed an
+            // idle connection, for example while this process was frozen.
             Timed::InTime(Err(error)) if error.is_hang_up() && !has_hung_up => {
                 has_hung_up = true;
                 if error.is_ambiguous() {
@@ -151,23 +163,25 @@ where
     };
 
     let ending = match timed {
-        Timed::InTime(result) => match finish(store, purpose, sent, result, unanswered) {
+        Timed::InTime(result) => match record_result(store, purpose, sent, result, unanswered) {
             Ok(answer) => Ending::Answered(answer),
             Err(error) => Ending::Failed(error),
         },
         Timed::Overdue(answer) => {
             let error = record_overdue(store, purpose, sent, current_limit());
             let store = store.clone();
+            // This future only runs if the caller polls it. It then waits for the late answer, and records that too.
             let late = Box::pin(async move {
                 let result = answer.await;
-                finish(&store, purpose, sent, result, unanswered)
+                record_result(&store, purpose, sent, result, unanswered)
             });
             Ending::Overdue { error, late }
         }
     };
     if let Some(room) = room {
         let is_answered = matches!(ending, Ending::Answered(_));
-        room.end(is_answered, store.properties.load, store.env.now());
+        // The room becomes free also if the answer is overdue. The time of the answer decides how much room there is from now on.
+        room.free_and_adapt_window(is_answered, store.properties.load, store.env.now());
     }
     ending
 }
@@ -179,9 +193,11 @@ impl<T: Send + 'static> Ending<T> {
             Self::Answered(answer) => Ok(answer),
             Self::Failed(error) => Err(error),
             Self::Overdue { error, late } => {
-                // `record_overdue` gives an ambiguous error only to the attempts that count for the health.
+                // Only an attempt that counts for the health has to be timed to its end. We can tell those attempts by their error,
+                // because `record_overdue` makes it ambiguous for them alone.
                 let counts_for_health = error.is_ambiguous();
                 if counts_for_health {
+                    // A background task waits for the late answer.
                     store.straggler.await_answer(&store.env, store.executor(), late);
                 }
                 Err(error)
@@ -190,48 +206,52 @@ impl<T: Send + 'static> Ending<T> {
     }
 }
 
-/// Records that a wait has ended while its attempt, which was sent at `sent`, was still within its limit.
+/// Records in the node's health that a request got no answer before the lock's timeout ended the wait. The request was sent at `sent`,
+/// and its own time limit had not passed yet.
 ///
-/// Returns an error if the store is to blame. It is not to blame if the wait was so short that a working store may take that long.
+/// Returns an error if the store is to blame: if it is down, or if a working store would have answered by now.
 pub(crate) fn cut_off(store: &ClientStore, sent: Moment) -> Option<Error> {
     /// A request may take several round trips.
     const ROUND_TRIPS: u32 = 3;
     /// The round trip that is assumed before the first answer.
     const ASSUMED_ROUND_TRIP: Duration = Duration::from_millis(50);
     let waited = whole_millis(store.env.now() - sent);
-    let round_trip = store.health.usual().unwrap_or(ASSUMED_ROUND_TRIP);
-    let has_waited_long = waited >= ROUND_TRIPS * round_trip;
+    let usual_round_trip = store.health.usual().unwrap_or(ASSUMED_ROUND_TRIP);
+    let has_waited_long = waited >= ROUND_TRIPS * usual_round_trip;
     let error = record_overdue(store, Purpose::Request, sent, waited);
     if store.health.is_down() || has_waited_long { Some(error) } else { None }
 }
 
-/// Records how the node has answered, and returns the result for the caller.
-fn finish<T>(
+/// Records in the node's health how it has answered, and returns the result for the caller. `unanswered` is the ambiguous error of the
+/// first send, if the operation was sent twice.
+fn record_result<T>(
     store: &ClientStore,
     purpose: Purpose,
     sent: Moment,
     result: Result<T>,
     unanswered: Option<Error>,
 ) -> Result<Answer<T>> {
-    if purpose.is_sample() {
-        store.record(sent, result.as_ref().err());
+    if purpose.counts_for_health() {
+        store.record_health(sent, result.as_ref().err());
     }
     match result {
         Ok(value) => Ok(Answer { value, unanswered }),
-        // An ambiguous error of the first time goes first: the caller must know that the store may have carried out the operation.
+        // If both sends have failed, the caller gets the ambiguous error, because the store may have carried out the operation.
         Err(error) => Err(unanswered.unwrap_or(error)),
     }
 }
 
-/// Records that no answer has come within `limit`, and returns the error.
+/// Returns the error for an attempt that got no answer within `limit`. If the purpose counts for the node's health, this also records
+/// the failure there.
 fn record_overdue(store: &ClientStore, purpose: Purpose, sent: Moment, limit: Duration) -> Error {
     let limit = whole_millis(limit);
-    // The attempts that count for the health are also those that may change a lock or a note. So their outcome is unknown.
-    let is_ambiguous = purpose.is_sample();
+    // The outcome of a write is unknown if no answer has come. The purposes that may write are the same that count for the health.
+    let is_ambiguous = purpose.counts_for_health();
     let kind = if is_ambiguous { ErrorKind::NoReply } else { ErrorKind::Unavailable };
-    let doubt = if is_ambiguous { "; it may have done what was asked" } else { "" };
-    let problem = format!("did not answer within {limit:?}{doubt}");
+    let ambiguity_hint = if is_ambiguous { "; it may have done what was asked" } else { "" };
+    let problem = format!("did not answer within {limit:?}{ambiguity_hint}");
     let slowest = store.health.slowest(store.env.now());
+    // If a recent answer has come, but took longer than this limit, a longer limit would help.
     let is_only_slow = slowest > limit && !store.health.is_down();
     let message = if is_only_slow {
         format!("the store is slow, and {problem}. Allow more than the {slowest:.1?} that it took lately")
@@ -239,8 +259,8 @@ fn record_overdue(store: &ClientStore, purpose: Purpose, sent: Moment, limit: Du
         format!("the store {problem}")
     };
     let error = Error::new(kind, message).because(Cause::Silent);
-    if purpose.is_sample() {
-        store.record(sent, Some(&error));
+    if purpose.counts_for_health() {
+        store.record_health(sent, Some(&error));
     }
     error
 }

@@ -1,4 +1,7 @@
 //! A store as one client uses it: its executor, its room for operations, and its measured health.
+//!
+//! A *node* is one server of a store. The *members* of a store are its nodes, if it has several. The client limits how many operations
+//! it has under way at each node, and an operation has *room* when it fits into that limit.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -31,6 +34,7 @@ pub(crate) struct ClientStore {
     pub(crate) env: Env,
     pub(crate) telemetry: Arc<Telemetry>,
     pub(crate) health: Arc<Health>,
+    /// Waits in the background for one overdue answer, to learn how slow the node is.
     pub(crate) straggler: Straggler,
     /// The note that says which jobs were changed.
     pub(crate) note_watch: Arc<NoteWatch>,
@@ -44,11 +48,13 @@ pub(crate) struct ClientStore {
 }
 
 impl ClientStore {
+    /// Wraps the store `inner` for a new client. This sends nothing.
     pub(crate) fn new(inner: Arc<dyn Store>, env: Env, telemetry: Arc<Telemetry>) -> Self {
         let kind = inner.capabilities().kind;
         Self {
             kind,
             properties: properties(&*inner),
+            // This remembers the present process, so that the client notices a fork.
             process: Process::default(),
             inner,
             env,
@@ -58,6 +64,7 @@ impl ClientStore {
             note_watch: Arc::default(),
             wall_clock: tokio::sync::watch::Sender::new(None),
             admission: Admission::default(),
+            // This remembers the caller's subscriber of `tracing`, without a span.
             trace: Trace::detached(),
             reported_members: AtomicU64::default(),
         }
@@ -65,6 +72,7 @@ impl ClientStore {
 
     /// Where the client's background work runs. A lazy store may only know that once it is open.
     pub(crate) fn executor(&self) -> Executor {
+        // A store without properties may be the user's own, which may need the caller's runtime.
         let Some(properties) = self.inner.properties() else { return Executor::Caller };
         // A simulated clock only works in the caller's runtime.
         if self.env.is_simulated() { Executor::Caller } else { properties.executor }
@@ -75,15 +83,16 @@ impl ClientStore {
         &self,
         work: impl Future<Output = Result<T>> + Send + 'static,
     ) -> Started<T> {
-        let thread = match self.executor() {
+        // With `None`, the work runs in the caller's runtime. That also happens if tenure's own thread cannot start.
+        let runtime_of_thread = match self.executor() {
             Executor::Thread => Executor::Thread.runtime(),
             Executor::Caller => None,
         };
-        env::start_on(thread, work)
+        env::start_on(runtime_of_thread, work)
     }
 
     /// Waits until the node of that key has room for an operation, or for several.
-    pub(super) async fn admit(&self, lane: Lane, key: &Key, wanted: usize, limit: Duration) -> Admitted {
+    pub(super) async fn wait_for_room(&self, lane: Lane, key: &Key, wanted: usize, limit: Duration) -> Admitted {
         let gate = self.admission.gate(lane, self.inner.node_of(key), self.properties.load);
         gate.admit(key, wanted, limit, &self.env, &self.health).await
     }
@@ -99,7 +108,8 @@ impl ClientStore {
         self.admission.pause_requests(node, self.env.now() + time);
     }
 
-    /// Sends several operations together. It fails if the node has failed all of them.
+    /// Sends several operations together, and returns a result for each. If the node has failed all of them, it returns one error
+    /// instead.
     pub(crate) fn apply_many(&self, ops: Vec<(Key, Op)>) -> impl Future<Output = Result<Vec<Result<Reply>>>> + use<> {
         let store = self.inner.clone();
         async move {
@@ -111,20 +121,25 @@ impl ClientStore {
         }
     }
 
-    /// Records how the node answered to what was sent at `sent`, and reports what has changed.
-    pub(super) fn record(&self, sent: Moment, error: Option<&Error>) {
+    /// Records in the node's health how an operation has ended that was sent at `sent`: with `error`, or with a success.
+    ///
+    /// It also reports an event if the node has gone down or come up, or if the store has other members than before.
+    pub(super) fn record_health(&self, sent: Moment, error: Option<&Error>) {
         let now = self.env.now();
-        // Any other error is an answer of a node that works.
+        // An error that is only about what was asked comes from a node that works, so it counts as an answer.
         let failure = error.filter(|error| is_failure_of_node(error));
         let change = match failure {
             None => self.health.answered(sent, now),
-            Some(error) => self.health.failed(sent, now, error.is_ambiguous()),
+            Some(error) => {
+                let got_no_reply = error.is_ambiguous();
+                self.health.failed(sent, now, got_no_reply)
+            }
         };
         #[cfg(feature = "metrics")]
         self.telemetry.report_nodes(now, change.is_some(), || self.nodes_for_metrics());
-        self.report_members();
+        self.report_members_if_changed();
         if let Some(change) = change {
-            self.report_change(change, failure);
+            self.report_node_change(change, failure);
         }
     }
 
@@ -142,7 +157,8 @@ impl ClientStore {
     }
 
     /// Reports that the node is down after that failure, or that it is up again.
-    fn report_change(&self, change: NodeChange, failure: Option<&Error>) {
+    fn report_node_change(&self, change: NodeChange, failure: Option<&Error>) {
+        // The event is named after the kind of the store. A kind that is no valid name gets no event.
         let Ok(node) = Key::new(self.kind) else { return };
         let event = match (change, failure) {
             (NodeChange::Down, Some(error)) => EventKind::NodeDown { error: error.to_string() },
@@ -152,10 +168,11 @@ impl ClientStore {
     }
 
     /// Reports a change of the store's members, which the store notices while it is used.
-    fn report_members(&self) {
+    fn report_members_if_changed(&self) {
         let capabilities = self.inner.capabilities();
         // This number rises with each change of the members.
         let version = capabilities.members;
+        // Usually nothing has changed, and this read saves the write below.
         if version <= self.reported_members.load(Relaxed) {
             return;
         }
@@ -164,9 +181,10 @@ impl ClientStore {
         if version <= reported_before {
             return;
         }
-        let Ok(store) = Key::new(capabilities.kind) else { return };
+        // The event is named after the kind of the store. A kind that is no valid name gets no event.
+        let Ok(store_name) = Key::new(capabilities.kind) else { return };
         let members = self.inner.nodes().into_iter().map(|health| health.node).collect();
-        self.telemetry.send(&store, &self.trace, EventKind::MembersChanged { members });
+        self.telemetry.send(&store_name, &self.trace, EventKind::MembersChanged { members });
     }
 }
 

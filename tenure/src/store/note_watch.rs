@@ -1,4 +1,6 @@
 //! One note that many tasks of a client wait for. Only one of them reads the store, so the traffic does not grow with their number.
+//!
+//! A *note* is a small value in the store that never expires.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -39,21 +41,24 @@ impl NoteWatch {
         });
     }
 
-    /// Reads the note at that interval, unless another task does.
+    /// Calls `read` once in each `interval`, and passes the note on to the subscribers. It never returns.
+    ///
+    /// Many tasks may run this at once. In each interval, only one of them reads.
     pub(crate) async fn poll<F>(&self, env: &Env, interval: Duration, read: impl Fn() -> F) -> Infallible
     where
         F: Future<Output = Result<Option<Note>>>,
     {
         if self.is_shared_by_all {
-            // `set` reports each write, so there is nothing to read.
+            // All clients share this watch, and each calls `set` when it writes the note. So there is nothing to read.
             return pending().await;
         }
         loop {
             let due_at = Moment(self.next_read.load(Relaxed));
             env.sleep_until(due_at).await;
             let next_at = env.now() + interval;
-            let is_first = self.next_read.compare_exchange(due_at.0, next_at.0, Relaxed, Relaxed).is_ok();
-            if !is_first {
+            // All tasks wake up now. The one that moves `next_read` forward does this read, and the others sleep again.
+            let has_claimed_read = self.next_read.compare_exchange(due_at.0, next_at.0, Relaxed, Relaxed).is_ok();
+            if !has_claimed_read {
                 continue;
             }
             // After an error, the note stays as it is until the next read.

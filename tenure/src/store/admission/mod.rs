@@ -2,6 +2,10 @@
 //!
 //! An operation waits here before its time limit begins. It does so in a task of the store's executor, which also receives the
 //! reply. So the limit measures the store, however late the caller polls. `window.rs` makes all decisions.
+//!
+//! The *window* is the number of operations that may be under way in one [`Lane`] at one node, which is one server of the store. Each
+//! operation takes one unit of *room* in it. A full window has *stalled* if no answer has come for a while. The client *pauses* the
+//! window of new requests while the node cannot keep up with the renewals.
 
 mod window;
 
@@ -43,7 +47,8 @@ pub(super) struct Admission {
 pub(super) struct Gate {
     lane: Lane,
     node: usize,
-    /// Over the program's connection, each runtime has its own gates, because any of them may be blocked.
+    /// If the store uses the user's connection, operations run in the user's runtimes. Each runtime then has its own gates, because
+    /// the operations of a blocked runtime would keep the room from all others.
     runtime: Option<runtime::Id>,
     /// One permit for each further operation that fits into the window. An operation forgets its permit, and [`Admitted`] adds
     /// permits when it is dropped. It may add more or fewer than it took, which changes the size of the window.
@@ -56,16 +61,16 @@ pub(super) struct Admitted {
     gate: Arc<Gate>,
     /// How many permits the drop adds to the gate. It is zero if the operations are sent although the window is full.
     room: usize,
-    /// Their lock, if they count among those [beyond the window](Blocked::GoBeyond).
-    beyond: Option<Key>,
+    /// Their lock, if they were sent [beyond a stalled window](Blocked::GoBeyond). The window lists that lock until they end.
+    lock_beyond_window: Option<Key>,
     /// Their time limit.
     limit: Duration,
-    /// When they were admitted. Until then, it is when they began to wait.
-    pub(super) at: Moment,
+    /// When they were admitted. While they still wait for room, it is when they began to wait.
+    pub(super) admitted_at: Moment,
 }
 
 impl Admission {
-    /// The gate of that lane and node for the caller's runtime. The first call creates it.
+    /// The gate of that lane and node for the caller's runtime. The first call creates it, with the largest size that `load` allows.
     pub(super) fn gate(&self, lane: Lane, node: usize, load: Load) -> Arc<Gate> {
         let mut gates = self.gates.lock();
         let runtime = env::runtime_id();
@@ -73,10 +78,11 @@ impl Admission {
             return gate.clone();
         }
 
-        // Other runtimes may have ended, so their gates are only kept while an operation uses them.
+        // Before a gate is added, the unused gates of other runtimes are removed, because those runtimes may have ended.
         let is_in_use = |gate: &Arc<Gate>| Arc::strong_count(gate) > 1;
         gates.retain(|gate| gate.runtime == runtime || is_in_use(gate));
 
+        // The lane `Others` is that of the reads, for which the store has a separate limit.
         let largest_size = if lane == Lane::Others { load.reads } else { load.operations };
         let window = Window::new(largest_size);
         let free_room = Semaphore::new(window.size);
@@ -99,7 +105,8 @@ impl Gate {
         self.lane == lane && self.node == node
     }
 
-    /// Waits until there is room for an operation, or for several, up to `wanted`. `limit` is their time limit.
+    /// Waits until there is room for one operation, and then takes free room for up to `wanted` operations in all. `limit` is their
+    /// time limit. If the window stalls, the operations may be admitted without any room.
     pub(super) async fn admit(
         self: Arc<Self>,
         key: &Key,
@@ -110,23 +117,27 @@ impl Gate {
     ) -> Admitted {
         let mut room = 0;
         if let Ok(permit) = self.free_room.try_acquire() {
+            // The drop of `Admitted` gives the room back, so the permit must not do that.
             permit.forget();
             room = 1;
         }
         let had_room_at_once = room > 0;
-        let mut admitted = Admitted { gate: self, room, beyond: None, limit, at: env.now() };
+        // This value is built before the wait, so that its drop gives the room back if the caller cancels the wait.
+        let mut admitted = Admitted { gate: self, room, lock_beyond_window: None, limit, admitted_at: env.now() };
         if !had_room_at_once || admitted.end_of_pause().is_some() {
-            // In a box, so that the future of a free lock stays small.
+            // The box keeps this rare wait from making the future of each operation larger.
             Box::pin(admitted.wait(key, env, health)).await;
         }
         if admitted.room > 0 && wanted > 1 {
-            // The further operations do not wait. They take as much room as is free now.
+            // The first operation has its room. The further ones do not wait: `forget_permits` takes as much room as is free now, and
+            // returns how much that was.
             let further_room = admitted.gate.free_room.forget_permits(wanted - 1);
             admitted.room += further_room;
         }
         let has_filled_window = had_room_at_once && admitted.gate.free_room.available_permits() == 0;
         if has_filled_window {
-            admitted.gate.window.lock().filled_at = admitted.at;
+            // The time until a stall counts from now, because the window has only just become full.
+            admitted.gate.window.lock().filled_at = admitted.admitted_at;
         }
         admitted
     }
@@ -134,67 +145,78 @@ impl Gate {
 
 impl Admitted {
     /// Waits for room, and then for the end of a pause. If the window has stalled, the wait may also end without room.
+    ///
+    /// It sets `admitted_at` to the time at which the wait ends.
     async fn wait(&mut self, key: &Key, env: &Env, health: &Health) {
         // All rounds of the loop poll the same future, so the operation keeps its position in the semaphore's queue.
         let mut acquiring = pin!(self.gate.free_room.acquire());
         while self.room == 0 {
             let latency = health.latency();
-            let next_step = self.gate.window.lock().blocked(key, self.at, self.limit, latency, env.now());
+            let waiting_since = self.admitted_at;
+            let next_step =
+                self.gate.window.lock().decide_when_full(key, waiting_since, self.limit, latency, env.now());
             match next_step {
                 Blocked::Wait(time) => {
                     if let Some(permit) = env.timeout(time, &mut acquiring).await {
+                        // The drop of `self` gives the room back, so the permit must not do that.
                         permit.expect("nobody closes the semaphore").forget();
                         self.room = 1;
                     }
                 }
+                // The window has stalled, and lets one operation of this lock pass without room. It lists the lock until we are dropped.
                 Blocked::GoBeyond => {
-                    self.beyond = Some(key.clone());
-                    self.at = env.now();
+                    self.lock_beyond_window = Some(key.clone());
+                    self.admitted_at = env.now();
                     return;
                 }
+                // The store has answered nothing for a whole time limit. The operation is sent without room, so that it gets its error.
                 Blocked::SendUncounted => {
-                    self.at = env.now();
+                    self.admitted_at = env.now();
                     return;
                 }
             }
         }
-        self.at = env.now();
+        self.admitted_at = env.now();
+        // This is a loop, because the pause may be made longer during the sleep.
         while let Some(end_of_pause) = self.end_of_pause() {
             env.sleep_until(end_of_pause).await;
-            self.at = env.now();
+            self.admitted_at = env.now();
         }
     }
 
-    /// When the pause of the window ends; `None` if the window is not paused at the time `self.at`.
+    /// When the pause of the window ends; `None` if the window is not paused at the time `self.admitted_at`.
     fn end_of_pause(&self) -> Option<Moment> {
         let paused_until = self.gate.window.lock().paused_until;
-        if paused_until > self.at { Some(paused_until) } else { None }
+        if paused_until > self.admitted_at { Some(paused_until) } else { None }
     }
 
     /// How many of the `wanted` operations may be sent. Operations that pass a full window are all sent.
-    pub(super) fn count(&self, wanted: usize) -> usize {
+    pub(super) fn operations_to_send(&self, wanted: usize) -> usize {
         if self.room == 0 { wanted } else { self.room }
     }
 
-    /// Ends the operations, and adapts the window to the time that they took.
-    pub(super) fn end(mut self, is_answered: bool, load: Load, now: Moment) {
+    /// Frees the room of the operations, which have ended, and adapts the size of the window to the time that they took.
+    pub(super) fn free_and_adapt_window(mut self, is_answered: bool, load: Load, now: Moment) {
         let sample = Sample {
             room: self.room,
-            took: now - self.at,
+            took: now - self.admitted_at,
+            // A store may ask for quicker answers than the time limit does.
             limit: self.limit.min(load.answer_within),
             is_answered,
+            // The window counts as full if it has no room for as many operations again.
             was_full: self.gate.free_room.available_permits() < self.room,
         };
-        let freed_room = self.gate.window.lock().end(sample, now);
-        // The drop of `self` adds this room to the gate.
+        let freed_room = self.gate.window.lock().adapt_size(sample, now);
+        // The drop of `self` adds this room to the gate. It is more than we took if the window has grown, and less if it has shrunk.
         self.room = freed_room;
     }
 }
 
 impl Drop for Admitted {
     fn drop(&mut self) {
-        match &self.beyond {
-            Some(key) => self.gate.window.lock().beyond.retain(|other| other != key),
+        match &self.lock_beyond_window {
+            // The operations took no room. Removing their lock from the list lets its next operation pass a stalled window.
+            Some(key) => self.gate.window.lock().locks_beyond.retain(|other| other != key),
             None => self.gate.free_room.add_permits(self.room),
         }
     }

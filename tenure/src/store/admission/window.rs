@@ -1,4 +1,8 @@
 //! How many operations of one lane may be under way at one node. It has no mutex, and reads no clock.
+//!
+//! That number is the size of the *window*. A *lane* is one kind of operation, and a *node* is one server of the store. Each operation
+//! takes one unit of *room* in the window. A full window has *stalled* if no answer has come for a while. A few operations may then go
+//! *beyond* the window, which means that they are sent without room.
 
 use std::time::Duration;
 
@@ -10,11 +14,11 @@ use crate::base::key::Key;
 const SMALLEST_SIZE: usize = 8;
 const FIRST_SIZE: usize = 32;
 /// How many locks may each have an operation beyond a stalled window.
-const MOST_BEYOND: usize = 2 * FIRST_SIZE;
+const MOST_LOCKS_BEYOND: usize = 2 * FIRST_SIZE;
 /// A window grows by at most so many operations for each one that was answered quickly.
 const MOST_GROWTH: u128 = 7;
 /// A full window has stalled if no answer comes for so long, or for twice as long as the answers take.
-const STALL: Duration = Duration::from_millis(250);
+const SHORTEST_TIME_TO_STALL: Duration = Duration::from_millis(250);
 
 #[derive(Debug)]
 pub(super) struct Window {
@@ -33,7 +37,7 @@ pub(super) struct Window {
     /// No operation is sent before this time.
     pub(super) paused_until: Moment,
     /// The locks of the operations that were sent beyond the size.
-    pub(super) beyond: Vec<Key>,
+    pub(super) locks_beyond: Vec<Key>,
 }
 
 /// Operations that were sent together, and have ended.
@@ -54,7 +58,7 @@ pub(super) struct Sample {
 pub(super) enum Blocked {
     /// It waits for room, and asks again after this time.
     Wait(Duration),
-    /// It is sent, and has to leave [`Window::beyond`] when it ends.
+    /// It is sent, and has to leave [`Window::locks_beyond`] when it ends.
     GoBeyond,
     /// It is sent and not counted, because the store answers nothing. So it gets its error in time.
     SendUncounted,
@@ -65,25 +69,29 @@ impl Window {
         Self {
             size: FIRST_SIZE.min(largest_size),
             largest_size,
+            // Any first answer is faster than this.
             fastest: Duration::MAX,
             rounds_up: false,
             filled_at: Moment::default(),
             answered_at: Moment::default(),
             paused_until: Moment::default(),
-            beyond: Vec::new(),
+            locks_beyond: Vec::new(),
         }
     }
 
-    /// Adapts the size to operations that have ended. Returns how much room has become free.
-    pub(super) fn end(&mut self, sample: Sample, now: Moment) -> usize {
+    /// Adapts the size to operations that have ended. The window shrinks if they were slow, and grows if they were quick although it
+    /// was full. Returns how much room has become free.
+    pub(super) fn adapt_size(&mut self, sample: Sample, now: Moment) -> usize {
         let Sample { room, took, limit, is_answered, was_full } = sample;
+        // Operations that were sent without room are not timed, and their answer does not end a stall.
         if is_answered && room > 0 {
             self.note_answer(took, now);
         }
         // A distant store is slow without any load. So only the time beyond the fastest answer counts as a wait in the store.
-        let queued = took.saturating_sub(self.fastest);
-        let is_slow = queued > limit / 4 || took > limit / 2;
-        let is_quick = is_answered && queued < quick_time(limit);
+        let waited_in_store = took.saturating_sub(self.fastest);
+        // The window has to shrink well before the operations reach their time limit.
+        let is_slow = waited_in_store > limit / 4 || took > limit / 2;
+        let is_quick = is_answered && waited_in_store < quick_time(limit);
 
         let size_before = self.size;
         if is_slow {
@@ -95,11 +103,12 @@ impl Window {
         room + self.size - size_before
     }
 
+    /// Notes that the store has answered, and updates the time of the fastest answer.
     fn note_answer(&mut self, took: Duration, now: Moment) {
         self.answered_at = now;
         self.fastest = self.fastest.min(took);
-        // A small window is little load. If its answers are slow, the store may be farther away than it was. So the time of the
-        // fastest answer moves a little towards this one.
+        // A small window puts little load on the store. If an answer is slow even then, the store may be farther away than it was. So
+        // each such answer raises `fastest` by a small part of the difference.
         if self.size <= FIRST_SIZE {
             let excess = took - self.fastest;
             self.fastest += excess / FIRST_SIZE as u32;
@@ -116,8 +125,8 @@ impl Window {
         self.size = self.size.saturating_sub(lost_room).max(smallest_size);
     }
 
-    /// Grows the window after a quick answer. Each operation adds room for as many as would fit into the [`quick_time`]. Even a
-    /// store that serves one operation after the other would answer so many more in time.
+    /// Grows the window after a quick answer. Each answered operation adds one unit of room for each such answer that would fit into the
+    /// [`quick_time`]. Even a store that serves one operation after the other would answer so many more in time.
     fn grow(&mut self, sample: Sample) {
         let micros_per_answer = sample.took.as_micros().max(1);
         let answers_that_fit = quick_time(sample.limit).as_micros() / micros_per_answer;
@@ -125,49 +134,54 @@ impl Window {
         self.size = (self.size + growth_per_operation * sample.room).min(self.largest_size);
     }
 
-    /// Decides the next step of an operation that has waited for room since `begun`.
+    /// Decides the next step of an operation on the lock `key` that finds the window full. `limit` is the operation's time limit, and
+    /// `latency` is how long the node's answers take. If the operation may go beyond the window, this adds `key` to `locks_beyond`.
     ///
-    /// A window can stall although the store works: its operations may just be waiting for their own locks, as on Postgres while
-    /// a transaction keeps a row. So other locks may then send one operation each.
-    pub(super) fn blocked(
+    /// A window can stall although the store works, because all its operations may be waiting for a few slow locks. That happens on
+    /// Postgres while a transaction keeps a row. So after a stall, each lock may send one operation beyond the window.
+    pub(super) fn decide_when_full(
         &mut self,
         key: &Key,
-        begun: Moment,
+        waiting_since: Moment,
         limit: Duration,
         latency: Duration,
         now: Moment,
     ) -> Blocked {
         // The store cannot answer while we send nothing, so its silence counts from the end of a pause.
         let silent_since = self.answered_at.max(self.paused_until);
-        let give_up_at = silent_since.max(begun) + limit;
+        // The operation stops waiting for room once the store has been silent for a whole time limit of its wait.
+        let give_up_at = silent_since.max(waiting_since) + limit;
         if now >= give_up_at {
             return Blocked::SendUncounted;
         }
 
-        let time_to_stall = STALL.max(2 * latency);
+        let time_to_stall = SHORTEST_TIME_TO_STALL.max(2 * latency);
+        // Only a silence while the window is full counts towards a stall.
         let stalls_at = silent_since.max(self.filled_at) + time_to_stall;
         let has_stalled = now >= stalls_at;
         if has_stalled && self.may_go_beyond(key) {
-            self.beyond.push(key.clone());
+            self.locks_beyond.push(key.clone());
             return Blocked::GoBeyond;
         }
 
+        // The operation asks again when the window would stall. If it has stalled already, an operation beyond it has to end first.
         let until_next_check = if has_stalled { time_to_stall } else { stalls_at - now };
         // Each wait is at least as long as all earlier ones together, so that thousands of waiting operations cost little.
-        let waited = now - begun;
+        let waited_so_far = now - waiting_since;
+        let next_wait = until_next_check.max(waited_so_far);
         let time_left = give_up_at - now;
-        Blocked::Wait(until_next_check.max(waited).min(time_left))
+        Blocked::Wait(next_wait.min(time_left))
     }
 
     /// Each lock may have one operation beyond the window, up to a number of locks.
     fn may_go_beyond(&self, key: &Key) -> bool {
-        let most_locks = MOST_BEYOND.min(self.largest_size);
-        self.beyond.len() < most_locks && !self.beyond.contains(key)
+        let most_locks = MOST_LOCKS_BEYOND.min(self.largest_size);
+        self.locks_beyond.len() < most_locks && !self.locks_beyond.contains(key)
     }
 }
 
-/// An answer is quick if it has waited in the store for less than this part of its time limit. The margin is wide, because the
-/// releases of these requests are still to come.
+/// An answer is quick if it has waited in the store for less than this part of its time limit. The part is small, because each
+/// granted request later adds the load of its release.
 fn quick_time(limit: Duration) -> Duration {
     limit / 16
 }
@@ -194,7 +208,8 @@ mod tests {
             ("the least size", 10, 1, 2_000, false, true, 8),
         ] {
             let mut window = Window { size, fastest: fastest * MS, ..Window::new(200) };
-            let free = window.end(Sample { room: 10, took: took * MS, limit: LIMIT, is_answered, was_full }, Moment(0));
+            let free =
+                window.adapt_size(Sample { room: 10, took: took * MS, limit: LIMIT, is_answered, was_full }, Moment(0));
             assert_eq!(window.size, expected, "{what}");
             assert_eq!(free, 10 + expected - size, "{what}");
         }
@@ -213,7 +228,7 @@ mod tests {
             ("a silent store", "c", 2_000, 0, Blocked::SendUncounted),
         ] {
             window.paused_until = Moment(0) + paused_until * MS;
-            let blocked = window.blocked(&Key::new(lock).unwrap(), Moment(0), LIMIT, MS, Moment(0) + now * MS);
+            let blocked = window.decide_when_full(&Key::new(lock).unwrap(), Moment(0), LIMIT, MS, Moment(0) + now * MS);
             assert_eq!(blocked, expected, "{what}");
         }
     }

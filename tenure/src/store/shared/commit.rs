@@ -148,7 +148,8 @@ pub enum Verdict {
 }
 
 impl Verdict {
-    /// Why nothing was written: the kind of error, one word for metrics, and a sentence. `None` if it was committed.
+    /// Why nothing was written: the kind of error, the value of the metrics' label `outcome`, and the error's message. `None` if the
+    /// transaction was committed.
     pub(crate) fn refusal(&self) -> Option<(ErrorKind, &'static str, String)> {
         let about_key = |key, problem| format!("the key {:?} {problem}", Shown(key));
         match self {
@@ -173,6 +174,7 @@ impl Verdict {
                 let message = format!("the store does not allow this user to run {command} on {:?}", Shown(key));
                 Some((ErrorKind::Denied, "refused", message))
             }
+            // Somebody has called `resolve` first, which rolls back a transaction that is not decided yet.
             Self::Resolved => {
                 let message = "it was resolved before it was committed".to_owned();
                 Some((ErrorKind::RolledBack, "resolved", message))

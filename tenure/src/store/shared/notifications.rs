@@ -5,6 +5,9 @@
 //! ```
 //!
 //! Notifications are best effort: they may be lost, late or spurious. A client that waits also asks from time to time.
+//!
+//! Each [`Watch`] at a hub has a *slot*, in which the hub leaves the latest notification for it. A *fence* is the number that rises
+//! with each grant of a lock.
 
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::fmt;
@@ -74,6 +77,7 @@ impl Hub {
 
     /// Watches for notifications to a request, until the watch is dropped.
     pub fn watch(&self, id: RequestId) -> Watch {
+        // A quorum gives each attempt at a request an id of its own. The watch is for all of them.
         let id = id.without_attempt();
         let slot = Arc::new(Slot::default());
         self.0.waiting.lock().insert((id, address(&slot)), slot.clone());
@@ -93,14 +97,14 @@ impl Hub {
         shared
     }
 
-    /// Delivers a notification: that of a grant to those who watch the request, others to the hold listeners.
+    /// Delivers a notification. A grant goes to the watches of its request. All other notifications go to the hold listeners.
     pub fn deliver(&self, notification: &Notification) {
         match &notification.kind {
             NotificationKind::Granted(fence) => {
                 let waiting = self.0.waiting.lock();
                 for slot in slots(&waiting, notification.id) {
-                    // This uses `swap` as all other writes to `unread` do. With a plain `store`, loom would let their
-                    // `swap` read an older value, and the model would lose the notification.
+                    // This leaves the fence in the slot. It uses `swap` and not `store` only for the model checker loom: after a
+                    // `store`, loom would let the `swap` in `Slot::poll` read an older value, and lose the notification.
                     slot.unread.swap(*fence, Ordering::AcqRel);
                     slot.waker.wake();
                 }
@@ -223,8 +227,10 @@ impl Watches {
         }
     }
 
-    /// Takes the next notification of any store. Only a grant changes `latest_fence`.
+    /// Takes the next notification of any of the stores, and reports it as [`Wakeup::Changed`]. If it is a grant, its fence is stored in
+    /// `latest_fence`, for the next request.
     fn poll_next(&self, context: &mut Context<'_>, latest_fence: &AtomicU64) -> Poll<Wakeup> {
+        // `add` wakes this waker, so that a new watch is polled too.
         self.waker.register(context.waker());
         let mut by_store = self.by_store.lock();
         for watch in by_store.values_mut() {
@@ -232,7 +238,7 @@ impl Watches {
             if let Wakeup::Granted(fence) = wakeup {
                 latest_fence.store(fence, Ordering::Release);
             }
-            // A grant at one store decides nothing, so it is only reported as a change.
+            // The stores decide together. A grant at one of them is not yet a grant of the lock, so it is only reported as a change.
             return Poll::Ready(Wakeup::Changed);
         }
         Poll::Pending

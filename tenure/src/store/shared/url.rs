@@ -5,6 +5,8 @@
 //! ```
 //!
 //! A password that was not percent-encoded may end up in any part. So errors never quote the URL, and name a host by its number.
+//!
+//! The *login* is the part `user[:password]`. A store's [`Dialect`] has the rules in which its URLs differ from those of other stores.
 
 #![cfg_attr(
     not(all(feature = "redis", feature = "postgres", feature = "etcd", feature = "sqlite", feature = "internals")),
@@ -22,7 +24,7 @@ use crate::base::duration;
 use crate::base::error::{Error, Result, invalid};
 
 /// The longest URL, in bytes.
-const MAX: usize = 64 * 1024;
+const MAX_URL_BYTES: usize = 64 * 1024;
 /// How often the URL of a node may contain further nodes.
 const MOST_LEVELS: usize = 8;
 /// Options whose value is a URL, which may have secrets of its own.
@@ -45,12 +47,13 @@ pub(crate) struct Url<'a> {
 impl<'a> Url<'a> {
     /// Takes a URL apart. `scheme_of` looks up its scheme.
     pub(crate) fn parse(text: &'a str, scheme_of: fn(&str) -> Result<Scheme>) -> Result<Self> {
-        if text.len() > MAX {
-            return Err(invalid(format!("the store's URL has {} bytes: give it at most {MAX}", text.len())));
+        if text.len() > MAX_URL_BYTES {
+            return Err(invalid(format!("the store's URL has {} bytes: give it at most {MAX_URL_BYTES}", text.len())));
         }
         let scheme = scheme_of(text)?;
         let dialect = scheme.family.dialect;
-        // The user cannot see these characters. They would lead to another file or prefix, and so to other locks.
+        // A line break, or a space at the end, is refused because the user cannot see it. It would become part of a file's name or of a
+        // prefix, and so lead to other locks than the user means.
         let has_line_break = text.contains(['\r', '\n']);
         let has_refused_space = dialect.refuses_space_at_end && text.ends_with([' ', '\t']);
         if has_line_break || has_refused_space {
@@ -61,6 +64,7 @@ impl<'a> Url<'a> {
         }
         let (_, after_colon) = text.split_once(':').unwrap_or_default();
         match after_colon.strip_prefix("//") {
+            // Hosts follow the `//`, except in the URL of a file, where the slashes are part of the path.
             Some(after_slashes) if dialect.target != Target::File => Self::parse_with_hosts(scheme, after_slashes),
             _ => Self::parse_without_hosts(scheme, after_colon),
         }
@@ -76,6 +80,8 @@ impl<'a> Url<'a> {
     /// Reads `[login@]hosts[/path][?options][#insecure]`.
     fn parse_with_hosts(scheme: Scheme, text: &'a str) -> Result<Self> {
         let dialect = scheme.family.dialect;
+        // `#insecure` turns off the check of the server's certificate. Some dialects reserve the `#` for it. In the others, it only has
+        // that meaning in a URL with TLS, and is ordinary text otherwise.
         let allows_insecure = dialect.reserves_hash || scheme.is_tls;
         let (text, is_insecure) = match text.strip_suffix("#insecure") {
             Some(without_suffix) if allows_insecure => (without_suffix, true),
@@ -87,7 +93,7 @@ impl<'a> Url<'a> {
 
         let has_stray_hash = dialect.reserves_hash && text.contains('#');
         if has_stray_hash || is_login_unclear(dialect, login, hosts, path, query) {
-            return Err(unclear(scheme));
+            return Err(misplaced_separator_error(scheme));
         }
         let options = Options::parse(scheme, query)?;
         Ok(Self { scheme, login, hosts: Some(hosts), path, options, is_insecure })
@@ -128,8 +134,9 @@ impl<'a> Url<'a> {
     }
 }
 
-/// The login, and what follows its `@`.
+/// Splits the text into the login and the rest after its `@`. `end` says which `@` ends the login. Without one, all text is the rest.
 fn split_login(end: LoginEnd, text: &str) -> (Option<&str>, &str) {
+    // The path begins at a `/`, and the options begin at a `?`.
     let text_before = |separators: &[char]| text.split(separators).next().unwrap_or_default();
     let position = match end {
         LoginEnd::FirstBeforePath => text_before(&['/']).find('@'),
@@ -155,11 +162,13 @@ fn is_login_unclear(dialect: Dialect, login: Option<&str>, hosts: &str, path: &s
     if hosts.contains('@') {
         return true;
     }
-    // The password may contain a `/`, as in `user:pass/word@host`.
+    // The password may contain a `/`, as in `user:pass/word@host`. Its beginning is then read as the host, and the `@` is in the path.
+    // A URL without hosts has no such beginning.
     if !hosts.is_empty()
         && let Some((_, after_at)) = path.split_once('@')
     {
         let is_at_allowed = dialect.allows_at_in_path && login.is_some();
+        // Even where a path may contain an `@`, a `host:port` or a `host/path` after it shows that it was meant to end the login.
         let looks_like_address = after_at.contains([':', '/']);
         if looks_like_address || !is_at_allowed {
             return true;
@@ -169,12 +178,13 @@ fn is_login_unclear(dialect: Dialect, login: Option<&str>, hosts: &str, path: &s
     if query.contains('@') && hosts.split(',').any(has_port_that_is_no_number) {
         return true;
     }
-    // The `@` may be in an option, as in `host?password=pass@word`.
-    login.is_some_and(|login| login.contains('?') && login.contains("password="))
+    // The `@` may be in an option, as in `host?password=pass@word`. The host and the start of that option are then read as the login.
+    let Some(login) = login else { return false };
+    login.contains('?') && login.contains("password=")
 }
 
 fn has_port_that_is_no_number(host: &str) -> bool {
-    // The colons are those of an IPv6 address, which has no port.
+    // A host that ends with `]` is an IPv6 address without a port, so none of its colons begins a port.
     if host.ends_with(']') {
         return false;
     }
@@ -182,7 +192,7 @@ fn has_port_that_is_no_number(host: &str) -> bool {
     !port.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-fn unclear(scheme: Scheme) -> Error {
+fn misplaced_separator_error(scheme: Scheme) -> Error {
     let name = scheme.name;
     invalid(format!(
         "the {name} URL has an '@' or a '#' in the wrong place: expected {name}://user:password@host:port, with @ : / ? # % & in a \
@@ -198,8 +208,10 @@ pub(crate) struct Address {
 }
 
 impl Address {
-    /// Reads `host`, `host:7000` or `[::1]:7000`.
+    /// Reads `host`, `host:7000` or `[::1]:7000`. `None` if the host or the port is invalid.
     pub(crate) fn parse(text: &str, default_port: u16) -> Option<Self> {
+        /// The longest name that DNS allows.
+        const MOST_HOST_BYTES: usize = 255;
         let (written_host, after_host) = match text.strip_prefix('[') {
             Some(after_bracket) => after_bracket.split_once(']')?,
             None => split_before(':', text),
@@ -211,7 +223,7 @@ impl Address {
             digits.parse().ok()?
         };
         let host = decode(written_host, "host").ok()?;
-        let has_valid_length = (1..=255).contains(&host.len());
+        let has_valid_length = (1..=MOST_HOST_BYTES).contains(&host.len());
         if !has_valid_length || host.contains(char::is_control) {
             return None;
         }
@@ -240,11 +252,12 @@ pub(crate) struct Pair<'a> {
     pub(crate) written: &'a str,
     pub(crate) name: String,
     pub(crate) value: String,
-    /// It may be a piece of a password that was not percent-encoded.
-    is_doubtful: bool,
+    /// It may be a piece of a password that was not percent-encoded. An error must then not show its name.
+    may_be_part_of_password: bool,
 }
 
 impl Pair<'_> {
+    /// Whether the name of the option suggests that its value is a secret. The path of a file, as in `password_file`, is none.
     pub(crate) fn is_secret(&self) -> bool {
         let name = self.name.to_ascii_lowercase();
         let names_secret = ["pass", "pwd", "secret", "_token", "_key"].iter().any(|word| name.contains(word));
@@ -254,17 +267,26 @@ impl Pair<'_> {
 }
 
 impl<'a> Options<'a> {
+    /// Reads `name=value&…`. It also marks each option that may really be a piece of a password, so that no error shows it.
     fn parse(scheme: Scheme, query: &'a str) -> Result<Self> {
         let mut pairs = Vec::new();
         // If the query has an `@`, all of it may be the end of a password.
-        let mut is_doubtful = query.contains('@');
+        let mut may_be_part_of_password = query.contains('@');
         for written in query.split('&').filter(|option| !option.is_empty()) {
             let (name, value) = written.split_once('=').unwrap_or((written, ""));
             let may_have_login = scheme.family.dialect.target != Target::File;
+            // No option has an `@` in its name, so that `@` is probably the end of a login whose password contains a `?`.
             if may_have_login && name.contains('@') {
-                return Err(unclear(scheme));
+                return Err(misplaced_separator_error(scheme));
             }
-            let pair = Pair { written, name: decode(name, "option")?, value: decode(value, "option")?, is_doubtful };
+            let pair = Pair {
+                written,
+                name: decode(name, "option")?,
+                value: decode(value, "option")?,
+                may_be_part_of_password,
+            };
+            // The value of some options is a URL itself, such as that of a quorum's node. That URL may have nodes again, and each
+            // `?node=` in it begins a further level.
             let is_url = NESTED.contains(&pair.name.as_str());
             if is_url && pair.value.matches("?node=").count() > MOST_LEVELS {
                 return Err(invalid(format!(
@@ -273,14 +295,14 @@ impl<'a> Options<'a> {
             }
             // A secret may contain an `&`, so each later option may be a piece of it.
             if pair.is_secret() {
-                is_doubtful = true;
+                may_be_part_of_password = true;
             }
             pairs.push(pair);
         }
         Ok(Self { scheme, left: pairs, known: Vec::new() })
     }
 
-    /// All decoded values of an option, in their order.
+    /// Removes an option from `left`, and returns all its decoded values in their order. The name counts as known from now on.
     pub(crate) fn take_all(&mut self, name: &'static str) -> Vec<String> {
         if !self.known.contains(&name) {
             self.known.push(name);
@@ -288,7 +310,7 @@ impl<'a> Options<'a> {
         self.left.extract_if(.., |pair| pair.name == name).map(|pair| pair.value).collect()
     }
 
-    /// The value of an option that may be given once.
+    /// Takes the value of an option that may be given once.
     pub(crate) fn take(&mut self, name: &'static str) -> Result<Option<String>> {
         let mut values = self.take_all(name);
         if values.len() > 1 {
@@ -334,10 +356,11 @@ impl<'a> Options<'a> {
         Ok(time)
     }
 
-    /// Of an option that is given several times, only the last value counts from now on.
+    /// Removes all values but the last of each option that is given several times.
     pub(crate) fn keep_last(&mut self) {
         let mut seen_names = HashSet::new();
         let mut kept = Vec::new();
+        // The loop goes backwards, so the first value that it sees of each name is the last one in the URL.
         for pair in self.left.drain(..).rev() {
             let is_last_of_name = seen_names.insert(pair.name.clone());
             if is_last_of_name {
@@ -360,11 +383,14 @@ impl<'a> Options<'a> {
 
     /// Like [`finish`](Self::finish), but the error describes the valid options with the text `known`.
     pub(crate) fn finish_with(&self, known: &str) -> Result<()> {
-        let Some(Pair { name, is_doubtful, .. }) = self.left.first() else { return Ok(()) };
+        // The store has taken all options that it knows, so any option that is left is unknown.
+        let Some(Pair { name, may_be_part_of_password, .. }) = self.left.first() else { return Ok(()) };
         let option = match self.similar_name(name) {
             Some(similar) => format!("{name:?}. Did you mean {similar}?"),
-            // The name may be a piece of a password.
-            None if *is_doubtful => "of that name (not shown: percent-encode ? and & in passwords).".to_owned(),
+            // The message must not show a name that may be a piece of a password.
+            None if *may_be_part_of_password => {
+                "of that name (not shown: percent-encode ? and & in passwords).".to_owned()
+            }
             None => format!("{:?}.", short(name)),
         };
         let scheme = self.scheme.name;
@@ -414,6 +440,7 @@ fn edit_distance(from: &str, to: &str) -> usize {
     // `row[n]` is the distance from the bytes of `from` that were read so far to the first `n` bytes of `to`.
     let mut row: Vec<usize> = (0..=to.len()).collect();
     for from_byte in from.bytes() {
+        // To reach the empty start of `to`, one more byte has to be removed than in the row before.
         let mut next_row = vec![row[0] + 1];
         for (n, to_byte) in to.bytes().enumerate() {
             let by_replacing = if from_byte == to_byte { row[n] } else { row[n] + 1 };

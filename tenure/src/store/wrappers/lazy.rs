@@ -1,4 +1,7 @@
 //! A store that opens when it is first needed, so that a program can start while its store is down.
+//!
+//! A waiter *watches* its request in order to be notified of its grant. A holder *listens* in order to learn that its lock is wanted or
+//! was taken away. Until the store is open, both register with a [`Hub`] of the lazy store, which later gets the store's notifications.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -42,12 +45,12 @@ struct Inner {
     store: OnceLock<Arc<dyn Store>>,
     /// For those who watch or listen before the store is open.
     hub: Hub,
-    early: Mutex<Early>,
+    before_open: Mutex<BeforeOpen>,
 }
 
 /// The state that only matters until the store is open.
 #[derive(Default)]
-struct Early {
+struct BeforeOpen {
     /// The latest attempt to open, which all operations share.
     attempt: Option<watch::Receiver<Opening>>,
     /// The requests that are watched through the hub, with their locks.
@@ -71,7 +74,9 @@ impl Opening {
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Lazy {
-    /// The public constructors are beside the table of drivers, which has the properties.
+    /// A lazy store that calls `open` when it is first needed. Until then it reports `kind` and `properties` as its own.
+    ///
+    /// The public constructors are in `builtin/`, because only that folder knows the properties of each kind of store.
     pub(in crate::store) fn of(
         kind: &'static str,
         properties: Properties,
@@ -83,15 +88,15 @@ impl Lazy {
             open: Box::new(open),
             store: OnceLock::new(),
             hub: Hub::new(),
-            early: Mutex::default(),
+            before_open: Mutex::default(),
         }))
     }
 
     /// The store. If it is not open yet, this waits for an attempt to open it.
     async fn store(&self) -> Result<&dyn Store> {
         if self.0.store.get().is_none() {
-            let mut attempt = self.attempt();
-            // The wait itself only fails if the attempt's task has ended without a result.
+            let mut attempt = self.join_or_start_attempt();
+            // `wait_for` only fails if the attempt's task has ended without a result. The `match` below reports that case.
             if let Ok(opening) = attempt.wait_for(Opening::has_ended).await
                 && let Opening::Failed(error) = &*opening
             {
@@ -104,10 +109,11 @@ impl Lazy {
         }
     }
 
-    /// The running attempt, or a new one. It is a task, because opening may take longer than any one operation waits.
-    fn attempt(&self) -> watch::Receiver<Opening> {
-        let mut early = self.0.early.lock();
-        if let Some(attempt) = &early.attempt
+    /// Returns a receiver for the state of the present attempt to open the store. If there is none, or it has failed, this spawns a new
+    /// attempt. The attempt runs in a task of its own, because opening may take longer than any one operation waits.
+    fn join_or_start_attempt(&self) -> watch::Receiver<Opening> {
+        let mut before_open = self.0.before_open.lock();
+        if let Some(attempt) = &before_open.attempt
             && is_worth_waiting_for(attempt)
         {
             return attempt.clone();
@@ -122,12 +128,12 @@ impl Lazy {
             let _ = sender.send(opening);
         });
         // Each attempt forgets the requests that nobody watches any more, so that the map does not grow during an outage.
-        early.watched.retain(|id, _| self.0.hub.is_waiting(*id));
-        early.attempt = Some(attempt.clone());
+        before_open.watched.retain(|id, _| self.0.hub.is_waiting(*id));
+        before_open.attempt = Some(attempt.clone());
         attempt
     }
 
-    /// Opens the store, and connects it to those who already watch or listen.
+    /// Opens the store, connects it to the waiters and holders that already watch or listen, and then sets `self.0.store`.
     async fn open(&self) -> Result<()> {
         let Some(opened) = Env::system().timeout(OPEN_TIMEOUT, (self.0.open)()).await else {
             let message = format!("the store did not open within {OPEN_TIMEOUT:?}");
@@ -135,16 +141,19 @@ impl Lazy {
         };
         let store = match opened {
             Ok(store) => store,
-            // The caller's operation was not sent, so its error must not say that the store may have carried it out.
+            // An ambiguous error says that the store may have carried out the operation. But this error goes to callers whose operations
+            // were never sent, so it gets another kind.
             Err(error) if error.is_ambiguous() => return Err(error.with_kind(ErrorKind::Unavailable)),
             Err(error) => return Err(error),
         };
+        // The relay passes the store's notifications on to the holders that listen at our hub.
         store.listen(self.0.hub.relay());
-        // The mutex stays locked until the store is set. So `watch` either adds its request before this loop, or finds the store.
-        let mut early = self.0.early.lock();
-        for (id, key) in std::mem::take(&mut early.watched) {
+        // Each request that is watched at our hub now gets a watch at the store. The mutex stays locked until the store is set. So no
+        // request is missed: `Lazy::watch` either adds it before this loop, or finds the open store.
+        let mut before_open = self.0.before_open.lock();
+        for (id, key) in std::mem::take(&mut before_open.watched) {
             let watch = store.watch(&key, id);
-            self.0.properties.executor.spawn(forward(watch, id, self.0.hub.clone()));
+            self.0.properties.executor.spawn(forward_notifications(watch, id, self.0.hub.clone()));
         }
         let _ = self.0.store.set(store);
         Ok(())
@@ -173,8 +182,9 @@ fn is_worth_waiting_for(attempt: &watch::Receiver<Opening>) -> bool {
     }
 }
 
-/// Wakes a waiter that began to watch before the store was open, for as long as it waits.
-async fn forward(mut watch: Watch, id: RequestId, hub: Hub) {
+/// Wakes the waiter `id` at `hub` for each notification of the store's `watch`, for as long as that waiter waits. This serves a waiter
+/// that began to watch before the store was open.
+async fn forward_notifications(mut watch: Watch, id: RequestId, hub: Hub) {
     /// How often this checks whether the waiter is still there.
     const CHECK_EVERY: Duration = Duration::from_secs(1);
     while hub.is_waiting(id) {
@@ -208,12 +218,12 @@ impl Store for Lazy {
 
     fn watch(&self, key: &Key, id: RequestId) -> Watch {
         // The mutex is locked first, so that the store cannot open between the check and the insertion.
-        let mut early = self.0.early.lock();
+        let mut before_open = self.0.before_open.lock();
         let Some(store) = self.0.store.get() else {
-            early.watched.insert(id, key.clone());
+            before_open.watched.insert(id, key.clone());
             return self.0.hub.watch(id);
         };
-        drop(early);
+        drop(before_open);
         store.watch(key, id)
     }
 
@@ -221,7 +231,7 @@ impl Store for Lazy {
         if let Some(store) = self.0.store.get() {
             return store.capabilities();
         }
-        // This value says that nobody knows since when the store has kept its data.
+        // The store is not open yet, so nobody knows since when it has kept its data. `u64::MAX` stands for that.
         let kept_since = u64::MAX;
         Capabilities { queue: self.0.properties.has_queue, kept_since, ..Capabilities::new(self.0.kind) }
     }

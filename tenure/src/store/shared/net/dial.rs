@@ -24,6 +24,7 @@ pub(crate) async fn addresses(host: &str, port: u16) -> io::Result<Vec<SocketAdd
 
 /// Connects to any address of a host, and sets `TCP_NODELAY`. The caller sets the time limit.
 pub(crate) async fn tcp(env: &Env, host: &str, port: u16) -> io::Result<TcpStream> {
+    // These futures do not connect yet. `first` begins them one after the other, until one succeeds.
     let attempts = addresses(host, port).await?.into_iter().map(TcpStream::connect).collect();
     let stream = match first(env, HEAD_START, attempts).await {
         Ok(stream) => stream,
@@ -36,8 +37,9 @@ pub(crate) async fn tcp(env: &Env, host: &str, port: u16) -> io::Result<TcpStrea
     Ok(stream)
 }
 
-/// The first success, or all errors in the order in which they came. The next attempt begins when one fails, or after `head_start`.
-/// Earlier attempts go on meanwhile.
+/// Begins the attempts one after the other, and returns the first success, or else all errors in the order in which they came.
+///
+/// The next attempt begins when one fails, or after `head_start`. Earlier attempts go on meanwhile.
 pub(crate) async fn first<T, E>(
     env: &Env,
     head_start: Duration,
@@ -51,7 +53,7 @@ pub(crate) async fn first<T, E>(
             running.push(attempt);
         }
         let Some(ended) = env.timeout(head_start, running.next()).await else {
-            // The head start is over.
+            // The head start is over, so the next round begins another attempt.
             continue;
         };
         match ended {

@@ -32,20 +32,24 @@ impl Listener {
 
     /// Delivers the text of a notification, and ignores any other text.
     pub(crate) fn deliver(&self, text: &str) {
-        // The notification has arrived, so its inbox does not matter.
+        // An inbox is the address to which a notification is sent. This one has arrived already, so an empty address will do.
         if let Some(notification) = Notification::parse(text, Inbox::from("")) {
             self.hub.deliver(&notification);
         }
     }
 }
 
-/// Calls `listen`, which connects and listens until its connection ends, again and again. Drop the future to end it.
+/// Keeps a connection for notifications open, until this future is dropped.
+///
+/// `listen` connects, and listens until its connection ends. This calls it again and again, with a growing delay in between. `hub`
+/// passes the notifications on to the tasks of this process.
 pub(crate) async fn keep_listening<F>(env: Env, hub: Hub, mut listen: impl FnMut(Listener) -> F)
 where
     F: Future<Output = Result<()>>,
 {
     let mut backoff = Backoff::default();
     loop {
+        // The listener sets this time when the server confirms the subscription. It stays empty if the connection fails before that.
         let began_at = Arc::new(OnceLock::new());
         let listener = Listener { env: env.clone(), hub: hub.clone(), began_at: began_at.clone() };
         if let Err(error) = listen(listener).await {
@@ -53,6 +57,7 @@ where
         }
         let was_stable = began_at.get().is_some_and(|began_at| env.now() - *began_at >= STABLE);
         if was_stable {
+            // The delays begin again with the shortest one.
             backoff = Backoff::default();
         }
         let delay = backoff.failed(&env);

@@ -26,13 +26,17 @@ pub(crate) fn no_unix_sockets(instead: &str) -> Error {
     Error::new(ErrorKind::Unsupported, format!("tenure cannot use Unix sockets on Windows. Connect by TCP: {instead}"))
 }
 
-/// Reads a file that a URL names. It may be the wrong one, and of any size, so a file of more than `max` bytes is an error.
+/// Reads a file that a URL names. The user may have named the wrong file, of any size, so more than `max` bytes are an error.
 pub(crate) fn read_file(path: &Path, max: usize) -> io::Result<Vec<u8>> {
     /// A pipe, as from the shell's `<(command)`, can be read only once, but each connection needs its contents. So they are
     /// kept here, by the pipe's device and inode.
     static PIPES: Mutex<BTreeMap<(u64, u64), Vec<u8>>> = Mutex::new(BTreeMap::new());
+    // In tests, this panics if the caller is on tenure's own thread, which must never block.
     env::check_may_block();
-    let Some(id) = system::pipe_id(path)? else { return read(path, max) };
+    let Some(id) = system::pipe_id(path)? else {
+        // The file is no pipe, so it is read anew each time.
+        return read(path, max);
+    };
     let mut pipes = PIPES.lock();
     if let Some(bytes) = pipes.get(&id) {
         return Ok(bytes.clone());

@@ -78,6 +78,7 @@ impl Password {
             Source::Text(text) => Ok(text.to_string()),
             // The file may be a pipe, or on a network disk that hangs.
             Source::File(path) => unblock(move || read(&path)).await,
+            // The provider is the user's code, which may block too. Both calls keep the work off tenure's own thread.
             Source::Provider(provide) => call_program(async move { provide().await }).await,
         }
     }

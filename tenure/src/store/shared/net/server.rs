@@ -20,15 +20,17 @@ pub(crate) struct KnownServer {
 }
 
 impl KnownServer {
-    /// Finds or creates the entry of a server. It also forgets the servers that nobody uses, and that have no recent answer.
+    /// Finds or creates the entry of a server. It also removes the entry of each server that nobody uses, unless a recent or an awaited
+    /// answer says how slow that server is.
     pub(crate) fn named(name: &str) -> Arc<Self> {
         static SERVERS: PerProcess<Mutex<HashMap<String, Arc<KnownServer>>>> = PerProcess::new();
         let mut servers = SERVERS.get().lock();
         let now = Env::system().now();
         servers.retain(|_, server| {
             let is_used = Arc::strong_count(server) > 1;
-            // An attempt that is still awaited has a reference to the health.
+            // An overdue attempt to connect that still runs in the background has a reference to the health.
             let is_awaited = Arc::strong_count(&server.health) > 1;
+            // The time of the slowest answer is zero if the server has no recent answer.
             is_used || is_awaited || server.health.slowest(now) > Duration::ZERO
         });
         servers.entry(name.to_owned()).or_default().clone()
@@ -39,7 +41,8 @@ impl KnownServer {
         self.health.limit(usual, Env::system().now())
     }
 
-    /// The result of an attempt to connect; `None` if its [limit](Self::limit) passes first.
+    /// Runs an attempt to connect, and returns its result; `None` if its time limit passes first. The limit is `usual`, or
+    /// [longer](Self::limit) while the server is slow.
     pub(crate) async fn connect<T: Send + 'static>(
         &self,
         usual: Duration,
@@ -48,6 +51,7 @@ impl KnownServer {
         let env = Env::system();
         let begun = env.now();
         let due = || begun + self.limit(usual);
+        // `bind` gives the attempt the timers of tenure's own thread, because that thread has to finish the attempt if it is overdue.
         match time_limit::wait(&env, Some(&self.health), due, Executor::Thread.bind(attempt)).await {
             Timed::InTime(result) => Some(result),
             Timed::Overdue(late) => {

@@ -1,4 +1,6 @@
 //! The TLS settings of all stores. Their files are read for each connection, so certificates may change while the program runs.
+//!
+//! An *authority* is a certificate authority, and a *root* is an authority that the client trusts.
 
 use std::fmt::Display;
 use std::io;
@@ -97,34 +99,38 @@ impl Tls {
         Ok(Self { ca, cert, key, server_name, ..Self::new(conventions) })
     }
 
-    /// Reads the files. Call it for each connection.
+    /// Reads the files, and builds the configuration of rustls from them. Call it for each connection.
     pub(crate) async fn config(&self) -> Result<ClientConfig> {
-        let has_files = self.verify != Verify::Nothing || self.cert.is_some();
-        if !has_files {
+        // Any verification needs the files of the authorities, and a client certificate is a file too.
+        let reads_files = self.verify != Verify::Nothing || self.cert.is_some();
+        if !reads_files {
             return self.read_config();
         }
         let tls = self.clone();
+        // Reading a file may block, so `unblock` keeps that off tenure's own thread.
         env::unblock(move || tls.read_config()).await
     }
 
+    /// The work of [`config`](Self::config). It blocks while it reads the files.
     fn read_config(&self) -> Result<ClientConfig> {
         let provider = crypto_provider();
-        let trust = if self.verify == Verify::Nothing { None } else { Some(self.trust(&provider)?) };
+        let trust = if self.verify == Verify::Nothing { None } else { Some(self.read_trust(&provider)?) };
         let verifier = Verifier {
             trust,
             checks_name: self.verify == Verify::Full,
+            // The server's name may only be in the certificate's common name if the user has named the authority.
             accepts_common_name: self.conventions.accepts_common_name && self.ca.is_some(),
             algorithms: provider.signature_verification_algorithms,
         };
         let only_tls13 = [&rustls::version::TLS13];
         let versions = if self.needs_tls13 { &only_tls13 } else { rustls::DEFAULT_VERSIONS };
-        // rustls offers a verifier of one's own only behind `dangerous`.
+        // rustls only accepts a custom verifier after a call of `dangerous`.
         let builder = ClientConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(versions)
             .map_err(|error| invalid(format!("the program's provider of cryptography cannot be used: {error}")))?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier));
-        let mut config = match self.identity(&provider)? {
+        let mut config = match self.read_client_identity(&provider)? {
             Some(identity) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity))),
             None => builder.with_no_client_auth(),
         };
@@ -142,21 +148,24 @@ impl Tls {
     }
 
     /// Reads the trusted authorities and the lists of revoked certificates.
-    fn trust(&self, provider: &Arc<CryptoProvider>) -> Result<Trust> {
+    fn read_trust(&self, provider: &Arc<CryptoProvider>) -> Result<Trust> {
+        // In tests, this panics if the caller is on tenure's own thread, which must never block.
         env::check_may_block();
         let authorities = self.read_authorities()?;
         let root_store = self.root_store(&authorities)?;
         let revocation_lists = match &self.crl {
+            // An error names the option that gave the path. Only Postgres has one for this file.
             Some(path) => read_pem("sslcrl", path, "revocation list")?,
             None => Vec::new(),
         };
-        let chains = WebPkiServerVerifier::builder_with_provider(Arc::new(root_store), provider.clone())
+        let rustls_verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(root_store), provider.clone())
             .with_crls(revocation_lists)
             .build()
             .map_err(|error| invalid(format!("the revocation list cannot be used: {error}")).because(Cause::BadFile))?;
-        // Only `chains` checks what is revoked. So with a revocation list, our own rules in `Verifier` get no roots to trust.
+        // With `roots`, our `Verifier` accepts some certificates that rustls refuses, such as one of X.509 version 1. But it does not
+        // check whether they are revoked. So if there is a revocation list, it gets no roots, and only rustls decides.
         let roots = if self.crl.is_some() { Vec::new() } else { authorities };
-        Ok(Trust { chains, roots })
+        Ok(Trust { rustls_verifier, roots })
     }
 
     /// The certificates of the user's authorities, or else those of the system.
@@ -165,7 +174,8 @@ impl Tls {
         if let Some(path) = &self.ca {
             return read_pem(ca_option, path, "certificate");
         }
-        // Anybody can get a certificate for some name from a public authority.
+        // `Verify::Authority` does not check the server's name. With the system's authorities that would prove nothing, because anybody
+        // can get a certificate for some name from a public authority.
         if self.verify == Verify::Authority {
             return Err(invalid(format!(
                 "without a check of the server's name, any public certificate would do. Name the server's authority with \
@@ -186,7 +196,7 @@ impl Tls {
         if roots.is_empty() {
             let [ca_option, ..] = self.conventions.file_options;
             return Err(match &self.ca {
-                Some(path) => wrong_file(ca_option, path, "the file contains no certificate that can be read"),
+                Some(path) => bad_file_error(ca_option, path, "the file contains no certificate that can be read"),
                 None => invalid(format!(
                     "this machine trusts no authority for TLS. Install ca-certificates, correct SSL_CERT_FILE, or give \
                      {ca_option}=FILE"
@@ -205,7 +215,7 @@ impl Tls {
     }
 
     /// Reads the client's certificate and its key; `None` if the client has no certificate.
-    fn identity(&self, provider: &CryptoProvider) -> Result<Option<CertifiedKey>> {
+    fn read_client_identity(&self, provider: &CryptoProvider) -> Result<Option<CertifiedKey>> {
         let [ca_option, cert_option, key_option] = self.conventions.file_options;
         let Some(cert_path) = &self.cert else {
             if self.key.is_some() {
@@ -219,31 +229,37 @@ impl Tls {
         let key_path = self.key.as_ref().unwrap_or(cert_path);
         let key_der = match read_key(key_option, key_path) {
             Ok(key_der) => key_der,
+            // The user has named the key's file, so the error about that file is the right one.
             Err(error) if self.key.is_some() => return Err(error),
+            // The user has named only the certificate's file, so the error is about that option.
             Err(_) => {
                 let why = format!(
                     "the file contains no private key. Add {key_option}=FILE. If it has the server's authority, give it as \
                      {ca_option}=FILE instead"
                 );
-                return Err(wrong_file(cert_option, cert_path, why));
+                return Err(bad_file_error(cert_option, cert_path, why));
             }
         };
         let key =
-            provider.key_provider.load_private_key(key_der).map_err(|why| wrong_file(key_option, key_path, why))?;
+            provider.key_provider.load_private_key(key_der).map_err(|why| bad_file_error(key_option, key_path, why))?;
 
-        // rustls could compare the keys too, but its check refuses a certificate of X.509 version 1.
-        if let Some(of_key) = key.public_key()
-            && let Ok(of_certificate) = public_key(&chain[0])
-            && of_key != of_certificate
+        // The private key must belong to the client's own certificate, which is the first in the chain. The check is skipped if either
+        // public key cannot be read. We do not leave it to rustls, because its check refuses a certificate of X.509 version 1.
+        if let Some(public_half_of_key) = key.public_key()
+            && let Ok(key_in_certificate) = public_key(&chain[0])
+            && public_half_of_key != key_in_certificate
         {
             let why = format!("this is not the key of the certificate in {cert_option}");
-            return Err(wrong_file(key_option, key_path, why));
+            return Err(bad_file_error(key_option, key_path, why));
         }
         Ok(Some(CertifiedKey::new(chain, key)))
     }
 
-    /// Explains an error whose cause is TLS, if another attempt would not help. With TLS 1.3, a server refuses the client's
-    /// certificate only after the handshake: pass the error of the first reply too.
+    /// Turns a failure of TLS into an error that tells the user what to do. `None` if `error` is not about TLS, or if another attempt
+    /// may help.
+    ///
+    /// Call this also for the error of a connection's first reply. With TLS 1.3, a server refuses the client's certificate only after
+    /// the handshake.
     pub(crate) fn explain(&self, server: &str, error: &(dyn std::error::Error + 'static)) -> Option<Error> {
         let failure = find_tls_error(error)?;
         let error_with = |kind, message: String| Error::with_source(kind, message, failure.clone());
@@ -280,22 +296,26 @@ impl Tls {
         }
     }
 
-    /// Why the server has refused the client, as the text after the server's name. `None` if the alert is about something else.
+    /// Explains the TLS alert with which the server has refused the client. The text continues a sentence that begins with the server's
+    /// name. `None` if the alert is not about certificates or the handshake.
     fn explain_alert(&self, alert: AlertDescription) -> Option<String> {
         use AlertDescription as Alert;
         let [_, cert_option, key_option] = self.conventions.file_options;
         let options = format!("{cert_option}=FILE&{key_option}=FILE");
         match alert {
+            // The client has sent no certificate. Servers report that with either of these alerts.
             Alert::CertificateRequired | Alert::BadCertificate if self.cert.is_none() => {
                 Some(format!("wants a client certificate. Add {options}"))
             }
             Alert::HandshakeFailure => {
+                // This alert does not say what was wrong, so the text names the usual reasons.
                 let which = if self.cert.is_none() { "a" } else { "another" };
                 Some(format!(
                     "refused TLS: it wants {which} client certificate ({options}). Or it has only old ciphers, or a key on the \
                      curve P-521. Give it a key of RSA, P-256 or P-384"
                 ))
             }
+            // All these alerts say that the server does not accept the client's certificate.
             Alert::CertificateRequired
             | Alert::BadCertificate
             | Alert::UnknownCA
@@ -336,12 +356,12 @@ fn find_tls_error<'a>(mut error: &'a (dyn std::error::Error + 'static)) -> Optio
 
 /// All items of one type in a PEM file: at least one.
 fn read_pem<T: PemObject>(option: &str, path: &Path, what: &str) -> Result<Vec<T>> {
-    let pem = super::read_file(path, MAX_FILE).map_err(|error| wrong_file(option, path, error))?;
+    let pem = super::read_file(path, MAX_FILE).map_err(|error| bad_file_error(option, path, error))?;
     let parsed: Result<Vec<T>, _> = T::pem_slice_iter(&pem).collect();
     match parsed {
         Ok(items) if !items.is_empty() => Ok(items),
         // The parser's own error is not shown, because it may quote a line of a key.
-        _ => Err(wrong_file(option, path, format!("the file contains no {what}. Expected a PEM file"))),
+        _ => Err(bad_file_error(option, path, format!("the file contains no {what}. Expected a PEM file"))),
     }
 }
 
@@ -358,7 +378,9 @@ fn read_der_key(path: &Path) -> Option<PrivateKeyDer<'static>> {
     PrivateKeyDer::try_from(bytes).ok()
 }
 
-fn wrong_file(option: &str, path: &Path, why: impl Display) -> Error {
+/// The error for the file of an option. If the user has given a PEM text in place of a path, the error does not show it, because it
+/// may be a private key.
+fn bad_file_error(option: &str, path: &Path, why: impl Display) -> Error {
     let path = path.to_string_lossy();
     if path.contains("-----BEGIN") {
         return invalid(format!("option {option}: give the path of a file, and not its contents"));

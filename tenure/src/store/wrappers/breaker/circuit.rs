@@ -1,4 +1,7 @@
-//! The state machine of a breaker. It sends nothing itself.
+//! The state machine of a circuit breaker. It sends nothing itself.
+//!
+//! A *closed* circuit lets all requests pass. After several failures in a row it *opens*, and refuses requests. After each cool-down it
+//! lets one request pass, the *trial*, which finds out whether the store is back.
 
 use std::time::Duration;
 use tracing::Level;
@@ -59,7 +62,7 @@ impl Pass {
 
 impl Circuit {
     /// A closed circuit with the same thresholds.
-    pub(super) fn sibling(&self) -> Self {
+    pub(super) fn new_with_same_thresholds(&self) -> Self {
         Self { env: self.env.clone(), status: Mutex::default(), ..*self }
     }
 
@@ -72,7 +75,9 @@ impl Circuit {
         }
     }
 
-    /// Lets a request pass, or returns the error for it.
+    /// Lets a request pass, or returns the error that refuses it. The caller records the request's result in the returned value.
+    ///
+    /// An open circuit lets a [`Pass::AsTrial`] request pass only if the cool-down is over. That request becomes the trial.
     pub(super) fn admit(&self, pass: Pass) -> Result<Request<'_>> {
         let sent = self.env.now();
         let mut status = self.status.lock();
@@ -81,15 +86,17 @@ impl Circuit {
             && let Some(open) = status.open
         {
             if sent < open.trial_at {
-                return Err(self.refusal(&status, open, sent));
+                return Err(self.refusal_error(&status, open, sent));
             }
+            // This request is the trial. If it is never answered, the next trial may begin after another cool-down.
             status.open = Some(Open { trial_at: sent + self.cool_down, has_trial: true, ..open });
             is_trial = true;
         }
-        Ok(Request { circuit: self, sent, is_trial, is_judged: false })
+        Ok(Request { circuit: self, sent, is_trial, is_recorded: false })
     }
 
-    fn refusal(&self, status: &Status, open: Open, now: Moment) -> Error {
+    /// The error for a request that the open circuit refuses.
+    fn refusal_error(&self, status: &Status, open: Open, now: Moment) -> Error {
         let next = if open.has_trial {
             "when the present trial is answered".to_owned()
         } else {
@@ -105,14 +112,16 @@ impl Circuit {
             self.kind, self.failures
         );
         match &status.last_error {
-            // The refusal must not inherit the cause of the last failure, because no new connection or longer wait would help.
+            // `with_source` copies the `Cause` of the last failure, by which callers decide to reconnect or to wait longer. Neither
+            // helps against an open circuit, so `because` resets the cause.
             Some(error) => Error::with_source(ErrorKind::Unavailable, message, error.clone()).because(Cause::Other),
             None => Error::new(ErrorKind::Unavailable, message),
         }
     }
 
-    /// The store answered a request that was sent at `sent`.
-    fn answered(&self, sent: Moment) {
+    /// Records that the store has answered a request that was sent at `sent`. That closes the circuit, unless the request is older than
+    /// the circuit's opening.
+    fn record_answer(&self, sent: Moment) {
         let mut status = self.status.lock();
         if let Some(open) = status.open {
             // A request that was sent before the failures does not show that they are over.
@@ -126,13 +135,14 @@ impl Circuit {
         *status = Status::default();
     }
 
-    /// A request has failed with that error, or without one if the store did not answer.
-    fn failed(&self, is_trial: bool, error: Option<&Error>) {
+    /// Records that a request has failed, which may open the circuit. `error` is `None` if the store did not answer.
+    fn record_failure(&self, is_trial: bool, error: Option<&Error>) {
         let now = self.env.now();
         let mut status = self.status.lock();
         let trial_at = now + self.cool_down;
         status.last_error = error.cloned();
         match status.open {
+            // The circuit is closed. It opens when the failures in a row reach the threshold `self.failures`.
             None => {
                 status.failures += 1;
                 if status.failures >= self.failures {
@@ -144,7 +154,7 @@ impl Circuit {
                     status.open = Some(Open { since: now, trial_at, has_trial: false });
                 }
             }
-            // The trial has failed, so a new cool-down begins.
+            // The trial that the circuit is waiting for has failed, so a new cool-down begins.
             Some(open) if is_trial && open.has_trial => {
                 status.open = Some(Open { trial_at, has_trial: false, ..open });
             }
@@ -153,8 +163,8 @@ impl Circuit {
         }
     }
 
-    /// A trial was cancelled before it was answered. The next request may be one.
-    fn trial_cancelled(&self) {
+    /// Lets the next request be the trial, because the present trial was cancelled before it was answered.
+    fn allow_next_trial_now(&self) {
         let now = self.env.now();
         let mut status = self.status.lock();
         if let Some(open) = &mut status.open
@@ -172,37 +182,38 @@ pub(super) struct Request<'a> {
     sent: Moment,
     is_trial: bool,
     /// Whether its result was recorded.
-    is_judged: bool,
+    is_recorded: bool,
 }
 
 impl Request<'_> {
     /// Records the result, and returns it.
-    pub(super) fn end<T>(mut self, result: Result<T>) -> Result<T> {
-        self.judge(result.as_ref().err());
+    pub(super) fn record_and_return<T>(mut self, result: Result<T>) -> Result<T> {
+        self.record_outcome(result.as_ref().err());
         result
     }
 
     /// Records a success, or an error. An error that is not transient shows that the store is up.
-    pub(super) fn judge(&mut self, error: Option<&Error>) {
-        self.is_judged = true;
+    pub(super) fn record_outcome(&mut self, error: Option<&Error>) {
+        self.is_recorded = true;
         match error {
-            Some(error) if error.is_transient() => self.circuit.failed(self.is_trial, Some(error)),
-            _ => self.circuit.answered(self.sent),
+            Some(error) if error.is_transient() => self.circuit.record_failure(self.is_trial, Some(error)),
+            _ => self.circuit.record_answer(self.sent),
         }
     }
 }
 
 impl Drop for Request<'_> {
     fn drop(&mut self) {
-        if self.is_judged {
+        if self.is_recorded {
             return;
         }
         let waited = self.circuit.env.now() - self.sent;
+        // The caller has dropped the request before its answer. That only counts as a failure if the store was silent for long enough.
         if waited >= self.circuit.silence {
             // The store has not answered, so this failure has no error.
-            self.circuit.failed(self.is_trial, None);
+            self.circuit.record_failure(self.is_trial, None);
         } else if self.is_trial {
-            self.circuit.trial_cancelled();
+            self.circuit.allow_next_trial_now();
         }
     }
 }

@@ -13,6 +13,9 @@
 //!
 //! While it is open, `Acquire`, `read` and `scan` fail fast. `Renew`, `Release` and `ping` always pass, so the breaker never costs
 //! a hold. There are few of them, and an answer to one closes the breaker before the cool-down is over.
+//!
+//! A store may spread its locks over several servers, its *nodes*. Each node has a *circuit* of its own, which is one such state
+//! machine. A request's [`Pass`] says whether it passes an open circuit always, or only as the trial.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -64,7 +67,7 @@ pub struct Breaker(Arc<Inner>);
 struct Inner {
     store: Arc<dyn Store>,
     /// For node 0, which is the whole store, and for requests without a key.
-    circuit: Arc<Circuit>,
+    main_circuit: Arc<Circuit>,
     /// For the other nodes, by [`Store::node_of`].
     nodes: Mutex<BTreeMap<usize, NodeCircuit>>,
 }
@@ -74,47 +77,56 @@ struct NodeCircuit {
     circuit: Arc<Circuit>,
     /// One of the node's keys. If that key moves to another node, this node may be gone. Its circuit is then removed, because no
     /// answer would ever close it.
-    key: Key,
+    sample_key: Key,
 }
 
 impl Inner {
-    /// Removes the circuits of the nodes that may be gone, and returns the others.
-    fn present_nodes(&self) -> MutexGuard<'_, BTreeMap<usize, NodeCircuit>> {
+    /// Locks the circuits of the nodes. It first removes the circuit of each node that no longer has its sample key, because that node
+    /// may be gone.
+    fn prune_and_lock_nodes(&self) -> MutexGuard<'_, BTreeMap<usize, NodeCircuit>> {
         let mut nodes = self.nodes.lock();
-        nodes.retain(|number, node| self.store.node_of(&node.key) == *number);
+        nodes.retain(|number, node| self.store.node_of(&node.sample_key) == *number);
         nodes
     }
 
     /// The circuit of the node that has the key. The first call for a node creates it.
     fn circuit_of(&self, key: &Key) -> Arc<Circuit> {
         let number = self.store.node_of(key);
+        // The number 0 stands for the whole store.
         if number == 0 {
-            return self.circuit.clone();
+            return self.main_circuit.clone();
         }
         if let Some(node) = self.nodes.lock().get(&number) {
             return node.circuit.clone();
         }
-        let create = || NodeCircuit { circuit: Arc::new(self.circuit.sibling()), key: key.clone() };
-        let mut nodes = self.present_nodes();
+        // The node is new, and may have replaced another one. So the circuits of nodes that are gone are removed first.
+        let create = || {
+            let circuit = Arc::new(self.main_circuit.new_with_same_thresholds());
+            NodeCircuit { circuit, sample_key: key.clone() }
+        };
+        let mut nodes = self.prune_and_lock_nodes();
         let node = nodes.entry(number).or_insert_with(create);
         node.circuit.clone()
     }
 
     /// Sends a request through the circuit of the key's node.
-    async fn guard<T>(&self, key: &Key, pass: Pass, send: impl Future<Output = Result<T>>) -> Result<T> {
+    async fn send_through_circuit<T>(&self, key: &Key, pass: Pass, send: impl Future<Output = Result<T>>) -> Result<T> {
         let circuit = self.circuit_of(key);
         let request = circuit.admit(pass)?;
-        request.end(send.await)
+        request.record_and_return(send.await)
     }
 
-    /// Sends the items in one batch for each node and [`Pass`]. The replies have the order of the items.
-    async fn guard_many<I: Clone, T: Clone, F: Future<Output = Vec<Result<T>>>>(
+    /// Sends the items in one batch for each node and [`Pass`], each batch through the circuit of its node. `key_and_pass` returns the
+    /// lock and the pass of an item. The replies have the order of the items.
+    async fn send_many_through_circuits<I: Clone, T: Clone, F: Future<Output = Vec<Result<T>>>>(
         &self,
         items: &[I],
         key_and_pass: fn(&I) -> (&Key, Pass),
         send: impl Fn(Vec<I>) -> F,
     ) -> Vec<Result<T>> {
+        // Each batch is a list of positions in `items`.
         let batches = self.positions_by_batch(items, key_and_pass);
+        // These futures send nothing before `join_all` polls them.
         let mut requests = Vec::new();
         for positions in &batches {
             // All items of a batch have the same node and pass.
@@ -122,11 +134,11 @@ impl Inner {
             let (key, pass) = key_and_pass(first);
             let circuit = self.circuit_of(key);
             let batch = positions.iter().map(|position| items[*position].clone()).collect();
-            requests.push(guard_batch(circuit, pass, batch, &send));
+            requests.push(send_batch_through_circuit(circuit, pass, batch, &send));
         }
         let replies = join_all(requests).await.into_iter().flatten();
 
-        // The map puts the replies back into the order of the items.
+        // The replies are in the order of the batches. A map sorted by position puts them back into the order of the items.
         let positions = batches.iter().flatten();
         let by_position: BTreeMap<&usize, Result<T>> = positions.zip(replies).collect();
         by_position.into_values().collect()
@@ -141,8 +153,8 @@ impl Inner {
             by_node_and_pass.entry((node, pass)).or_default().push(position);
         }
         let mut batches: Vec<Vec<usize>> = by_node_and_pass.into_values().collect();
-        // The batches are sent in the order of their first items. Otherwise the answer to a later renewal could close the circuit
-        // for a request that came before it.
+        // Lists compare by their first element, so this sorts the batches by the position of their first item, and they are sent in
+        // that order. Otherwise a later renewal could go first, and its answer could close the circuit for an earlier request.
         batches.sort_unstable();
         batches
     }
@@ -154,8 +166,8 @@ impl Inner {
     }
 }
 
-/// Sends a batch through a circuit, for which it counts as one request.
-async fn guard_batch<I, T: Clone, F: Future<Output = Vec<Result<T>>>>(
+/// Sends a batch through a circuit. The circuit counts the whole batch as one request.
+async fn send_batch_through_circuit<I, T: Clone, F: Future<Output = Vec<Result<T>>>>(
     circuit: Arc<Circuit>,
     pass: Pass,
     batch: Vec<I>,
@@ -170,7 +182,7 @@ async fn guard_batch<I, T: Clone, F: Future<Output = Vec<Result<T>>>>(
     let have_all_failed = replies.iter().all(|reply| reply.as_ref().is_err_and(Error::is_transient));
     let first_error = replies.iter().find_map(|reply| reply.as_ref().err());
     let failure = if have_all_failed { first_error } else { None };
-    request.judge(failure);
+    request.record_outcome(failure);
     replies
 }
 
@@ -208,14 +220,15 @@ impl Breaker {
 
     /// Its present state. Around several nodes it is `Closed` only if it is closed for all of them.
     pub fn state(&self) -> BreakerState {
-        let nodes = self.0.present_nodes();
+        let nodes = self.0.prune_and_lock_nodes();
+        // The first circuit that is not closed decides.
         for node in nodes.values() {
             let state = node.circuit.state();
             if state != BreakerState::Closed {
                 return state;
             }
         }
-        self.0.circuit.state()
+        self.0.main_circuit.state()
     }
 
     /// Its present state for the node that has that lock.
@@ -279,7 +292,7 @@ impl BreakerBuilder {
         within("silence", silence, (Duration::from_millis(1), Duration::from_secs(600)))?;
         let kind = store.capabilities().kind;
         let circuit = Circuit { kind, failures, cool_down, silence, env, status: Default::default() };
-        Ok(Breaker(Arc::new(Inner { store, circuit: Arc::new(circuit), nodes: Mutex::default() })))
+        Ok(Breaker(Arc::new(Inner { store, main_circuit: Arc::new(circuit), nodes: Mutex::default() })))
     }
 }
 
@@ -287,31 +300,31 @@ impl BreakerBuilder {
 #[async_trait]
 impl Store for Breaker {
     async fn apply(&self, key: &Key, op: &Op) -> Result<Reply> {
-        self.0.guard(key, Pass::of(op), self.0.store.apply(key, op)).await
+        self.0.send_through_circuit(key, Pass::of(op), self.0.store.apply(key, op)).await
     }
 
     async fn apply_many(&self, ops: &[(Key, Op)]) -> Vec<Result<Reply>> {
         let send = |ops: Vec<(Key, Op)>| async move { self.0.store.apply_many(&ops).await };
-        self.0.guard_many(ops, |(key, op)| (key, Pass::of(op)), send).await
+        self.0.send_many_through_circuits(ops, |(key, op)| (key, Pass::of(op)), send).await
     }
 
     async fn read(&self, key: &Key) -> Result<Snapshot> {
-        self.0.guard(key, Pass::AsTrial, self.0.store.read(key)).await
+        self.0.send_through_circuit(key, Pass::AsTrial, self.0.store.read(key)).await
     }
 
     async fn scan(&self) -> Result<Vec<Key>> {
-        let request = self.0.circuit.admit(Pass::AsTrial)?;
-        request.end(self.0.store.scan().await)
+        let request = self.0.main_circuit.admit(Pass::AsTrial)?;
+        request.record_and_return(self.0.store.scan().await)
     }
 
     async fn ping(&self) -> Result<()> {
-        let request = self.0.circuit.admit(Pass::Always)?;
-        request.end(self.0.store.ping().await)
+        let request = self.0.main_circuit.admit(Pass::Always)?;
+        request.record_and_return(self.0.store.ping().await)
     }
 
     async fn mark(&self, is_new: bool) -> Result<()> {
-        let request = self.0.circuit.admit(Pass::Always)?;
-        request.end(self.0.store.mark(is_new).await)
+        let request = self.0.main_circuit.admit(Pass::Always)?;
+        request.record_and_return(self.0.store.mark(is_new).await)
     }
 
     fn watch(&self, key: &Key, id: RequestId) -> Watch {
@@ -344,7 +357,7 @@ impl Store for Breaker {
 
     async fn read_many(&self, keys: &[Key]) -> Vec<Result<Snapshot>> {
         let send = |keys: Vec<Key>| async move { self.0.store.read_many(&keys).await };
-        self.0.guard_many(keys, |key| (key, Pass::AsTrial), send).await
+        self.0.send_many_through_circuits(keys, |key| (key, Pass::AsTrial), send).await
     }
 
     fn note_store(&self) -> Option<&dyn NoteStore> {
@@ -370,24 +383,24 @@ impl Store for Breaker {
 #[async_trait]
 impl NoteStore for Inner {
     async fn get(&self, key: &Key) -> Result<Option<Note>> {
-        self.guard(key, Pass::AsTrial, self.notes()?.get(key)).await
+        self.send_through_circuit(key, Pass::AsTrial, self.notes()?.get(key)).await
     }
 
     async fn peek(&self, key: &Key) -> Result<Option<Note>> {
-        self.guard(key, Pass::AsTrial, self.notes()?.peek(key)).await
+        self.send_through_circuit(key, Pass::AsTrial, self.notes()?.peek(key)).await
     }
 
     /// It always passes, because it may record work that was done under a hold.
     async fn raise(&self, key: &Key, note: &Note) -> Result<Note> {
-        self.guard(key, Pass::Always, self.notes()?.raise(key, note)).await
+        self.send_through_circuit(key, Pass::Always, self.notes()?.raise(key, note)).await
     }
 
     async fn list(&self) -> Result<Vec<Key>> {
-        let request = self.circuit.admit(Pass::AsTrial)?;
-        request.end(self.notes()?.list().await)
+        let request = self.main_circuit.admit(Pass::AsTrial)?;
+        request.record_and_return(self.notes()?.list().await)
     }
 
     async fn remove(&self, key: &Key) -> Result<()> {
-        self.guard(key, Pass::AsTrial, self.notes()?.remove(key)).await
+        self.send_through_circuit(key, Pass::AsTrial, self.notes()?.remove(key)).await
     }
 }
