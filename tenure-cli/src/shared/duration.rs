@@ -4,14 +4,15 @@ use std::time::Duration;
 
 use tenure::internals::parse_duration;
 
-/// The longest one: a hundred years. Added to the present time, much longer ones do not fit into the system's clocks.
+/// The longest duration: a hundred years. Added to the present time, much longer ones do not fit into the system's clocks.
 const LONGEST: Duration = Duration::from_secs(36_500 * 86_400);
 
-/// `500ms`, `30s`, `5m`, `1h30m`; a number without a unit is seconds, as flock(1) has it.
+/// Parses `500ms`, `30s`, `5m` or `1h30m`. A number without a unit means seconds, as in flock(1).
 pub(crate) fn parse(text: &str) -> Result<Duration, String> {
     let duration = if let Some(seconds) = parse_seconds(text) {
         seconds
     } else if text.contains(',') {
+        // The parser has its own advice for an ambiguous comma, as in `1,800s`, so we add no hint about seconds.
         parse_duration(text)?
     } else {
         parse_duration(text).map_err(|help| format!("{help}; a number alone is seconds"))?
@@ -25,7 +26,7 @@ fn parse_seconds(text: &str) -> Option<Duration> {
     Duration::try_from_secs_f64(seconds).ok()
 }
 
-/// `1d 2h`, `3m 20s`, `4.2s`, `350ms`, `0.42ms`: the two largest units, which is as much as anybody reads.
+/// Formats a duration in at most its two largest units: `1d 2h`, `3m 20s`, `4.2s`, `350ms`, `0.42ms`.
 pub(crate) fn text(duration: Duration) -> String {
     const MINUTE: u64 = 60;
     const HOUR: u64 = 60 * MINUTE;
@@ -33,9 +34,10 @@ pub(crate) fn text(duration: Duration) -> String {
 
     let seconds = duration.as_secs();
     let tenths = duration.subsec_millis() / 100;
-    let is_below_10ms = (1..10_000).contains(&duration.as_micros());
+    // The range leaves zero out, so that zero is shown as `0ms`.
+    let is_between_0_and_10ms = (1..10_000).contains(&duration.as_micros());
     match seconds {
-        0 if is_below_10ms => format!("{:.2}ms", duration.as_secs_f64() * 1e3),
+        0 if is_between_0_and_10ms => format!("{:.2}ms", duration.as_secs_f64() * 1e3),
         0 => format!("{}ms", duration.as_millis()),
         1..10 if tenths > 0 => format!("{seconds}.{tenths}s"),
         1..MINUTE => format!("{seconds}s"),

@@ -1,4 +1,5 @@
-//! `--on-failure`: tells somebody that an attempt has failed or a slot was missed.
+//! Runs the *hook*, which is the user's command of `--on-failure`. It reports that an attempt at a job has failed, or that a
+//! scheduled time (a *slot*) was missed.
 
 use std::io;
 use std::process::{Child, Command, Stdio};
@@ -32,9 +33,11 @@ impl From<&Alert> for FailedAttempt {
     }
 }
 
-/// Runs the hook of the job `name`, and sends it each signal of `next_signal`. The error is the cause of the hook's own failure.
+/// Runs the hook of the job `name`, and waits until it ends. If the hook fails or runs too long, the error says why.
 ///
-/// `prepare` adds the hook's program and its arguments as arguments, and may set variables, a folder and the output.
+/// `prepare` gets the command line of a helper process, which runs its arguments as a program. It must append the hook's program
+/// and arguments, and may set variables, a folder and the output. Each call of `next_signal` waits for a signal that we then
+/// forward to the hook.
 pub(crate) async fn run(
     name: &str,
     failed: &FailedAttempt,
@@ -53,6 +56,7 @@ pub(crate) async fn run(
             let _ = hook.wait();
             return Err(format!("it had not ended after {}", duration::text(LIMIT)));
         }
+        // This is also the pause before the next check.
         if let Some(signal) = clock::timeout(POLL, next_signal()).await {
             send_to_hook(pid, signal);
         }
@@ -68,11 +72,13 @@ fn send_to_hook(pid: Pid, signal: Signal) {
     }
 }
 
+/// Starts the hook, with variables that describe the failed attempt. [`run`] explains `prepare`.
 fn start(
     name: &str,
     failed: &FailedAttempt,
     prepare: impl FnOnce(&mut Command) -> io::Result<()>,
 ) -> io::Result<Child> {
+    // This is our own program as a helper, which leaves the terminal and then becomes the program that `prepare` names.
     let mut hook = exec::without_terminal()?;
     prepare(&mut hook)?;
     hook.env("TENURE_NAME", name)
@@ -83,5 +89,6 @@ fn start(
         .env("TENURE_CAUSE", failed.cause.replace('\0', " "))
         .stdin(Stdio::null())
         .spawn()
+        // If the helper does not start, the error gets a hint about a missing /proc or /dev.
         .map_err(exec::explain_own_start)
 }

@@ -22,7 +22,7 @@ use crate::shared::clock;
 use crate::shared::exit::{Failure, Result, SYSTEM};
 
 /// How many connections are served at the same time.
-const CONNECTIONS: usize = 64;
+const MAX_CONNECTIONS: usize = 64;
 /// How long a client may take to send its request, and again to read the response.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest request, in bytes. No body is ever read.
@@ -39,6 +39,7 @@ pub(crate) struct Server {
 }
 
 impl Server {
+    /// Listens on `address`. From now on, INT and TERM no longer kill the process, but make [`serve`](Self::serve) return.
     pub(crate) async fn bind(address: SocketAddr) -> Result<Self> {
         let listen_for = |kind| signal(kind).map_err(|error| Failure::system("cannot listen for signals", error));
         let interrupt = listen_for(SignalKind::interrupt())?;
@@ -48,31 +49,34 @@ impl Server {
         Ok(Self { listener, address, interrupt, terminate })
     }
 
-    /// Answers requests and runs `reads`, until the process is interrupted. An answer may take as long as `limit`.
+    /// Answers requests until the process receives INT or TERM. `answer` may take up to `answer_limit` for each request.
+    ///
+    /// `store_reads` is the caller's endless loop that reads the store. It runs beside the connections.
     pub(crate) async fn serve(
         mut self,
         answer: impl AsyncFn(Request) -> Response,
-        limit: Duration,
-        reads: impl Future<Output = Infallible>,
+        answer_limit: Duration,
+        store_reads: impl Future<Output = Infallible>,
     ) {
         let mut connections = FuturesUnordered::new();
-        let mut reads = pin!(reads);
+        let mut store_reads = pin!(store_reads);
         // The client also needs time to send its request, and to read the response.
-        let connection_limit = limit + 2 * CLIENT_TIMEOUT;
+        let connection_limit = answer_limit + 2 * CLIENT_TIMEOUT;
         loop {
             tokio::select! {
                 biased;
                 _ = self.interrupt.recv() => return,
                 _ = self.terminate.recv() => return,
-                never = &mut reads => match never {},
+                // This arm only drives the reads, which never end.
+                never = &mut store_reads => match never {},
                 // This drives all open connections, and removes one that has ended.
                 Some(_) = connections.next() => {}
-                accepted = self.listener.accept(), if connections.len() < CONNECTIONS => match accepted {
+                accepted = self.listener.accept(), if connections.len() < MAX_CONNECTIONS => match accepted {
                     Ok((stream, _)) => {
                         let connection = serve_connection(stream, &answer);
                         connections.push(clock::timeout(connection_limit, connection));
                     }
-                    // We may have too many open files, for example, so we try again soon.
+                    // `accept` fails if we have too many open files, for example. We try again after a short pause.
                     Err(_) => clock::sleep(Duration::from_millis(100)).await,
                 },
             }
@@ -83,7 +87,8 @@ impl Server {
 async fn serve_connection(stream: TcpStream, answer: &impl AsyncFn(Request) -> Response) {
     let mut server = http1::Builder::new();
     server.timer(TokioTimer::new()).header_read_timeout(CLIENT_TIMEOUT).max_buf_size(LONGEST_REQUEST);
-    // Clients that keep their connections would use up all `CONNECTIONS`.
+    // Without keep-alive, idle clients cannot use up all `MAX_CONNECTIONS`. With `half_close`, a client that has closed its sending
+    // side still gets the response.
     server.keep_alive(false).half_close(true);
     let service = service_fn(|request| async move { Ok::<_, Infallible>(answer(request).await) });
     let _ = server.serve_connection(TokioIo::new(stream), service).await;

@@ -39,8 +39,9 @@ pub(crate) fn purpose(given: Option<&str>) -> Option<String> {
     }
 }
 
-/// The page of the running job in GitLab, of the workflow run in GitHub Actions, or of the build in Jenkins.
+/// The link to the CI job that runs us: the workflow run in GitHub Actions, the job in GitLab, or the build in Jenkins.
 fn job_link() -> Option<String> {
+    // An empty variable counts as unset.
     let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
     if variable("GITHUB_ACTIONS").is_some() {
         let server = variable("GITHUB_SERVER_URL")?;
@@ -56,7 +57,9 @@ fn job_link() -> Option<String> {
     }
 }
 
-/// The link without user, password, `;parameters`, query and fragment; `None` if it is no short web link, or may still have a password.
+/// Removes the parts of a link that may be secret: user, password, `;parameters`, query and fragment.
+///
+/// Returns `None` if the link is no web link, may still contain a password, or is too long for a purpose.
 fn without_credentials(link: &str) -> Option<String> {
     let (scheme, after_scheme) = link.split_once("://")?;
     if !["http", "https"].contains(&scheme) {
@@ -65,10 +68,11 @@ fn without_credentials(link: &str) -> Option<String> {
     // The authority is `user:password@host:port`.
     let authority_end = after_scheme.find(['/', ';', '?', '#']).unwrap_or(after_scheme.len());
     let (authority, after_authority) = after_scheme.split_at(authority_end);
-    // If a password contains a slash, its end looks like a path with an `@` in it.
+    // If a password contains a slash, as in `user:pass/word@host`, the split has put its end into `after_authority`.
     if after_authority.contains('@') {
         return None;
     }
+    // The host is the part after the last `@`, and the path is the part before the first `;`, `?` or `#`.
     let host = authority.rsplit('@').next()?;
     let path = after_authority.split([';', '?', '#']).next()?;
     let safe_link = format!("{scheme}://{host}{path}");
@@ -98,7 +102,8 @@ pub(crate) struct Program {
 
 impl Program {
     pub(crate) fn of(holder: &Holder) -> Self {
-        // The library finds no pid in metadata that is too long to parse. We do not parse such metadata either.
+        // The metadata of `tenure run` always has a pid. If the library has found none, the metadata is not ours, or was too long
+        // for the library to parse. We do not parse such metadata either.
         if holder.pid.is_none() {
             return Self::default();
         }

@@ -57,6 +57,7 @@ pub(crate) fn print(text: &str) -> Result<()> {
 }
 
 fn write_with_line_end(text: &str) -> io::Result<()> {
+    // `tenure watch` ends each screen with that terminal sequence, and wants no further line after it.
     let is_ended = text.ends_with('\n') || text.ends_with(CLEAR_REST_OF_SCREEN);
     let mut out = stdout().lock();
     out.write_all(text.as_bytes())?;
@@ -112,7 +113,8 @@ fn cut(text: &str, characters: usize) -> String {
     }
 }
 
-/// One line of JSON. Also escapes the control characters that JSON allows (DEL and C1).
+/// Serializes `value` as one line of JSON. It also escapes the control characters that JSON allows unescaped (U+007F to U+009F),
+/// because they could control a terminal.
 pub(crate) fn json(value: &impl Serialize) -> String {
     let plain = serde_json::to_string(value).expect("only text and numbers are printed here");
     let mut shown = String::with_capacity(plain.len());
@@ -142,6 +144,7 @@ pub(crate) fn paint(style: u8, text: &str) -> String {
 pub(crate) fn table(header: &[&str], rows: &[Vec<String>]) -> String {
     let header: Vec<String> = header.iter().map(ToString::to_string).collect();
     let mut widths = vec![0; header.len()];
+    // We measure each cell as `table_line` prints it, which is with its control characters escaped.
     for row in once(&header).chain(rows) {
         for (column, width) in widths.iter_mut().enumerate() {
             let cell_width = printable(&row[column]).chars().count();

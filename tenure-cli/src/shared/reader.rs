@@ -63,7 +63,8 @@ pub(crate) struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    /// Fails for wrong options and a wrong URL. It only reports a store that is down, because that may come back.
+    /// Connects to the store. Wrong options and a wrong URL are errors. If the store is down, this prints a message and still
+    /// returns a reader, because the store may come back.
     pub(crate) async fn open(store: &'a Choice, plan: Plan<'a>, out: Output) -> Result<Self> {
         if plan.timeout.is_zero() {
             return Err(Failure::usage("--timeout must not be zero: give 8s or so"));
@@ -83,7 +84,7 @@ impl<'a> Reader<'a> {
         self.client.clone()
     }
 
-    /// Reads the store once, and reports when the store goes down or comes back.
+    /// Reads the store once, and prints a message if the store has gone down or has come back since the last read.
     pub(crate) async fn read<L: From<LockInfo>>(&mut self) -> Sample<L> {
         let began = clock::now();
         let connected = within(self.plan.timeout, self.connect()).await;
@@ -102,11 +103,12 @@ impl<'a> Reader<'a> {
             _ => {}
         }
         if self.is_down {
-            // A SQLite file that was replaced only works after it is opened again.
+            // The next read opens the store again. A SQLite file that somebody has replaced only works after that.
             self.client = None;
         }
 
-        // A store that cannot be reached has done no work, and needs no rest.
+        // A read puts load on the store, so we let the store rest in proportion to the read's duration. A store that we could
+        // not reach has done no work, and needs no rest.
         let rest = if was_reached { REST_FACTOR * took } else { Duration::ZERO };
         let pause = self.plan.pause.max(rest);
         Sample { contents, began, took, next_read: began + took + pause }
@@ -114,6 +116,7 @@ impl<'a> Reader<'a> {
 
     /// Reads the store, and pings it meanwhile. The first ping that fails ends the read.
     async fn read_while_up<L: From<LockInfo>>(&self, client: Client) -> Result<Contents<L>> {
+        // This future only ends with the error of a failed ping.
         let ping_until_down = async {
             loop {
                 clock::sleep(PING_PAUSE).await;
@@ -122,29 +125,35 @@ impl<'a> Reader<'a> {
         };
         tokio::select! {
             biased;
-            contents = self.contents(&client) => contents,
+            contents = self.read_contents(&client) => contents,
             error = ping_until_down => error,
         }
     }
 
-    /// A client whose store has just answered.
+    /// Returns a client whose store has just answered. It pings the store with the saved client, or else opens the store and saves
+    /// the new client.
     async fn connect(&mut self) -> Result<Client> {
         if let Some(client) = &self.client {
             ping(client).await?;
             return Ok(client.clone());
         }
+        // We take the opened store, and build a client with a longer time limit on it. A limit from `--op-timeout` still wins.
         let store = self.store.open_to_monitor().await?.store().clone();
         let client = Client::builder(store).op_timeout(op_timeout::or(OP_TIMEOUT)).build()?;
         self.client = Some(client.clone());
         Ok(client)
     }
 
-    /// Fails if the store is down. If the store only cannot list its locks or its jobs, the error is in that part of the contents.
-    async fn contents<L: From<LockInfo>>(&self, client: &Client) -> Result<Contents<L>> {
+    /// Reads the locks and the jobs that the plan asks for.
+    ///
+    /// It fails as a whole if the store is down. If the store is up but cannot list its locks or its jobs, it succeeds, and the
+    /// error is in the field `locks` or `jobs`.
+    async fn read_contents<L: From<LockInfo>>(&self, client: &Client) -> Result<Contents<L>> {
         let mut locks = Ok(Vec::new());
         let mut skipped = 0;
         if let Some(max_locks) = self.plan.max_locks {
-            // The listing offers us each name. We count all names that match, but only accept the first `max_locks` of them.
+            // `list_matching` calls this closure with the name of each lock, and only reads the locks that it accepts. We count all
+            // names that match the pattern, but only accept the first `max_locks` of them.
             let mut matching_names = 0;
             let count_and_accept = |name: &str| {
                 if !matches(self.plan.pattern, name) {
@@ -154,23 +163,27 @@ impl<'a> Reader<'a> {
                 matching_names <= max_locks
             };
             let listing = client.list_matching(count_and_accept);
+            // `tenure release` briefly holds a lock of its own, a probe, to learn whether a lease was released before. We hide those.
             let locks_of_users = listing.try_filter(|lock| ready(!receipt::is_probe(lock)));
             locks = match locks_of_users.map_ok(L::from).try_collect().await {
                 Ok(listed) => Ok(listed),
+                // This store cannot list locks. We keep the error for `locks`, and go on to the jobs.
                 Err(error) if error.kind() == ErrorKind::Unsupported => Err(Failure::from(error)),
                 Err(error) => return Err(Failure::from(error)),
             };
             skipped = matching_names.saturating_sub(max_locks);
         }
-        let jobs = match self.jobs(client).await {
+        let jobs = match self.read_jobs(client).await {
             Ok(jobs) => Ok(jobs),
+            // The store is down, so the whole read fails.
             Err(error) if error.is_transient() => return Err(Failure::from(error)),
+            // The store is up, but cannot list jobs. We keep the error for `jobs`.
             Err(error) => Err(Failure::from(error)),
         };
         Ok(Contents { locks, skipped, jobs })
     }
 
-    async fn jobs(&self, client: &Client) -> tenure::Result<Vec<JobInfo>> {
+    async fn read_jobs(&self, client: &Client) -> tenure::Result<Vec<JobInfo>> {
         let mut jobs = if self.plan.jobs { client.jobs().await? } else { Vec::new() };
         jobs.retain(|job| matches(self.plan.pattern, &job.name));
         // `false` sorts before `true`, so the troubled jobs come first.
@@ -184,7 +197,7 @@ pub(crate) fn is_troubled(job: &JobInfo) -> bool {
     job.has_failed() || job.overdue || job.unreadable.is_some()
 }
 
-/// A refusal is an answer, too: a user who may read need not have the right to ping.
+/// Checks that the store answers. `Denied` counts as an answer, because a user who may read need not have the right to ping.
 async fn ping(client: &Client) -> Result<()> {
     match client.store().ping().await {
         Err(error) if error.kind() == ErrorKind::Denied => Ok(()),
@@ -202,11 +215,13 @@ async fn within<T>(limit: Duration, request: impl Future<Output = Result<T>>) ->
 
 /// Whether `name` matches `pattern`, in which `*` matches any text.
 fn matches(pattern: &str, name: &str) -> bool {
+    // A pattern has the form `prefix*middle*middle*suffix`.
     let Some((prefix, after_first_star)) = pattern.split_once('*') else { return pattern == name };
     let mut middle_parts: Vec<&str> = after_first_star.split('*').collect();
     let suffix = middle_parts.pop().unwrap_or_default();
 
     let Some(mut unmatched) = name.strip_prefix(prefix) else { return false };
+    // Each middle part must occur after the one before it. Its first occurrence leaves the most text for the later parts.
     for part in middle_parts {
         let Some((_, after_part)) = unmatched.split_once(part) else { return false };
         unmatched = after_part;

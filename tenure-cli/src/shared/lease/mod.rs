@@ -27,27 +27,31 @@ pub(crate) fn term(text: &str) -> Result<Duration, String> {
     if valid.contains(&term) { Ok(term) } else { Err("give 10ms to 7d".to_owned()) }
 }
 
-/// Opens the store and does something there. It tries again through a short outage, such as a failover.
+/// Opens the store, runs `action` with a client, and closes the client. It repeats both the opening and `action` during a short
+/// outage, such as a failover.
 pub(crate) async fn repeat<T>(store: &Choice, mut action: impl AsyncFnMut(&Client) -> tenure::Result<T>) -> Result<T> {
-    let opened = through_outage(async |_| store.open_existing().await).await?;
+    let opened = retry_during_outage(async |_| store.open_existing().await).await?;
+    // `None` is a SQLite file that does not exist.
     let Some(opened) = opened else {
         let message = format!("{} does not exist: give the store that `tenure acquire` used", store.name());
         return Err(Failure::new(STORE, message));
     };
-    // Each try has a client of its own, with its own time limit. All clients share the store, which learns from late answers how
-    // slow the server is. Closing a client ends the wait for its late answers, so we only close the clients at the end.
+    // A later try gets a longer time limit, and the limit belongs to the client. So each try builds its own client on the one open
+    // store. That store learns how slow the server is from answers that come late. Closing a client would end the wait for its late
+    // answers, so we collect the clients, and only close them at the end.
     let mut clients = vec![opened.clone()];
     let try_action = async |which_try| {
         let default_limit = match which_try {
             Try::First => op_timeout::DEFAULT,
             Try::Later => SLOW_REPLY,
         };
+        // A limit from `--op-timeout` wins over `default_limit`.
         let client = Client::builder(opened.store().clone()).op_timeout(op_timeout::or(default_limit)).build()?;
         let result = action(&client).await;
         clients.push(client);
         result
     };
-    let result = through_outage(try_action).await;
+    let result = retry_during_outage(try_action).await;
     for client in clients.iter().rev() {
         client.close().await;
     }
@@ -60,8 +64,9 @@ enum Try {
     Later,
 }
 
-/// Repeats `attempt` while the store fails, until [`OUTAGE`] has passed. It makes a second try however long the first has taken.
-async fn through_outage<T>(mut attempt: impl AsyncFnMut(Try) -> tenure::Result<T>) -> tenure::Result<T> {
+/// Repeats `attempt` after each temporary failure of the store, until [`OUTAGE`] has passed. It always makes a second try, even if
+/// the first one has used up that time.
+async fn retry_during_outage<T>(mut attempt: impl AsyncFnMut(Try) -> tenure::Result<T>) -> tenure::Result<T> {
     let give_up_at = clock::now() + OUTAGE;
     let mut which_try = Try::First;
     loop {

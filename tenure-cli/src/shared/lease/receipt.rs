@@ -1,7 +1,7 @@
 //! A receipt for a released lease. A released lease and a lost one are both gone from the store, but only the loss is an error.
 //!
-//! The receipt is a tombstone in a record of its own. So it expires on every store, and the lock's own key stays free for other
-//! libraries.
+//! A *tombstone* is the id of a released request, which the store refuses for a while. The receipt is such a tombstone, under a key
+//! of its own. So it expires on every store, and the lock's own key stays free for other libraries.
 
 use std::time::Duration;
 
@@ -28,9 +28,10 @@ pub(crate) async fn leave(client: &Client, ticket: &Ticket) -> Result<()> {
 
 /// Whether there is a receipt for the ticket's lease.
 ///
-/// It sends the request [`ID`], which the store refuses if it has the tombstone. Reading the record would not work on a quorum,
-/// which leaves tombstones out of what it reads.
+/// It tries to acquire the receipt's key with the request id [`ID`]. The store refuses that id if it has the tombstone. We cannot
+/// simply read the key, because a store of several nodes (a quorum) leaves tombstones out of what it reads.
 pub(crate) async fn exists(client: &Client, ticket: &Ticket) -> Result<bool> {
+    // This request asks for as little as it can: a short hold, no entry in the queue, no owner, and no fence to remember.
     let request = Acquire {
         id: ID,
         permits: Permits::EXCLUSIVE,
@@ -54,6 +55,7 @@ pub(crate) fn is_probe(lock: &LockInfo) -> bool {
 
 /// Applies `op` to the record of the ticket's receipt.
 async fn apply(client: &Client, ticket: &Ticket, op: Op) -> Result<Outcome> {
+    // The fence and the owner identify the lease. The key takes at most 32 characters of the owner.
     let key = Key::new(format!("{PREFIX}{}:{:.32}", ticket.fence(), ticket.owner()))?;
     let limit = op_timeout::or(SLOW_REPLY);
     let Some(reply) = clock::timeout(limit, client.store().apply(&key, &op)).await else {

@@ -1,4 +1,5 @@
-//! Where a ticket goes and comes from. It is a secret, so it is never an argument, and never part of a message.
+//! Writes and reads a *ticket*, which is the JSON text with which a later process extends or releases a lease. A ticket is a
+//! secret, so it is never an argument, and never part of a message.
 
 use std::fs::{File, Permissions};
 use std::io::{self, Read, Write, stdout};
@@ -17,25 +18,27 @@ const LONGEST: u64 = 8 * 1024;
 const ADVICE: &str =
     "export what `tenure acquire` printed as TENURE_TICKET, with its quotes, or give --ticket-file PATH";
 
-/// Writes the ticket to the file, or else to stdout. With --json, there is an `about`, and stdout gets that. It includes the
-/// ticket unless the file has it.
-pub(crate) fn give(ticket: &Ticket, file: Option<&Path>, about: Option<Value>) -> Result<()> {
+/// Hands the ticket to the user: in `file` if there is one, and otherwise on stdout.
+///
+/// `lease_json` describes the lease, and is only given with --json. It is always printed, and gets the ticket as a field if there is
+/// no file.
+pub(crate) fn give(ticket: &Ticket, file: Option<&Path>, lease_json: Option<Value>) -> Result<()> {
     if let Some(path) = file {
         write(path, ticket)
             .map_err(|error| Failure::system(&format!("cannot write the ticket to {}", path.display()), error))?;
     }
     let is_in_file = file.is_some();
-    let line = match about {
-        Some(mut about) => {
+    let line = match lease_json {
+        Some(mut lease_json) => {
             if !is_in_file {
-                about["ticket"] = Value::String(ticket.encode());
+                lease_json["ticket"] = Value::String(ticket.encode());
             }
-            json(&about)
+            json(&lease_json)
         }
         None if is_in_file => return Ok(()),
         None => ticket.encode(),
     };
-    // `output::print` would exit with 0 if the pipe is closed, although the ticket is lost then.
+    // We do not use `output::print`, which exits with 0 if the pipe is closed. A ticket that nobody has read must be an error.
     writeln!(stdout(), "{line}").map_err(|error| Failure::system("cannot write the ticket to stdout", error))
 }
 
@@ -72,7 +75,7 @@ pub(crate) fn from_variable() -> Result<Ticket> {
 
 fn read_file(path: &Path) -> Result<String> {
     let name = path.display().to_string();
-    // The user has given the ticket itself, which no message may show.
+    // A ticket begins with `{`. So the user has given the ticket instead of a path, and no message may show it.
     if name.starts_with('{') {
         return Err(Failure::usage(format!("--ticket-file needs a path: {ADVICE}")));
     }
@@ -83,7 +86,8 @@ fn read_file(path: &Path) -> Result<String> {
 
 /// Says what is wrong with a text that is no ticket, and does not quote it.
 fn describe_invalid(text: &str) -> &'static str {
-    // Bash expands `export T={a,b}` to two assignments, so only the last field remains, which is `tombstone`.
+    // We recognize the remains of a ticket by its first or its last field. Only the last one, `tombstone`, may be left, because Bash
+    // expands `export T={a,b}` to two assignments, of which the last one wins.
     let has_ticket_field = text.contains("version:") || text.contains("tombstone:");
     let has_quotes = text.contains('"');
     if text.is_empty() {
@@ -99,9 +103,11 @@ fn describe_invalid(text: &str) -> &'static str {
 fn with_quotes_restored(text: &str) -> Option<Ticket> {
     let mut rest = text.strip_prefix("{version:")?.strip_suffix('}')?;
     let mut fields = Map::new();
-    // The name may contain commas and colons, so we read the fields after it from the end.
+    // A ticket has the fields `version`, `store` and `name`, and then those below in reverse order. The name may contain commas and
+    // colons, so we cut the later fields off from the end, until only the first three are left.
     for field in ["tombstone", "expires", "term_ms", "limit", "permits", "fence", "owner", "id"] {
         let (before, unquoted) = rest.rsplit_once(&format!(",{field}:"))?;
+        // The other fields are numbers or booleans, which are valid JSON without quotes.
         let is_text = field == "owner" || field == "id";
         let value = if is_text { Value::from(unquoted) } else { unquoted.parse::<Value>().ok()? };
         fields.insert(field.to_owned(), value);

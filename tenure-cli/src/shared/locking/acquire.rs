@@ -19,17 +19,17 @@ use crate::shared::view::lock::holders;
 /// How long we try to leave the queue, or to ask who holds the lock, before we exit.
 pub(crate) const LAST_WORDS: Duration = Duration::from_millis(500);
 /// How long we try to release a lock while the store fails.
-pub(crate) const RELEASE: Duration = Duration::from_secs(10);
+pub(crate) const RELEASE_LIMIT: Duration = Duration::from_secs(10);
 /// The store gets at least this long to accept a connection, however short --wait is.
-const CONNECT: Duration = Duration::from_secs(1);
+const MIN_TIME_TO_CONNECT: Duration = Duration::from_secs(1);
 /// How long a wait without a limit tries to connect to a store that is silent.
-const SILENT_START: Duration = Duration::from_secs(60);
+const RETRY_SLOW_STORE_FOR: Duration = Duration::from_secs(60);
 /// If connecting has failed for this long, we say so.
 const REPORT_AFTER: Duration = Duration::from_millis(1500);
 /// How long we look for a failure before we say that the store is back. It is twice the default node_timeout of a quorum.
-const PING: Duration = Duration::from_millis(500);
+const PING_LIMIT: Duration = Duration::from_millis(500);
 /// The store gets this long to grant a free lock, even if connecting has used up --wait.
-const GRANT: Duration = Duration::from_millis(500);
+const MIN_TIME_FOR_GRANT: Duration = Duration::from_millis(500);
 
 /// Why a subcommand ends before it has the lock.
 #[derive(Debug)]
@@ -54,7 +54,7 @@ impl Stop {
     }
 }
 
-/// The output of `future`, unless a signal ends us first.
+/// Awaits `future`. If a signal that would end a process comes first, this drops the future, and returns a [`Stop`] for that signal.
 pub(crate) async fn unless_signalled<T>(signals: &mut Signals, future: impl Future<Output = T>) -> Result<T, Stop> {
     tokio::select! {
         biased;
@@ -63,10 +63,14 @@ pub(crate) async fn unless_signalled<T>(signals: &mut Signals, future: impl Futu
     }
 }
 
-/// Opens the store. With a limit for the wait, it tries until then. Without one it only tries a silent store again, and not
-/// for ever: a misspelt host must not hang.
+/// Reports which store is used, and opens it. `wait` is the time limit, and decides which failures we try again:
+///
+/// - With zero, we make one attempt.
+/// - With another limit, we try again after each temporary failure, until the limit has passed.
+/// - Without a limit, we only try again if the store may be slow, and only for a minute. A misspelt host must not hang for ever.
 pub(crate) async fn open(store: &Choice, wait: Option<Duration>, reporter: Reporter<'_>) -> Result<Client> {
     reporter.say(&Event::Store(store.name()));
+    // This warns if no store is configured, because the lock then only covers this machine.
     reporter.warn_if_local(store);
     if wait == Some(Duration::ZERO) {
         return store.open().await;
@@ -74,12 +78,13 @@ pub(crate) async fn open(store: &Choice, wait: Option<Duration>, reporter: Repor
     let start = clock::now();
     let mut last_failure = None;
     let mut has_reported_outage = false;
-    // This runs after each failed attempt, and returns whether to try again.
+    // This closure runs after each failed attempt, which has lasted for `took`. It returns whether to try again. If so, it also
+    // saves the failure, and reports a longer outage once.
     let after_failure = |failure: &Failure, took| {
         let waited = clock::now() - start;
         let tries_again = match wait {
             Some(_) => failure.is_transient,
-            None => op_timeout::may_be_slow(failure, took) && waited < SILENT_START,
+            None => op_timeout::may_be_slow(failure, took) && waited < RETRY_SLOW_STORE_FOR,
         };
         if !tries_again {
             return false;
@@ -91,8 +96,9 @@ pub(crate) async fn open(store: &Choice, wait: Option<Duration>, reporter: Repor
         }
         true
     };
-    let limit = wait.unwrap_or(Duration::MAX).max(CONNECT);
-    let Some(opened) = clock::timeout(limit, op_timeout::connect_while(|| store.open(), after_failure)).await else {
+    let limit = wait.unwrap_or(Duration::MAX).max(MIN_TIME_TO_CONNECT);
+    let connecting = op_timeout::connect_while(|| store.open(), after_failure);
+    let Some(opened) = clock::timeout(limit, connecting).await else {
         let limit = duration::text(limit);
         let why = last_failure.map(|message| format!(": {message}")).unwrap_or_default();
         return Err(Failure::new(STORE, format!("the store did not accept a connection within {limit}{why}")));
@@ -102,6 +108,8 @@ pub(crate) async fn open(store: &Choice, wait: Option<Duration>, reporter: Repor
         report_if_back(&client, reporter).await;
     }
     if last_failure.is_some() {
+        // We tell the client that the store has only just come back. The outage may have cut off runs of jobs on other machines,
+        // and the client then gives those runs time to record their results.
         opened_after_outage(&client);
     }
     Ok(client)
@@ -111,17 +119,17 @@ pub(crate) async fn open(store: &Choice, wait: Option<Duration>, reporter: Repor
 ///
 /// A quorum opens even if its nodes are too slow. The client's events then report later that it is back.
 async fn report_if_back(client: &Client, reporter: Reporter<'_>) {
-    let answer = clock::timeout(PING, client.store().ping()).await;
+    let answer = clock::timeout(PING_LIMIT, client.store().ping()).await;
     let still_fails = matches!(answer, Some(Err(_)));
     if !still_fails {
         reporter.say(&Event::StoreUp);
     }
 }
 
-/// How much of the wait is left after connecting took `spent`.
+/// How much of `wait` is left after connecting has taken `spent`, but at least [`MIN_TIME_FOR_GRANT`]. A shorter `wait` stays as it is.
 pub(crate) fn left(wait: Option<Duration>, spent: Duration) -> Option<Duration> {
     let wait = wait?;
-    let at_least = wait.min(GRANT);
+    let at_least = wait.min(MIN_TIME_FOR_GRANT);
     Some(wait.saturating_sub(spent).max(at_least))
 }
 
@@ -172,7 +180,10 @@ fn held_or_miss<T>(outcome: Result<tenure::Result<Option<T>>, Stop>) -> Result<T
     }
 }
 
-/// Reports the wait until `acquire` has the lock. If `acquire` gives `None` or a timeout, the lock is busy.
+/// Awaits `acquire`, which takes the lock, and meanwhile tells the user whom we wait for.
+///
+/// If `acquire` gives `None` or a timeout, the lock is busy. After that, after an error and after a signal, this leaves the lock's
+/// queue, closes the client, and returns how the subcommand must end.
 pub(crate) async fn wait_for<T>(
     acquire: impl Future<Output = tenure::Result<Option<T>>>,
     client: &Client,
@@ -185,6 +196,7 @@ pub(crate) async fn wait_for<T>(
     let outcome = tokio::select! {
         biased;
         outcome = unless_signalled(signals, acquire) => outcome,
+        // This arm only prints, and never ends.
         never = waiting::report(client, request, reporter) => match never {},
     };
     let miss = match held_or_miss(outcome) {
@@ -192,8 +204,10 @@ pub(crate) async fn wait_for<T>(
         Err(miss) => miss,
     };
 
+    // We have not got the lock. `extra_time` lengthens the limits of our last requests if the store is slow or has failed.
     let extra_time = time_to_withdraw(client, &miss, request.wait());
-    // We ask for the holders before `withdraw` closes the client. A closed client would have to connect again.
+    // The message about a busy lock names its holders. We ask for them before `withdraw` closes the client, because a closed
+    // client would have to connect again.
     let mut held_by = Vec::new();
     if miss.is_busy_or_timeout()
         && let Some(Ok(holders)) = clock::timeout(LAST_WORDS + extra_time, holders(client, name)).await
@@ -205,6 +219,7 @@ pub(crate) async fn wait_for<T>(
     match miss {
         Miss::Signal(stop) => Err(stop),
         Miss::Error(error) if !error.is_timeout() => Err(Stop::from(error)),
+        // Only a timeout is left as an error here, which also means that the lock is busy.
         Miss::Busy | Miss::Error(_) => {
             if !has_left_queue {
                 // The exit code for a busy lock would hide that the store has failed.
@@ -217,7 +232,8 @@ pub(crate) async fn wait_for<T>(
     }
 }
 
-/// Acquires the lock if it is free. A busy lock ends the subcommand in silence.
+/// Acquires the lock if it is free. Otherwise it closes the client, and returns how the subcommand must end. For a busy lock,
+/// that is the exit code 0 without a message.
 pub(crate) async fn if_free(
     lock: &Lock,
     client: &Client,
@@ -230,6 +246,7 @@ pub(crate) async fn if_free(
         Ok(guard) => return Ok(guard),
         Err(miss) => miss,
     };
+    // The user has set no time limit here that leaving the queue would have to keep.
     let wait_of_user = None;
     let extra_time = time_to_withdraw(client, &miss, wait_of_user);
     withdraw(client, ttl, extra_time, reporter, signals).await;
@@ -242,13 +259,15 @@ pub(crate) async fn if_free(
 
 /// Tries the lock once, and gives a slow store up to `ttl` for its answer. `None` if the lock is busy.
 async fn try_patiently(lock: &Lock, ttl: Duration) -> tenure::Result<Option<Guard>> {
+    // If less than half of the ttl is left when the grant arrives, we renew the lock before we use it.
     let least_remaining = ttl / 2;
-    match lasting_guard(lock, Some(Duration::ZERO), least_remaining).await {
+    match lock_with_time_left(lock, Some(Duration::ZERO), least_remaining).await {
+        // No reply has come in time, so we go on to the second try below.
         Err(error) if error.is_ambiguous() => {}
         answered => return answered,
     }
-    // The store may only be slow. Unlike a single attempt, a wait uses a late answer.
-    match lasting_guard(lock, Some(ttl), least_remaining).await {
+    // The store may only be slow. So we now wait for the lock, because a wait also accepts a reply that comes late.
+    match lock_with_time_left(lock, Some(ttl), least_remaining).await {
         Err(error) if error.is_timeout() => Ok(None),
         answered => answered,
     }
@@ -257,14 +276,18 @@ async fn try_patiently(lock: &Lock, ttl: Duration) -> tenure::Result<Option<Guar
 /// How much extra time [`withdraw`] gets after a wait has ended without the lock. `wait` is the limit that the user has given.
 fn time_to_withdraw(client: &Client, miss: &Miss, wait: Option<Duration>) -> Duration {
     match miss {
+        // After a signal, the user wants us to end at once.
         Miss::Signal(_) => Duration::ZERO,
+        // The store has failed or has not replied, so it may have granted our request without our knowledge.
         Miss::Error(error) if error.is_transient() || error.is_ambiguous() => {
-            // A user who has given a time for the wait wants us to end by then.
+            // We give the store time to come back, unless the user has set a time by which we must end. A wait of zero is
+            // `--no-wait`, which sets no such time.
             let has_time_limit = wait.is_some_and(|wait| !wait.is_zero());
-            if has_time_limit { Duration::ZERO } else { RELEASE }
+            if has_time_limit { Duration::ZERO } else { RELEASE_LIMIT }
         }
         Miss::Busy | Miss::Error(_) => {
-            // A slow store needs a few round trips. Without them, a busy lock would look like an outage.
+            // The store works, so we allow four round trips to its slowest node. Without that time, a busy lock on a slow store
+            // would look like an outage.
             let slowest_round_trip = client.health().iter().filter(|node| node.up).map(|node| node.latency).max();
             4 * slowest_round_trip.unwrap_or_default()
         }
@@ -272,9 +295,9 @@ fn time_to_withdraw(client: &Client, miss: &Miss, wait: Option<Duration>) -> Dur
 }
 
 /// Closes the client, which takes back each request that the store may have queued or granted. If we exited without this, a late
-/// reply would leave the lock held for its ttl. Returns whether the store has confirmed it.
+/// grant would leave the lock held for its ttl. Returns whether the store has confirmed that, and prints a warning if not.
 ///
-/// It waits for [`LAST_WORDS`], and then for `extra_time`. A signal only ends the second wait.
+/// It first waits for the short time [`LAST_WORDS`], and then for `extra_time`. A signal only ends the second wait.
 pub(crate) async fn withdraw(
     client: &Client,
     ttl: Duration,
@@ -283,11 +306,12 @@ pub(crate) async fn withdraw(
     signals: &mut Signals,
 ) -> bool {
     let mut close = pin!(client.close());
-    // Further signals do not shorten the first wait: timeout(1) sends each signal twice.
+    // We ignore signals during the first wait. timeout(1) sends each signal twice, and the second one must not cut this short.
     let mut is_confirmed = clock::timeout(LAST_WORDS, &mut close).await.is_some();
     if !is_confirmed {
         let second_wait = unless_signalled(signals, clock::timeout(extra_time, close)).await;
-        is_confirmed = second_wait.is_ok_and(|closed| closed.is_some());
+        // `Err` stands for a signal, and `Ok(None)` for the end of `extra_time`.
+        is_confirmed = matches!(second_wait, Ok(Some(_)));
     }
     if !is_confirmed {
         reporter.say(&Event::StillQueued { queue_ttl_ms: ms(queue_ttl(client, ttl)), ttl_ms: ms(ttl) });
@@ -295,8 +319,11 @@ pub(crate) async fn withdraw(
     is_confirmed
 }
 
-/// Acquires the lock; `None` if it is busy. If less than `least_remaining` is left until its deadline, it renews the lock first.
-pub(crate) async fn lasting_guard(
+/// Acquires the lock, and renews it at once if less than `least_remaining` is left until its deadline.
+///
+/// With a `wait` of zero, it tries once, and returns `None` if the lock is busy. With another `wait`, a busy lock gives a timeout
+/// error. Without a `wait`, it waits for ever.
+pub(crate) async fn lock_with_time_left(
     lock: &Lock,
     wait: Option<Duration>,
     least_remaining: Duration,
@@ -317,6 +344,7 @@ pub(crate) async fn lasting_guard(
             return Ok(Some(guard));
         }
         let renewed = guard.refresh().await;
+        // After any other error of the renewal, the lock is still ours, and the client goes on renewing it in the background.
         let is_lost = renewed.is_err_and(|error| error.is_lost());
         if !is_lost {
             return Ok(Some(guard));

@@ -1,4 +1,7 @@
 //! What `tenure run` reports on stderr, as text or as JSON lines.
+//!
+//! Some events are about a *job*, which is a command that runs once for each scheduled time. Such a time is a *slot*, and each start
+//! of the command for a slot is an *attempt*.
 
 use std::io::{self, IsTerminal, Write, stderr};
 use std::sync::mpsc::{Sender, channel};
@@ -93,13 +96,14 @@ pub(crate) enum Event {
     NoWatchdog { error: String },
 }
 
-/// Who wants to know.
+/// How important an event is, which decides who sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Level {
-    /// Those who gave --verbose or --json.
+    /// Only printed with --verbose or --json.
     Info,
-    /// Everybody but those who gave --quiet.
+    /// Printed unless the user gave --quiet.
     Warning,
+    /// Always printed.
     Error,
 }
 
@@ -108,7 +112,7 @@ pub(crate) enum Level {
 pub(crate) struct Reporter<'a> {
     name: &'a str,
     /// Events below this level are not reported.
-    least: Level,
+    lowest_level: Level,
     pub(crate) out: Output,
     /// Where to send lines instead of writing them.
     pub(crate) writer: Option<&'a Sender<String>>,
@@ -116,11 +120,11 @@ pub(crate) struct Reporter<'a> {
 
 /// Starts a thread that writes lines to stderr until the sender is dropped.
 ///
-/// A paused terminal or a full pipe blocks it, but not the main thread, which must stop the command in time.
+/// A paused terminal or a full pipe then only blocks that thread. The main thread must go on, to stop the command in time.
 pub(crate) fn start_writer() -> io::Result<(Sender<String>, JoinHandle<()>)> {
     let (sender, lines) = channel::<String>();
     let thread = thread::Builder::new().spawn(move || {
-        // After `stty tostop`, a write from the background brings this signal, which would suspend us.
+        // After `stty tostop`, the terminal sends SIGTTOU to a background process that writes to it. That would suspend us.
         let _ = SigSet::from(Signal::SIGTTOU).thread_block();
         for line in lines {
             let _ = writeln!(stderr(), "{line}");
@@ -134,15 +138,16 @@ impl<'a> Reporter<'a> {
         Self::named(&options.name, options.quiet, options.verbose, out)
     }
 
+    /// A reporter for the lock `name`.
     pub(crate) fn named(name: &'a str, quiet: bool, verbose: bool, out: Output) -> Self {
-        let least = if quiet {
+        let lowest_level = if quiet {
             Level::Error
         } else if verbose || out.json {
             Level::Info
         } else {
             Level::Warning
         };
-        Self { name, least, out, writer: None }
+        Self { name, lowest_level, out, writer: None }
     }
 
     /// The same reporter, but it sends its lines to the thread of [`start_writer`].
@@ -161,7 +166,7 @@ impl<'a> Reporter<'a> {
 
     /// Whether to draw a line on the terminal over and over.
     pub(crate) fn may_draw(self) -> bool {
-        let is_quiet = self.least == Level::Error;
+        let is_quiet = self.lowest_level == Level::Error;
         !is_quiet && !self.out.json && stderr().is_terminal()
     }
 
@@ -169,6 +174,7 @@ impl<'a> Reporter<'a> {
         self.say_at(event.level(), event);
     }
 
+    /// Prints the event as text or as JSON, unless `level` is too low for the user's options.
     pub(crate) fn say_at(self, level: Level, event: &Event) {
         #[derive(Serialize)]
         struct NamedEvent<'a> {
@@ -176,12 +182,13 @@ impl<'a> Reporter<'a> {
             event: &'a Event,
             name: &'a str,
         }
-        if level < self.least {
+        if level < self.lowest_level {
             return;
         }
         let text = event.text(self.name);
         let json = NamedEvent { event, name: self.name };
         match self.writer {
+            // A separate thread writes the line, so that a blocked stderr cannot stop us.
             Some(writer) => {
                 let _ = writer.send(self.out.line(&json, &text));
             }
@@ -191,6 +198,7 @@ impl<'a> Reporter<'a> {
 }
 
 impl Event {
+    /// The level at which [`Reporter::say`] prints the event.
     fn level(&self) -> Level {
         match self {
             Event::MachineOnly { .. }
@@ -223,9 +231,9 @@ impl Event {
         }
     }
 
-    /// One line for people.
+    /// The event as one line for people. `name` is the name of the lock or the job.
     pub(crate) fn text(&self, name: &str) -> String {
-        let time = |ms: &u64| duration::text(Duration::from_millis(*ms));
+        let duration_text = |ms: &u64| duration::text(Duration::from_millis(*ms));
         match self {
             Event::Store(store) => format!("using {store}"),
             Event::MachineOnly { ignored, advice } => {
@@ -236,14 +244,16 @@ impl Event {
             }
             Event::Free => format!("{name} is free"),
             Event::Busy { held_by } if held_by.is_empty() => format!("{name} is busy"),
+            // `by` gives a text such as " by a, b and 3 others", with a space at its beginning.
             Event::Busy { held_by } => format!("{name} is busy: held{}", by(held_by)),
             Event::Waiting { held_by, held_ms, ahead } => {
-                let place = if *ahead == 0 { "we are next".to_owned() } else { format!("{ahead} ahead of us") };
-                let held_for = held_ms.as_ref().map(|held_ms| format!(" for {}", time(held_ms))).unwrap_or_default();
+                let position = if *ahead == 0 { "we are next".to_owned() } else { format!("{ahead} ahead of us") };
+                let held_for =
+                    held_ms.as_ref().map(|held_ms| format!(" for {}", duration_text(held_ms))).unwrap_or_default();
                 if held_by.is_empty() {
-                    format!("waiting for {name}: {place}, and nobody holds it")
+                    format!("waiting for {name}: {position}, and nobody holds it")
                 } else {
-                    format!("waiting for {name}: {place}, held{held_for}{}", by(held_by))
+                    format!("waiting for {name}: {position}, held{held_for}{}", by(held_by))
                 }
             }
             Event::Nested { fence } => format!(
@@ -259,18 +269,18 @@ impl Event {
             Event::StillQueued { queue_ttl_ms, ttl_ms } => format!(
                 "the store does not answer: our queue entry for {name} expires within {}; if the store grants the lock before \
                  that, it expires within {}",
-                time(queue_ttl_ms),
-                time(ttl_ms)
+                duration_text(queue_ttl_ms),
+                duration_text(ttl_ms)
             ),
             Event::Acquired { fence, waited_ms, .. } => {
-                format!("acquired {name} with fence {fence} after {}", time(waited_ms))
+                format!("acquired {name} with fence {fence} after {}", duration_text(waited_ms))
             }
             Event::OtherSchedule { message } | Event::DoubtfulSchedule { message } | Event::Overdue { message } => {
                 message.clone()
             }
             Event::FarFromSlot { slot, late_ms } => format!(
                 "{name} was started {} after its slot {slot}; if cron started it, give --tz the time zone that cron uses",
-                time(late_ms)
+                duration_text(late_ms)
             ),
             Event::Paused { slot, reason, until } => {
                 let until = until.as_ref().map(|until| format!(" until {until}")).unwrap_or_default();
@@ -281,10 +291,11 @@ impl Event {
             Event::Failed { slot, attempt, attempts, cause, host: None } if attempt < attempts => {
                 format!("attempt {attempt} of {attempts} at the slot {slot} of {name} failed: {cause}")
             }
+            // The slot's last attempt has failed, either here or on the machine `host`.
             Event::Failed { slot, cause, host, .. } => {
-                let place = host.as_ref().map(|host| format!(" on {host}")).unwrap_or_default();
+                let on_host = host.as_ref().map(|host| format!(" on {host}")).unwrap_or_default();
                 format!(
-                    "the slot {slot} of {name} failed{place} and has no attempts left: {cause}; `tenure jobs retry` allows \
+                    "the slot {slot} of {name} failed{on_host} and has no attempts left: {cause}; `tenure jobs retry` allows \
                      one more"
                 )
             }
@@ -303,13 +314,13 @@ impl Event {
             }
             Event::RenewalFailing { remaining_ms, error } => {
                 let cause = error.as_ref().map(|error| format!(": {error}")).unwrap_or_default();
-                format!("cannot renew {name}; the lock expires in {}{cause}", time(remaining_ms))
+                format!("cannot renew {name}; the lock expires in {}{cause}", duration_text(remaining_ms))
             }
             Event::Lost { reason } => format!("lost the lock \"{name}\": {reason}"),
             Event::Stopped { command, reason } => {
                 format!("lost the lock \"{name}\", so {command} was stopped: {reason}")
             }
-            Event::MaxHold { held_ms } => format!("{name} was held for {}: ending the command", time(held_ms)),
+            Event::MaxHold { held_ms } => format!("{name} was held for {}: ending the command", duration_text(held_ms)),
             Event::SignalSent { signal } => format!("sent {signal} to the command's processes"),
             Event::ProcessesLeft { command } => {
                 format!(
@@ -317,9 +328,11 @@ impl Event {
                      them TERM"
                 )
             }
-            Event::Released { held_ms, was_held: true, .. } => format!("released {name} after {}", time(held_ms)),
+            Event::Released { held_ms, was_held: true, .. } => {
+                format!("released {name} after {}", duration_text(held_ms))
+            }
             Event::Released { held_ms, was_held: false, .. } => {
-                format!("lost the lock \"{name}\" before it was released after {}", time(held_ms))
+                format!("lost the lock \"{name}\" before it was released after {}", duration_text(held_ms))
             }
             Event::NoWatchdog { error } => format!(
                 "cannot start the watchdog, so the command may outlast the lock if tenure is killed or suspended: {error}"

@@ -1,4 +1,7 @@
-//! Reports a wait of more than a second: who holds the lock, our place in the queue, and what is wrong.
+//! Reports a wait of more than a second: who holds the lock, our position in the queue, and what is wrong.
+//!
+//! This process may itself be the command of another `tenure run`. We call that one the *outer* `tenure`, and we *run under* its
+//! lock. It passes the lock's fence and holder to us in variables.
 
 use std::convert::Infallible;
 use std::io::{Write, stderr};
@@ -32,12 +35,14 @@ pub(crate) fn inherited_fences() -> Vec<u64> {
     fences.split_whitespace().filter_map(|fence| fence.parse().ok()).collect()
 }
 
-/// Fails if a command that we run under holds the lock. A job would find its slot taken and do nothing, and a leader would never lead.
+/// Fails if an outer `tenure` holds the lock `name`, because we could never get that lock. Without this error, a job would silently
+/// do nothing, and a leader would wait for ever.
 pub(crate) async fn refuse_own_name(client: &Client, name: &str) -> Result<()> {
     let fences = inherited_fences();
     if fences.is_empty() {
         return Ok(());
     }
+    // If the store fails, we find no holder, and let the caller go on.
     let holders = client.info(name).await.map(|info| info.holders).unwrap_or_default();
     let owners = std::env::var(OWNERS).unwrap_or_default();
     let has_started_us = |holder: &Holder| {
@@ -75,19 +80,20 @@ pub(crate) async fn report_outages(mut events: Events, reporter: Reporter<'_>) -
     std::future::pending().await
 }
 
-/// Reports our place in the queue: again and again in one line on a terminal, and only once elsewhere.
+/// Reports the holders and our position in the queue, until the future is dropped. On a terminal, it redraws a status line every
+/// second. Elsewhere it prints one message.
 async fn report_queue(client: &Client, request: &Request, reporter: Reporter<'_>) -> Infallible {
     let name = &request.name;
-    // A `Line` clears the terminal's line when it is dropped, so we only make one if we may draw.
-    let line = if reporter.may_draw() { Some(Line) } else { None };
-    let mut has_looked_for_own_hold = false;
+    // A `StatusLine` clears the terminal's line when it is dropped, so we only make one if we may draw.
+    let line = if reporter.may_draw() { Some(StatusLine) } else { None };
+    let mut has_looked_for_deadlock = false;
     loop {
         clock::sleep(INTERVAL).await;
         // If the store fails, `report_outages` says so.
         let Ok(info) = client.info(name).await else { continue };
-        if !has_looked_for_own_hold {
-            has_looked_for_own_hold = true;
-            if let Some(warning) = warning_of_own_hold(&info) {
+        if !has_looked_for_deadlock {
+            has_looked_for_deadlock = true;
+            if let Some(warning) = warning_of_deadlock(&info) {
                 say(&warning, reporter);
             }
         }
@@ -95,20 +101,25 @@ async fn report_queue(client: &Client, request: &Request, reporter: Reporter<'_>
         match &line {
             Some(line) => line.draw(&event.text(&shortened(name))),
             None => {
+                // A warning is printed by default, and an info only with `--verbose` or `--json`.
                 let level = if request.announces_wait { Level::Warning } else { Level::Info };
                 reporter.say_at(level, &event);
+                // We have nothing more to print, but this future must never end.
                 return std::future::pending().await;
             }
         }
     }
 }
 
-/// The warning if a command that we run under holds the lock, or the pipeline whose ticket we have. It waits for us, and we would
-/// wait for it.
-fn warning_of_own_hold(info: &LockInfo) -> Option<Event> {
+/// Returns a warning if the lock's holder waits for us, so that we would wait for ever.
+///
+/// That holder is either an outer `tenure`, or an earlier step of our own CI pipeline. Such a step has taken the lock with
+/// `tenure acquire`, and its ticket is in our environment.
+fn warning_of_deadlock(info: &LockInfo) -> Option<Event> {
     let inherited_fences = inherited_fences();
     let our_ticket = ticket::from_variable().ok();
     for holder in &info.holders {
+        // A holder without a fence uses another library.
         let Some(fence) = holder.fence.map(Fence::get) else { continue };
         if our_ticket.as_ref().is_some_and(|our_ticket| ticket::is_of(our_ticket, holder)) {
             return Some(Event::OwnPipeline { fence });
@@ -125,6 +136,7 @@ fn waiting_event(info: &LockInfo) -> Event {
     let held_ms = since.map(|since| ms(info.read_at.duration_since(since).unwrap_or_default()));
     let is_ours =
         |waiter: &Holder| waiter.pid == Some(std::process::id()) && waiter.host.as_ref() == Some(&identity::host());
+    // If the store does not list us yet, all waiters are ahead of us.
     let ahead = info.waiters.iter().position(is_ours).unwrap_or(info.waiters.len());
     Event::Waiting { held_by: info.holders.iter().map(who).collect(), held_ms, ahead }
 }
@@ -139,12 +151,12 @@ fn shortened(name: &str) -> String {
 
 /// Reports an event. It first clears our line on the terminal, which is later drawn again below the event.
 fn say(event: &Event, reporter: Reporter<'_>) {
-    Line::clear();
+    StatusLine::clear();
     reporter.say(event);
 }
 
-/// The line on a terminal.
-struct Line;
+/// The line on a terminal that shows our wait, and that we redraw in place.
+struct StatusLine;
 
 /// Returns to the first column, and erases the line.
 const CLEAR_LINE: &str = "\r\x1b[K";
@@ -152,7 +164,7 @@ const CLEAR_LINE: &str = "\r\x1b[K";
 /// Whether we have drawn the terminal's current line. We must not clear a line that another program has written.
 static IS_DRAWN: AtomicBool = AtomicBool::new(false);
 
-impl Line {
+impl StatusLine {
     fn draw(&self, text: &str) {
         if is_in_background() {
             return;
@@ -170,7 +182,7 @@ impl Line {
     }
 }
 
-impl Drop for Line {
+impl Drop for StatusLine {
     fn drop(&mut self) {
         Self::clear();
     }

@@ -38,7 +38,9 @@ pub(crate) struct Child {
 }
 
 impl Child {
-    /// Starts the command under a granted request. The process begins as `tenure __exec`, which then becomes the command.
+    /// Starts the command. `request` is the id of the request that holds the lock.
+    ///
+    /// The new process first runs our own program as the helper `tenure __exec`, which then replaces itself with the command.
     ///
     /// Only call this on the main thread: the command dies with the thread that started it.
     pub(crate) fn spawn(
@@ -49,18 +51,21 @@ impl Child {
         out: Output,
     ) -> io::Result<Self> {
         let mut process = Command::new(this_program()?);
-        // A terminal sends Ctrl-C and Ctrl-Z to one group, and only that group may read. So on a terminal, the command stays in our
-        // group. Elsewhere it gets a group of its own.
+        // A terminal sends Ctrl-C and Ctrl-Z to one process group, and only that group may read from it. So on a terminal, the
+        // command stays in our group. Without a terminal, it gets a new group, which `process_group(0)` creates.
         let shares_our_group = super::signals::has_terminal();
         if !shares_our_group {
             process.process_group(0);
         }
-        // The mark helps us to find the processes of a daemon, and those of a command in our own group. Any other command needs no
-        // mark, so it keeps that of an outer `tenure`.
+        // The mark is a value of a resource limit, which all processes of the command inherit. We need it to find them if the
+        // command is a daemon, or if it shares its group with other programs. Otherwise we set no mark, because a process can
+        // have only one, and a `tenure` that has started us may need its own.
         if is_daemon || shares_our_group {
             let mark = limit_mark::value(&request.to_string());
             process.env(limit_mark::VARIABLE, mark.to_string());
         }
+        // A daemon may have been started in a link such as `current`. The command starts where that link leads now, and we fail
+        // if it leads nowhere.
         folder::check().map_err(io::Error::other)?;
         if let Some(folder) = folder::followed() {
             process.current_dir(folder);
@@ -73,6 +78,7 @@ impl Child {
             .args(exec::arguments(out))
             .args(command)
             .envs(setup.environment)
+            // This variable also lets us recognize the command's processes later.
             .envs([processes::requests_variable(request)])
             .spawn()?;
         let pid = Pid::from_raw(child.id() as i32);
@@ -91,7 +97,7 @@ impl Child {
 }
 
 /// Fails if this machine cannot start any command, as without /proc or at its limit of processes.
-pub(crate) fn probe() -> Result<(), Failure> {
+pub(crate) fn check_can_start() -> Result<(), Failure> {
     let program = this_program().map_err(cannot_start)?;
     // Without its arguments, the helper exits at once.
     let mut helper = Command::new(program).arg(exec::NAME).spawn().map_err(cannot_start)?;

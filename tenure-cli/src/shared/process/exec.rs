@@ -1,7 +1,9 @@
 //! `tenure __exec PARENT JSON CMD ARGS…`: runs in the command's process, prepares it, and becomes the command.
 //!
-//! It makes the command die with us, or takes the terminal from a hook. That must happen between fork and exec, where only a
-//! program of its own can do it without unsafe code.
+//! The arguments are the pid of the `tenure` that has started this helper, whether errors are printed as JSON, and the command.
+//!
+//! The helper either makes the command die with that parent, or takes the terminal from the command of `--on-failure`. Both must
+//! happen between fork and exec, where only a separate program can do them without unsafe code.
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, ErrorKind};
@@ -34,27 +36,28 @@ pub(crate) fn without_terminal() -> io::Result<Command> {
     Ok(helper)
 }
 
-/// Becomes the command. Returns only if that fails.
+/// The main function of the helper. It replaces this process with the command, and only returns if the command does not start.
 pub(crate) fn run(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let parent = arguments.next().unwrap_or_default();
     let json = arguments.next().unwrap_or_default();
     let program = arguments.next().unwrap_or_default();
 
     if parent == DETACHED {
-        // A new session has no terminal.
+        // We start a new session, because a new session has no terminal.
         let _ = setsid();
     } else {
-        // The kernel shall kill the command when our parent dies. TERM is not enough, because nobody would be left to make sure that
-        // the command ends before the lock expires.
+        // We ask the kernel to send KILL to this process when its parent dies. TERM would not be enough, because nobody would be
+        // left to make sure that the command ends before the lock expires.
         #[cfg(target_os = "linux")]
         let _ = nix::sys::prctl::set_pdeathsig(Signal::SIGKILL);
-        // If the parent has died before that call, no signal comes, so we end by ourselves.
+        // If the parent has died before that call, no signal comes, so we end by ourselves. We have a new parent in that case.
         let has_parent_died = parent != getppid().to_string().as_str();
         if has_parent_died {
             return ExitCode::from(signalled(Signal::SIGKILL as i32));
         }
     }
 
+    // This sets a resource limit to a value that all processes of the command inherit, so that our parent can find them.
     #[cfg(target_os = "linux")]
     limit_mark::apply();
 
@@ -68,10 +71,12 @@ pub(crate) fn run(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
 
 /// Replaces this process with the command. Returns only if that fails.
 fn become_command(program: &OsStr, arguments: &[OsString]) -> io::Error {
+    // The variable was only meant for this helper, so the command does not get it.
     let error = Command::new(program).args(arguments).env_remove(limit_mark::VARIABLE).exec();
     // A script without `#!` gives this error. glibc then passes the script to the shell, but musl does not.
     if error.raw_os_error() == Some(Errno::ENOEXEC as i32) {
         let mut shell = Command::new("/bin/sh");
+        // The shell gets the program as `$0`, and the arguments as `$@`.
         shell.args(["-c", r#"exec "$0" "$@""#]).arg(program).args(arguments);
         // If this fails too, we report the first error.
         let _ = shell.env_remove(limit_mark::VARIABLE).exec();
@@ -82,6 +87,7 @@ fn become_command(program: &OsStr, arguments: &[OsString]) -> io::Error {
 /// The message for a program that did not start.
 fn explain_failure(program: &str, error: &io::Error) -> String {
     let full_reason = error.to_string();
+    // We cut off the suffix, as in `Permission denied (os error 13)`.
     let reason = full_reason.split(" (os error").next().unwrap_or_default();
     // The user may have given a whole line of the shell as one argument.
     let is_shell_line = error.kind() == ErrorKind::NotFound && program.contains([' ', '|', ';', '&', '>']);

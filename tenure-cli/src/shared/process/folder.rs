@@ -18,10 +18,12 @@ struct Given {
     has_link: bool,
 }
 
-/// Follows the path from now on, if we can find it. Returns the store, with a URL that means the same in each release.
+/// Saves the path of our working directory for the whole process, so that each later command starts at that path.
+///
+/// Returns `store` with absolute paths in its URL, so that the URL names the same store after the link has moved.
 pub(crate) fn follow(store: &Choice) -> Choice {
-    // We follow no path if a quorum or a ring names a SQLite file by a relative path. Each release would get its own files then,
-    // and so its own locks.
+    // A store of several nodes may name a SQLite file by a relative path. We save no path then, because each release would get its
+    // own files, and so its own locks.
     if !store.has_relative_nodes()
         && let Some(path) = given_path()
     {
@@ -81,7 +83,7 @@ pub(crate) fn current() -> Option<PathBuf> {
     join(Path::new(".")).canonicalize().ok()
 }
 
-/// The warning if commands would stay in an old release.
+/// A warning for the user if we follow no path, so that commands would stay in an old release. `None` if all is well.
 pub(crate) fn warning() -> Option<String> {
     if followed().is_some() {
         return None;

@@ -15,23 +15,27 @@ use super::exec::this_program;
 use super::signals::{self, Received};
 use crate::shared::exit::signalled;
 
-/// In process 1, runs the subcommand in a child, and returns its exit code. `None` if this process must run the subcommand itself:
-/// it is another process, or it cannot start a child.
-pub(crate) fn run() -> Option<ExitCode> {
+/// If we are process 1, this runs the subcommand in a child, and returns its exit code.
+///
+/// Returns `None` if we are not process 1, or cannot start a child. The caller must run the subcommand itself then.
+pub(crate) fn run_if_first_process() -> Option<ExitCode> {
     if std::process::id() != 1 {
         return None;
     }
     // We listen before the child starts, so that we miss neither its end nor a signal for it.
     let mut incoming = signals::register().ok()?;
+    // Our parent may have left SIGCHLD blocked. Then we would not notice the child's end.
     let _ = SigSet::from(Signal::SIGCHLD).thread_unblock();
     let child = start_again()?;
     for origin in incoming.forever() {
+        // We skip a signal whose number we do not know.
         let Some(received) = Received::from_origin(&origin) else { continue };
         if received.signal == Signal::SIGCHLD {
             if let Some(code) = reap(child) {
                 return Some(code);
             }
         } else if !received.is_from_keyboard() {
+            // The terminal sends Ctrl-C to the child itself. We forward all other signals.
             let _ = kill(child, received.signal);
         }
     }
@@ -49,12 +53,13 @@ fn start_again() -> Option<Pid> {
     Some(Pid::from_raw(child.id() as i32))
 }
 
-/// Reaps the children that have ended. Returns the exit code of `child` as soon as that is among them.
+/// Reaps the children that have ended, which includes orphans. Returns the exit code of `child`, or `None` if `child` still runs.
 fn reap(child: Pid) -> Option<ExitCode> {
     while let Ok(Some((pid, status))) = wait(WaitOptions::NOHANG) {
         if pid.as_raw_nonzero().get() == child.as_raw() {
             let code = match status.exit_status() {
                 Some(code) => code as u8,
+                // A signal has killed the child. As in a shell, the code is 128 plus the signal's number.
                 None => signalled(status.terminating_signal()?),
             };
             return Some(ExitCode::from(code));

@@ -41,7 +41,8 @@ pub(super) fn reap(command: Pid) {
     }
 }
 
-/// Ends all orphans with TERM, and with KILL after `grace`. Call this after the command has ended.
+/// Sends TERM to each orphan once, and KILL after `grace`, and waits until all have ended. Call this after the command has ended,
+/// because it takes all our children for orphans.
 pub(crate) async fn stop(grace: Duration) {
     let kill_at = clock::now() + grace;
     let give_up_at = kill_at + AFTER_KILL;

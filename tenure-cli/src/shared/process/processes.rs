@@ -1,8 +1,11 @@
-//! All processes of a command: those in its process group, and those that have left it, as timeout(1) does.
+//! Finds and signals all processes of a command: those in its process group, and those that have left it, as timeout(1) does.
 //!
-//! Without a terminal, the group is the command's own. On a terminal, it is ours, which has other programs, too: those of a
-//! pipeline, or the script that started us. There, and outside of the group, the command's processes are found by a variable
-//! that they inherit, and by a [second mark](limit_mark): only on Linux, and not if they run as another user.
+//! Without a terminal, the command has a group of its own. On a terminal, it shares our group with other programs, such as those
+//! of a pipeline, or the script that started us.
+//!
+//! In a shared group, and outside of the group, we recognize the command's processes by two *marks* that they inherit. The first
+//! is the id of our lock request in the variable [`REQUESTS`]. The second is the [*limit mark*](limit_mark), a value of a resource
+//! limit, which survives if a process clears its environment. Both only work on Linux, and only for processes of our own user.
 
 use std::cell::Cell;
 
@@ -24,8 +27,8 @@ pub(crate) struct Processes {
     pub(crate) group: Pid,
     /// The id of the request that was granted the lock.
     request: String,
-    /// Only for a daemon does the second mark count outside of the group. A server that a script starts with service(8) is meant
-    /// to outlive the script.
+    /// Outside of the group, the limit mark only counts if the command is a daemon. An ordinary script may start a server with
+    /// service(8), and that server is meant to outlive the script.
     is_daemon: bool,
     /// Whether [`are_gone`](Self::are_gone) has seen that no process of the group runs. Its id may belong to others then.
     has_group_ended: Cell<bool>,
@@ -51,7 +54,9 @@ impl Processes {
         getpgid(Some(self.command)) == Ok(getpgrp())
     }
 
-    /// Signals the command's processes in the group, unless [`are_gone`](Self::are_gone) has seen their end.
+    /// Signals those processes of the command that are in its group.
+    ///
+    /// It does nothing after [`are_gone`](Self::are_gone) has seen their end, because the group's id may belong to others then.
     pub(crate) fn signal_group(&self, signal: Signal) {
         if self.has_group_ended.get() {
             return;
@@ -61,10 +66,11 @@ impl Processes {
             let _ = killpg(self.group, signal);
             return;
         }
-        self.signal_each(self.members(), signal);
+        // The group also has other programs, so we search for the command's processes, and signal them one by one.
+        self.signal_each(self.processes_in_group(), signal);
         if signal == Signal::SIGKILL {
-            // A process may have started another one during the search.
-            self.signal_each(self.members(), signal);
+            // We search a second time, because a process may have started another one during the first search.
+            self.signal_each(self.processes_in_group(), signal);
         }
     }
 
@@ -72,11 +78,13 @@ impl Processes {
     pub(crate) fn signal(&self, signal: Signal) {
         // The group comes first, because the search for the others takes time on a busy machine.
         self.signal_group(signal);
-        self.signal_each(self.others(), signal);
+        self.signal_each(self.processes_outside_group(), signal);
     }
 
-    /// Signals those processes, but not the command of an inner `tenure run`, which passes the signal on itself. It cannot pass KILL
-    /// on, so that goes to all of them.
+    /// Signals each of `processes`.
+    ///
+    /// The command may itself contain a `tenure run`, which forwards our signal to its own command. We skip the processes of that
+    /// inner command, so that they do not get the signal twice. KILL cannot be forwarded, so we send it to all processes.
     fn signal_each(&self, processes: impl Iterator<Item = Pid>, signal: Signal) {
         for pid in processes {
             let gets_it_from_inner_run = signal != Signal::SIGKILL && self.is_under_inner_run(pid);
@@ -86,13 +94,14 @@ impl Processes {
         }
     }
 
-    /// Whether the process runs under a further request inside of ours, and is no orphan.
+    /// Whether the process belongs to the command of a `tenure run` inside of our command. An orphan does not count.
     fn is_under_inner_run(&self, pid: Pid) -> bool {
         let requests = requests(pid);
         let Some((_innermost, outer_requests)) = requests.split_last() else { return false };
         outer_requests.contains(&self.request) && self.has_parent_of_ours(pid)
     }
 
+    /// Whether the parent of the process is one of the command's processes. That is false for an orphan.
     fn has_parent_of_ours(&self, pid: Pid) -> bool {
         parent(pid).is_some_and(|parent| self.is_marked_as_ours(parent))
     }
@@ -104,14 +113,14 @@ impl Processes {
 
     /// Signals processes outside of the group whose parent has ended: nobody else passes a signal on to them.
     pub(crate) fn signal_orphans(&self, signal: Signal) {
-        for pid in self.others() {
+        for pid in self.processes_outside_group() {
             if !self.has_parent_of_ours(pid) {
                 let _ = kill(pid, signal);
             }
         }
     }
 
-    /// Whether all processes have ended. Once it has seen the end of the group, it remembers that.
+    /// Whether all processes of the command have ended. It sets `has_group_ended` as soon as those in the group have ended.
     pub(crate) fn are_gone(&self) -> bool {
         if !self.has_group_ended.get() {
             if self.group_runs() {
@@ -119,14 +128,14 @@ impl Processes {
             }
             self.has_group_ended.set(true);
         }
-        self.others().next().is_none()
+        self.processes_outside_group().next().is_none()
     }
 
     /// Whether one of the command's processes in the group still runs.
     fn group_runs(&self) -> bool {
         if cfg!(target_os = "linux") {
-            // We read /proc, because `kill` also finds zombies, and in a container without an init those stay.
-            return self.members().any(is_running);
+            // We read /proc instead of asking `kill`, which also finds zombies. In a container without an init, zombies stay for ever.
+            return self.processes_in_group().any(is_running);
         }
         // Without a signal, these calls only check whether there is such a process.
         let checked = if self.has_own_group() { killpg(self.group, None) } else { kill(self.command, None) };
@@ -134,23 +143,24 @@ impl Processes {
     }
 
     /// The command's processes in the group. Without /proc, only its own process is known.
-    fn members(&self) -> impl Iterator<Item = Pid> {
-        let found_in_proc = all(self.command).filter(|pid| self.is_member(*pid));
+    fn processes_in_group(&self) -> impl Iterator<Item = Pid> {
+        let found_in_proc = all_pids(self.command).filter(|pid| self.is_ours_in_group(*pid));
         let known_without_proc = if cfg!(target_os = "linux") { None } else { Some(self.command) };
         found_in_proc.chain(known_without_proc)
     }
 
-    /// Whether the process belongs to the command, and counts as part of its group.
-    fn is_member(&self, pid: Pid) -> bool {
+    /// Whether the process is one of the command's processes in the group.
+    fn is_ours_in_group(&self, pid: Pid) -> bool {
         let is_in_group = getpgid(Some(pid)) == Ok(self.group);
         if self.has_own_group() {
             return is_in_group;
         }
-        // The command shares our group with other programs.
+        // The command shares our group with other programs, so a process in the group need not be the command's.
         if is_in_group {
             self.descends_from_command(pid)
         } else {
-            // The command's own process also counts after it has left the group, as timeout(1) does.
+            // The command's own process still counts after it has left the group, as timeout(1) does. The mark shows that the
+            // process with this id is still the command, because the system reuses the id after the command's end.
             pid == self.command && self.is_marked_as_ours(pid)
         }
     }
@@ -169,16 +179,16 @@ impl Processes {
     }
 
     /// The command's processes that have left the group.
-    fn others(&self) -> impl Iterator<Item = Pid> {
-        all(self.command).filter(|pid| !self.is_member(*pid) && self.is_marked_as_ours(*pid))
+    fn processes_outside_group(&self) -> impl Iterator<Item = Pid> {
+        all_pids(self.command).filter(|pid| !self.is_ours_in_group(*pid) && self.is_marked_as_ours(*pid))
     }
 
-    /// Whether the process has inherited our request in its environment. For a daemon, the second mark counts, too.
+    /// Whether the process has the id of our request in its environment. If the command is a daemon, the limit mark is also enough.
     fn is_marked_as_ours(&self, pid: Pid) -> bool {
         requests(pid).contains(&self.request) || (self.is_daemon && self.has_limit_mark(pid))
     }
 
-    /// Whether the process has our second mark, runs, and may get our signals.
+    /// Whether the process has our limit mark, runs, and may get our signals.
     ///
     /// The mark alone is not enough: a zombie keeps it, and every user can read and copy it.
     fn has_limit_mark(&self, pid: Pid) -> bool {
@@ -197,10 +207,11 @@ fn requests(pid: Pid) -> Vec<String> {
     String::from_utf8_lossy(value).split(' ').map(str::to_owned).collect()
 }
 
-/// All processes of the machine. Only known on Linux.
+/// The ids of all processes of the machine. Only known on Linux.
 ///
-/// The ids from `command` on come first. Its processes are usually among them, so KILL does not wait for a search of all others.
-fn all(command: Pid) -> impl Iterator<Item = Pid> {
+/// The id `command` and the higher ids come first. The command's processes are usually among those, so a caller that sends KILL
+/// reaches them before it has examined all older processes.
+fn all_pids(command: Pid) -> impl Iterator<Item = Pid> {
     let mut pids = Vec::new();
     if let Ok(entries) = std::fs::read_dir("/proc") {
         // Each process has a folder whose name is its id.

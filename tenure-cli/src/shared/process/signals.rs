@@ -65,7 +65,7 @@ pub(crate) struct Signals {
 }
 
 impl Signals {
-    /// Listens for the signals that [`register`] names.
+    /// Catches the signals in [`FORWARDED`] and SIGCHLD from now on, and starts a thread that queues them for the returned value.
     pub(crate) fn listen() -> io::Result<Self> {
         let mut signals = register()?;
         let (sender, receiver) = unbounded_channel();
@@ -93,6 +93,7 @@ impl Signals {
 
     /// Waits for the next signal, and updates `interrupts` and `told_to_end`. No signal is lost if the future is dropped.
     async fn next(&mut self) -> Received {
+        // If the thread that queues the signals has ended, no signal can come any more.
         let Some(mut received) = self.receiver.recv().await else { return pending().await };
         if let Some(alias) = self.alias
             && received.signal == alias.sent
@@ -109,7 +110,7 @@ impl Signals {
     }
 
     /// Waits for TERM, INT or QUIT, unless one of them has come already. Drops all other signals.
-    pub(crate) async fn end(&mut self) -> Signal {
+    pub(crate) async fn wait_until_told_to_end(&mut self) -> Signal {
         loop {
             if let Some(signal) = self.told_to_end {
                 return signal;
@@ -119,8 +120,10 @@ impl Signals {
         }
     }
 
-    /// The next signal that the command has not got yet. At each SIGCHLD, it also reaps the orphans that have ended.
-    pub(crate) async fn next_for(&mut self, processes: &Processes) -> Signal {
+    /// Waits for the next signal, but skips one that the terminal has also sent to the command.
+    ///
+    /// It also returns SIGCHLD. Before that, it reaps the adopted orphans that have ended, but not the command's own process.
+    pub(crate) async fn next_to_forward(&mut self, processes: &Processes) -> Signal {
         loop {
             let received = self.next().await;
             if received.signal == SIGCHLD {
@@ -133,7 +136,7 @@ impl Signals {
         }
     }
 
-    /// The next signal that ends a process by default.
+    /// Waits for the next signal that would end a process by default, and drops all other signals.
     pub(crate) async fn next_fatal(&mut self) -> Signal {
         loop {
             let signal = self.next().await.signal;
@@ -154,6 +157,7 @@ pub(crate) fn has_terminal() -> bool {
 pub(super) fn register() -> io::Result<SignalsInfo<WithOrigin>> {
     let ignored_mask = ignored_mask();
     let is_ignored = |signal: Signal| {
+        // Bit 0 of the mask stands for signal 1.
         let bit = 1 << (signal as i32 - 1);
         (ignored_mask & bit) != 0
     };
@@ -184,6 +188,7 @@ impl FromStr for OnLost {
         match text {
             "kill" => Ok(Self::Kill),
             "warn" => Ok(Self::Warn),
+            // The only other valid form is `signal:NAME`.
             _ => match text.strip_prefix("signal:").and_then(parse_signal) {
                 Some(signal) => Ok(Self::Signal(signal)),
                 None => {

@@ -13,14 +13,15 @@ use crate::shared::output::Output;
 /// The variable with systemd's socket.
 pub(crate) const VARIABLE: &str = "NOTIFY_SOCKET";
 /// How long a start waits for a store that does not answer.
-const PATIENCE: Duration = Duration::from_secs(1);
+const REPORT_AT_LATEST_AFTER: Duration = Duration::from_secs(1);
 
-/// Runs the first attempt to open the store, and reports the start when it has succeeded or has taken a second.
+/// Runs `attempt`, which is the first attempt to open the store. It tells systemd that the service has started as soon as the
+/// attempt has succeeded or has taken a second.
 ///
-/// The attempt must only fail for an error that ends the service.
+/// If the attempt fails before that, systemd gets no report. So the attempt must only return errors that end the service.
 pub(crate) async fn report_start_after<T>(attempt: impl Future<Output = Result<T>>, out: Output) -> Result<T> {
     let mut attempt = pin!(attempt);
-    match clock::timeout(PATIENCE, &mut attempt).await {
+    match clock::timeout(REPORT_AT_LATEST_AFTER, &mut attempt).await {
         Some(Ok(opened)) => {
             report_start(out);
             Ok(opened)

@@ -65,9 +65,11 @@ impl Table {
     }
 }
 
-/// The differences of the schema that the URL leads to. Of an earlier version's schema, it only compares the tables that are there.
+/// Compares the schema that the server's URL leads to with the one that our migration creates.
+///
+/// If an earlier version of tenure has made the last migration (`is_current` is false), we only compare the tables that exist.
 pub(crate) async fn differences(server: &PostgresServer) -> Result<Vec<Difference>> {
-    let (lock_tables, _) = server.lock_tables().await?;
+    let (lock_tables, _tables_in_other_schemas) = server.lock_tables().await?;
     let found = read(server, &lock_tables.schema).await?;
     let expected = expected();
 
@@ -94,6 +96,7 @@ pub(crate) async fn differences(server: &PostgresServer) -> Result<Vec<Differenc
         } else {
             continue;
         };
+        // Without an index, everything still works, but more slowly.
         differences.push(Difference { is_only_slow: true, ..difference });
     }
     for name in expected.functions.iter().filter(|name| !found.functions.contains(name)) {
@@ -108,6 +111,7 @@ async fn read(server: &PostgresServer, schema: &str) -> Result<Schema> {
     };
     let rows = PostgresClient::query(&mut server.clone(), READ_SCHEMA, &[schema]).await;
     let rows = rows.map_err(|error| unreadable(format!("{error:?}")))?;
+    // The query gives one row, which is the JSON text.
     serde_json::from_str(&rows.concat()).map_err(|error| unreadable(error.to_string()))
 }
 
@@ -116,6 +120,7 @@ fn compare(schema: &str, expected: &Table, found: &Table) -> Vec<Difference> {
     let table = &expected.name;
     let fixes = Fixes { table, full_name: format!("{}.{table}", quoted(schema)) };
     let mut differences = Vec::new();
+    // Postgres empties an unlogged table after a crash.
     if !found.is_logged {
         differences.push(Difference::new(format!("the property LOGGED of {table} is missing"), MIGRATE));
     }
@@ -137,6 +142,7 @@ fn compare_columns(expected: &Table, found: &Table, fixes: &Fixes<'_>) -> Vec<Di
         };
         if found_column.kind != *kind {
             let what = format!("the column {table}.{name} has the type {} instead of {kind}", found_column.kind);
+            // The migration creates the text columns of names and keys with this collation, which compares bytes.
             let collation = if kind == "text" { r#" COLLATE "C""# } else { "" };
             let fix = fixes.alter_table(&format!("ALTER {name} TYPE {kind}{collation} USING {name}::{kind}"));
             differences.push(Difference::new(what, fix));
@@ -148,13 +154,15 @@ fn compare_columns(expected: &Table, found: &Table, fixes: &Fixes<'_>) -> Vec<Di
     differences
 }
 
-/// A wrong order of the columns, and the additional columns that keep tenure from adding rows.
+/// Finds a wrong order of our columns, and additional columns that keep tenure from adding rows.
 ///
 /// Our SQL functions write values by their position. They build whole rows of `tenure_request`, so that table must have no
-/// additional column. In the other tables they fill the first columns, so an additional column may follow ours.
+/// additional column. In the other tables they fill the first columns. So an additional column is harmless there if it follows all
+/// of ours, and needs no value.
 fn compare_positions(expected: &Table, found: &Table, fixes: &Fixes<'_>) -> Vec<Difference> {
     let table = &expected.name;
     let mut differences = Vec::new();
+    // These are the positions at which the real table has our columns, in the order in which we expect them.
     let our_positions: Vec<usize> = expected.columns.iter().filter_map(|column| found.position(&column.name)).collect();
     if !our_positions.is_sorted() {
         differences
@@ -206,22 +214,25 @@ fn quoted(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 
-/// The schema that the migration creates. Its SQL has one line for each column, function and index.
+/// Reads the expected schema from the SQL of the migration. That SQL has one line for each column, function and index.
 fn expected() -> Schema {
     let mut schema = Schema::default();
     // The table whose columns the next lines define.
-    let mut open_table: Option<Table> = None;
+    let mut current_table: Option<Table> = None;
     for line in Postgres::MIGRATION.lines() {
         let words: Vec<&str> = line.split([' ', ',', '(', '\'']).filter(|word| !word.is_empty()).collect();
         if let ["CREATE", "TABLE", .., name] = words[..] {
-            open_table = Some(Table { name: name.to_owned(), is_logged: true, columns: Vec::new() });
+            // A table begins with `CREATE TABLE IF NOT EXISTS name (`.
+            current_table = Some(Table { name: name.to_owned(), is_logged: true, columns: Vec::new() });
         } else if line.starts_with(')') {
-            if let Some(complete_table) = open_table.take() {
+            // A table ends with a line that begins with `)`.
+            if let Some(complete_table) = current_table.take() {
                 schema.tables.push(complete_table);
             }
-        } else if let Some(table) = &mut open_table
+        } else if let Some(table) = &mut current_table
             && let [name, kind, ..] = words[..]
         {
+            // Each line between those two defines a column, as in `fence bigint NOT NULL,`.
             table.columns.push(Column {
                 name: name.to_owned(),
                 kind: kind.to_owned(),

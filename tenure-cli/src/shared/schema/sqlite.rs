@@ -11,7 +11,7 @@ use super::Difference;
 
 struct Table {
     name: &'static str,
-    /// If a table without its key has several rows with one name, the latest row has the highest value in this column.
+    /// A table that has lost its primary key may have several rows with one name. The latest has the highest value in this column.
     latest_by: &'static str,
 }
 
@@ -31,12 +31,12 @@ struct Fault {
 
 /// The numbers in a file's header that say which program the file belongs to, and which format it has.
 #[derive(PartialEq, Eq)]
-struct Marks {
+struct Header {
     application_id: i64,
     user_version: i64,
 }
 
-impl Marks {
+impl Header {
     const MISSING: Self = Self { application_id: 0, user_version: 0 };
 
     fn of(file: &Connection) -> Result<Self> {
@@ -51,12 +51,14 @@ pub(crate) fn may_explain(error: &tenure::Error) -> bool {
     matches!(error.kind(), ErrorKind::Foreign | ErrorKind::Corrupt)
 }
 
+/// The ways in which the file's tables differ from the expected ones, each with advice for the user.
 pub(crate) fn differences(path: &Path) -> tenure::Result<Vec<Difference>> {
     let faults = open(path).and_then(|file| faults(&file)).map_err(|error| sqlite_explain(path, error))?;
     let mut differences = Vec::new();
     for fault in faults {
         let fix = match fault.repair {
             Some(_) => "run `tenure migrate`, unless a restore is still running",
+            // The only fault that we cannot repair is a table with other columns.
             None => "stop all clients, drop the table with other columns, and run `tenure migrate`",
         };
         differences.push(Difference::new(fault.found, fix));
@@ -69,6 +71,7 @@ pub(crate) fn repair(path: &Path) -> tenure::Result<()> {
     repair_file(path).map_err(|error| sqlite_explain(path, error))
 }
 
+/// Runs the repairs of all faults in one transaction. It takes no write lock if the file has no fault.
 fn repair_file(path: &Path) -> Result<()> {
     let mut file = open(path)?;
     if faults(&file)?.is_empty() {
@@ -82,6 +85,7 @@ fn repair_file(path: &Path) -> Result<()> {
         }
     }
     transaction.commit()?;
+    // The store uses WAL mode, which a file that was restored from a dump does not have.
     file.execute_batch("PRAGMA journal_mode = WAL")
 }
 
@@ -91,26 +95,27 @@ fn open(path: &Path) -> Result<Connection> {
     Ok(file)
 }
 
-/// Compares the file with a model, which is a new database in memory.
+/// Finds the faults of a file by comparing it with a *model*: a new database in memory, which has the right header and tables.
 fn faults(file: &Connection) -> Result<Vec<Fault>> {
     let (application_id, create_tables) = SQLITE_SCHEMA;
     let set_application_id = format!("PRAGMA application_id = {application_id};");
     let model = Connection::open_in_memory()?;
     model.execute_batch(&format!("{set_application_id}{}", create_tables.concat()))?;
-    let found_marks = Marks::of(file)?;
-    let expected_marks = Marks::of(&model)?;
+    let found_header = Header::of(file)?;
+    let expected_header = Header::of(&model)?;
 
     let mut faults = Vec::new();
-    // A dump in SQL has the tables, but not the file's header.
-    let is_restored_dump = found_marks == Marks::MISSING
+    // A file that was restored from a dump in SQL has our tables, but not the numbers in our header. We recognize it by the two
+    // tables that every store has.
+    let is_restored_dump = found_header == Header::MISSING
         && has_same_columns(file, &model, "record")?
         && has_same_columns(file, &model, "clock")?;
     if is_restored_dump {
         faults.push(Fault {
             found: "the file's marks are missing, as after a restore from `.dump`".to_owned(),
-            repair: Some(format!("{set_application_id} PRAGMA user_version = {}", expected_marks.user_version)),
+            repair: Some(format!("{set_application_id} PRAGMA user_version = {}", expected_header.user_version)),
         });
-    } else if found_marks != expected_marks {
+    } else if found_header != expected_header {
         // The file belongs to another program, or has another format. We leave it alone.
         return Ok(Vec::new());
     }
@@ -122,27 +127,30 @@ fn faults(file: &Connection) -> Result<Vec<Fault>> {
     Ok(faults)
 }
 
+/// Compares one table with that of `model`, which is a database with the right tables. Returns the first fault that it finds.
 fn fault_of_table(file: &Connection, model: &Connection, table: &Table) -> Result<Option<Fault>> {
     let Table { name, latest_by } = *table;
-    let create = query_text(model, "SELECT sql FROM sqlite_schema WHERE name = ?1", name)?.unwrap_or_default();
+    let create_table = query_text(model, "SELECT sql FROM sqlite_schema WHERE name = ?1", name)?.unwrap_or_default();
     let primary_key = query_text(file, "SELECT group_concat(name) FROM pragma_table_info(?1) WHERE pk", name)?;
     let is_missing = columns(file, name)?.is_none();
     if is_missing && name == "note" {
-        // The first job creates this table.
+        // This is no fault, because the table `note` is only created when the first job needs it.
         return Ok(None);
     }
     if is_missing {
-        return Ok(Some(Fault { found: format!("the table {name} is missing"), repair: Some(create) }));
+        return Ok(Some(Fault { found: format!("the table {name} is missing"), repair: Some(create_table) }));
     }
     if !has_same_columns(file, model, name)? {
         return Ok(Some(Fault { found: format!("the table {name} has other columns"), repair: None }));
     }
+    // In each of our tables, the primary key is the column `name`.
     if primary_key.as_deref() == Some("name") {
         return Ok(None);
     }
-    // The rows go into a new table with the key. The latest row of each name comes last, and so replaces the others.
+    // The primary key is missing. We copy the rows into a new table that has the key. The latest row of each name comes last, and so
+    // replaces the others.
     let rebuild = format!(
-        "ALTER TABLE {name} RENAME TO without_key; {create};
+        "ALTER TABLE {name} RENAME TO without_key; {create_table};
                      INSERT OR REPLACE INTO {name} SELECT * FROM without_key ORDER BY {latest_by}; DROP TABLE without_key"
     );
     Ok(Some(Fault { found: format!("the primary key {name}.name is missing"), repair: Some(rebuild) }))

@@ -12,9 +12,9 @@ use serde::Deserialize;
 use crate::shared::exit::{Failure, Result};
 
 /// The file for all users of the machine.
-const MACHINE: &str = "/etc/tenure/config.toml";
+const MACHINE_FILE: &str = "/etc/tenure/config.toml";
 /// The largest file, in bytes.
-const LARGEST: u64 = 1 << 20;
+const MAX_FILE_SIZE: u64 = 1 << 20;
 /// The bit in the mode of a file that lets every user read it.
 const READABLE_BY_ALL: u32 = 0o004;
 
@@ -31,15 +31,15 @@ pub(crate) struct Configured {
     pub(crate) path: PathBuf,
     /// Whether every user of the machine can read the file.
     pub(crate) is_public: bool,
-    /// The user's own file, if its folder cannot be searched.
+    /// The user's own file, if we have skipped it because we may not search its folder.
     pub(crate) skipped: Option<PathBuf>,
 }
 
 /// The user's file in `folder`, and then the machine's.
 pub(super) fn files(folder: Option<PathBuf>) -> Vec<PathBuf> {
     match folder {
-        Some(folder) => vec![folder.join("config.toml"), PathBuf::from(MACHINE)],
-        None => vec![PathBuf::from(MACHINE)],
+        Some(folder) => vec![folder.join("config.toml"), PathBuf::from(MACHINE_FILE)],
+        None => vec![PathBuf::from(MACHINE_FILE)],
     }
 }
 
@@ -59,10 +59,11 @@ pub(super) fn why_ignored(path: &Path) -> Option<String> {
 pub(super) fn first(files: impl Iterator<Item = PathBuf>) -> Result<Option<Configured>> {
     let mut skipped = None;
     for path in files {
-        let is_users_file = path != Path::new(MACHINE);
+        let is_users_file = path != Path::new(MACHINE_FILE);
         if is_users_file && is_in_closed_folder(&path) {
             skipped = Some(path);
         } else if let Some(found) = read(&path)? {
+            // The caller warns if we have skipped the user's file.
             return Ok(Some(Configured { skipped, ..found }));
         }
     }
@@ -70,7 +71,7 @@ pub(super) fn first(files: impl Iterator<Item = PathBuf>) -> Result<Option<Confi
         None => Ok(None),
         Some(path) => Err(Failure::usage(format!(
             "{} may name a store, but this user cannot search a folder on the way to it. Allow that, name the store in \
-             {MACHINE}, or give --store or TENURE_STORE",
+             {MACHINE_FILE}, or give --store or TENURE_STORE",
             path.display()
         ))),
     }
@@ -84,29 +85,30 @@ fn is_in_closed_folder(path: &Path) -> bool {
 ///
 /// A file that cannot be read is an error: if it were ignored, two commands could use two stores.
 fn read(path: &Path) -> Result<Option<Configured>> {
-    let refused = |why: &dyn std::fmt::Display| Failure::usage(format!("{}: {why}", path.display()));
+    // This builds an error that names the file.
+    let file_error = |why: &dyn std::fmt::Display| Failure::usage(format!("{}: {why}", path.display()));
     let file = match File::open(path) {
         Ok(file) => file,
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => return Ok(None),
         Err(error) if error.kind() == ErrorKind::PermissionDenied => {
-            return Err(refused(&format!("{error}. Let this user read it, or give --store or TENURE_STORE")));
+            return Err(file_error(&format!("{error}. Let this user read it, or give --store or TENURE_STORE")));
         }
-        Err(error) => return Err(refused(&error)),
+        Err(error) => return Err(file_error(&error)),
     };
     let mut bytes = Vec::new();
-    // One more byte shows whether the file is too large.
-    let length = (&file).take(LARGEST + 1).read_to_end(&mut bytes).map_err(|error| refused(&error))?;
-    if length as u64 > LARGEST {
-        return Err(refused(&"the file is larger than 1 MiB. It needs only one line: store = \"URL\""));
+    // We read one byte more than is allowed, which shows whether the file is too large.
+    let length = (&file).take(MAX_FILE_SIZE + 1).read_to_end(&mut bytes).map_err(|error| file_error(&error))?;
+    if length as u64 > MAX_FILE_SIZE {
+        return Err(file_error(&"the file is larger than 1 MiB. It needs only one line: store = \"URL\""));
     }
-    let text = String::from_utf8(bytes).map_err(|_| refused(&"the file is not UTF-8. Save it in that encoding"))?;
-    let config: Config = toml::from_str(&text).map_err(|error| refused(&explain_syntax_error(&text, &error)))?;
+    let text = String::from_utf8(bytes).map_err(|_| file_error(&"the file is not UTF-8. Save it in that encoding"))?;
+    let config: Config = toml::from_str(&text).map_err(|error| file_error(&explain_syntax_error(&text, &error)))?;
     let Some(url) = config.store else { return Ok(None) };
     if super::is_relative_file(&url) {
-        return Err(refused(&"a relative path would be a different store in each folder: give sqlite:/PATH"));
+        return Err(file_error(&"a relative path would be a different store in each folder: give sqlite:/PATH"));
     }
-    let mode = file.metadata().map_err(|error| refused(&error))?.mode();
-    let is_public = mode & READABLE_BY_ALL != 0;
+    let mode = file.metadata().map_err(|error| file_error(&error))?.mode();
+    let is_public = (mode & READABLE_BY_ALL) != 0;
     Ok(Some(Configured { url, path: path.to_owned(), is_public, skipped: None }))
 }
 

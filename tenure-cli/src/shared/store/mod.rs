@@ -1,4 +1,7 @@
 //! Which store a command uses, who chose it, and how it is opened.
+//!
+//! The *default store* is a SQLite file of the user, for when nothing names a store. A *quorum* and a *ring* are stores that consist
+//! of several other stores, their *nodes*. The library's [`Layout::of`] parses a URL, and fails if the URL is invalid.
 
 mod config;
 pub(crate) mod kubernetes;
@@ -28,7 +31,8 @@ pub(crate) struct Choice {
     /// May contain a password.
     url: String,
     source: Source,
-    /// Whether commands must get this URL, because their own search could lead to another SQLite file.
+    /// Whether the commands that we start must get this URL in TENURE_STORE. If a `tenure` in them looked for the store by itself,
+    /// it could find another SQLite file.
     is_pinned: bool,
 }
 
@@ -44,7 +48,7 @@ enum Source {
         path: PathBuf,
         /// Whether every user of the machine can read the file.
         is_public: bool,
-        /// The user's own file, if its folder cannot be searched.
+        /// The user's own configuration file, if we have skipped it because we may not search its folder.
         skipped: Option<PathBuf>,
     },
     /// Nobody has chosen a store. `ignored` describes a configuration file that exists and names no store.
@@ -98,7 +102,8 @@ impl Choice {
         Self::of(None)
     }
 
-    /// The first of: `given`, `TENURE_STORE`, the user's configuration file, the machine's. `None` if none of them names a store.
+    /// The store that somebody has chosen, or `None` if nobody has. We look in this order: `given` (the option `--store`),
+    /// `TENURE_STORE`, the user's configuration file, and the machine's.
     pub(crate) fn configured(given: Option<&str>) -> Result<Option<Self>> {
         let variable = match std::env::var("TENURE_STORE") {
             Ok(url) if url.is_empty() => None,
@@ -120,6 +125,7 @@ impl Choice {
                            processes of one machine, or redis://HOST for those of several";
             return Err(choice.invalid(message));
         }
+        // We check a URL from a file at once, so that the error names that file. Any other URL is checked when it is used.
         if let Source::File { .. } = choice.source {
             choice.check_url()?;
         }
@@ -128,14 +134,15 @@ impl Choice {
 
     /// The SQLite file of this user, for when no store is configured.
     pub(crate) fn default_file() -> Result<Self> {
-        // If the variable is set here, it is empty. CI gives an empty variable for a secret that is missing, and the author of such
-        // a pipeline does not want a local lock.
+        // We only get here if nothing names a store, so a variable that is set must be empty. CI systems give an empty variable
+        // for a secret that is missing, and the author of such a pipeline does not want a local lock.
         if std::env::var_os("TENURE_STORE").is_some() {
             return Err(Failure::usage(
                 "TENURE_STORE is empty, and no configuration file names a store. Set it to the store's URL, and check the \
                  secret if it comes from one. For locks on this machine only, unset it",
             ));
         }
+        // If a configuration file exists but names no store, the warning about the default store mentions that file.
         let ignored = config_files().iter().find_map(|path| config::why_ignored(path));
         let url = format!("sqlite:{}", encoded(&default_path()?));
         Ok(Self::new(url, Source::Default { ignored }))
@@ -151,6 +158,7 @@ impl Choice {
     pub(crate) fn check(&self) -> Result<()> {
         self.check_url()?;
         for (option, path) in needed_files(&self.url) {
+            // This asks the system whether our effective user may read the file, without opening it.
             if let Err(cause) = accessat(CWD, &path, Access::READ_OK, AtFlags::EACCESS) {
                 // The message leaves the path out, because the user may have written a secret in its place.
                 let message = format!(
@@ -162,7 +170,8 @@ impl Choice {
         Ok(())
     }
 
-    /// Warns if another setting may name a different store.
+    /// Warns if we have passed over a setting that may name a different store: the kubeconfig's current context, or a configuration
+    /// file of the user that we could not look for.
     pub(crate) fn warn_of_other_settings(&self, out: Output) {
         kubernetes::warn_if_overruled(&self.url, out);
         if let Source::File { path, skipped: Some(skipped), .. } = &self.source {
@@ -193,13 +202,15 @@ impl Choice {
         if let Source::Default { ignored } = &self.source { ignored.as_deref() } else { None }
     }
 
-    /// For the default store: how to choose a shared store, or to choose this one on purpose.
+    /// The advice for a user of the default store: how to choose a shared store, or how to choose this one on purpose.
     pub(crate) fn how_to_choose(&self) -> String {
-        // This puts the URL in quotes. A JSON string is also a valid TOML string.
+        // This puts the URL in quotes, because a JSON string is also a valid TOML string. With `create=all`, opening the store also
+        // creates its folder, as it does for the default store.
         let url = output::json(&format!("{}?create=all", self.url));
         format!(
             "For a store that machines share, see `tenure --help`. To keep the local one and end this warning, write \
              `store = {url}` into {}",
+            // The first file is the user's own, if the user has a home folder.
             config_files()[0].display()
         )
     }
@@ -226,12 +237,13 @@ impl Choice {
         if is_kubernetes(&self.url) { Duration::from_secs(5) } else { usual }
     }
 
-    /// The store as messages may show it.
+    /// The store as messages may show it, which is without any password.
     pub(crate) fn name(&self) -> StoreName {
         let (store, cluster) = match Layout::of(&self.url) {
             Ok(Layout::File(path)) => (format!("sqlite:{}", path.display()), None),
             Ok(Layout::Quorum { nodes, .. } | Layout::Ring(nodes)) => {
                 let node_names: Vec<&str> = nodes.iter().map(Node::name).collect();
+                // We keep the form of the URL, which is either `ring://a,b` or `ring:?node=…`.
                 let slashes = if self.url.contains("://") { "//" } else { "" };
                 (format!("{}:{slashes}{}", scheme(&self.url), node_names.join(",")), None)
             }
@@ -270,10 +282,12 @@ impl Choice {
     async fn open_default_file(&self) -> Result<Client> {
         let path = default_path()?;
         let folder = Path::new(&path).parent().unwrap_or(Path::new("/"));
+        // With `create=all`, the library also creates the folder.
         let error = match open(&format!("{}?create=all", self.url)).await {
             Ok(client) => return Ok(client),
             Err(error) => error,
         };
+        // If the folder is still missing, the library could not create it, and the error's source says why.
         if let Some(cause) = std::error::Error::source(&error)
             && !folder.is_dir()
         {
@@ -287,6 +301,7 @@ impl Choice {
     pub(crate) async fn open_existing(&self) -> tenure::Result<Option<Client>> {
         let sqlite = SqliteUrl::split(&self.url);
         let url = match sqlite {
+            // Opening a SQLite store would otherwise create its file.
             Some(SqliteUrl { path, options }) => format!("sqlite:{path}?{options}&create=false"),
             None => self.url.clone(),
         };
@@ -305,16 +320,18 @@ impl Choice {
         })
     }
 
-    /// `TENURE_STORE` for the command that runs under a lock; `None` if it finds the store in the same way as we did.
+    /// The value of `TENURE_STORE` for the command that runs under a lock. `None` if a `tenure` in that command finds the same store
+    /// by itself.
     ///
-    /// A password from --store stays out of it: child processes inherit the environment, and logs often show it. Without the
-    /// password the command fails with an error, while without the URL it would silently use another store.
+    /// We remove a password that came from --store, because child processes inherit the environment, and logs often show it. We
+    /// still pass the rest of that URL. A `tenure` in the command then fails with an error, instead of silently using another store.
     pub(crate) fn url_for_command(&self) -> Option<String> {
         if self.is_pinned {
             return Some(self.url.clone());
         }
         match self.source {
             Source::Default { .. } | Source::File { .. } => None,
+            // The password is in the environment already.
             Source::Variable => Some(self.absolute_url()),
             Source::Option => Some(without_secrets(&self.absolute_url())),
         }
@@ -327,7 +344,7 @@ impl Choice {
         [store, kube_context, op_timeout::variable()].into_iter().flatten()
     }
 
-    /// The URL, with its password, as it works in every folder.
+    /// The URL with its password, and with all paths in it made absolute, so that it works in every working directory.
     pub(crate) fn absolute_url(&self) -> String {
         if is_relative_file(&self.url)
             && let Ok(working_directory) = std::env::current_dir()
@@ -336,19 +353,24 @@ impl Choice {
             let path_and_options = self.url.trim_start_matches("sqlite:");
             return format!("sqlite:{}/{path_and_options}", encoded(working_directory));
         }
+        // Other URLs may name files in their options, such as certificates.
         with_absolute_files(&self.url, Path::new("."))
     }
 
-    /// The same store for a daemon, which may outlive its working directory and any link to it.
+    /// The same store with absolute paths in its URL, for a daemon.
     ///
-    /// A SQLite file is the store, so its path loses all links. Passwords and certificates may change with each release, so their
-    /// paths begin with `folder`, which may be a link. The path of a node keeps its links, because it is also the name by which all
-    /// clients know the node. If such a link moves, the open store refuses that node as a replaced file.
+    /// A deployment may start the daemon in a link such as `current`, and later move that link to a new release. `folder` is the
+    /// path of that link, or `None` for our working directory. The paths in the URL are treated in three ways:
+    ///
+    /// - The path of a SQLite store loses all links, so that it always names the same file.
+    /// - Files with passwords and certificates may change with each release, so their paths begin with `folder`.
+    /// - The path of a node keeps its links, because it is also the name by which all clients know the node. If such a link moves,
+    ///   the open store refuses that node as a replaced file.
     pub(crate) fn resolved(&self, folder: Option<&Path>) -> Self {
         let source = self.source.clone();
         if let Some(url) = self.resolved_sqlite() {
-            // A pinned URL reaches commands as TENURE_STORE, and then they do not warn that no store is configured. So the default
-            // store is only pinned if resolving has changed its URL.
+            // We pin the URL, so that our commands get it as TENURE_STORE. But with that variable, they no longer warn that no
+            // store is configured. So we only pin the default store if resolving has changed its URL.
             let is_pinned = !self.is_default() || url != self.url;
             return Self { url, source, is_pinned };
         }
@@ -392,7 +414,7 @@ impl<'a> SqliteUrl<'a> {
     }
 }
 
-/// Resolves the part of the path that exists.
+/// The path with all links resolved. If its end does not exist yet, this resolves the part that exists, and appends the rest.
 fn without_links(path: &Path) -> PathBuf {
     if let Ok(resolved) = path.canonicalize() {
         return resolved;
@@ -429,8 +451,10 @@ fn scheme(url: &str) -> &str {
     url.split(':').next().unwrap_or_default()
 }
 
-/// Any word of a command line, as a message may quote it. It may be a store's URL in the wrong place.
+/// Removes any password from a word of the command line and shortens the word, so that a message may quote it. The word may be a
+/// store's URL in the wrong position.
 pub(crate) fn without_password(word: &str) -> String {
+    // A URL without a host has no slashes, as in `ring:?node=…`.
     let looks_like_url = word.contains("://") || word.contains(":?");
     let safe_word = if looks_like_url && Layout::of(word).is_ok() {
         without_secrets(word)
@@ -476,7 +500,7 @@ fn user_folder(variable: &str, usual: &str) -> Option<PathBuf> {
     folder(std::env::var_os(variable), std::env::var_os("HOME"), usual)
 }
 
-/// The XDG specification says that a relative path must be ignored.
+/// The folder `tenure` in the folder `named`, or else in `home/usual`. As the XDG specification demands, a relative path is ignored.
 fn folder(named: Option<OsString>, home: Option<OsString>, usual: &str) -> Option<PathBuf> {
     let absolute = |path: OsString| Some(PathBuf::from(path)).filter(|path| path.is_absolute());
     let folder = match named.and_then(absolute) {

@@ -29,8 +29,8 @@ pub(crate) fn parse(text: &str) -> Result<Duration, String> {
     if valid.contains(&limit) { Ok(limit) } else { Err("give 1ms to 10m".to_owned()) }
 }
 
-/// Takes the limit from the option, or else from the variable.
-pub(crate) fn choose(option: Option<Duration>) -> Result<()> {
+/// Sets the limit for the whole process, from the option or else from the variable. Without either, it sets none.
+pub(crate) fn set_for_process(option: Option<Duration>) -> Result<()> {
     let given = match option {
         Some(limit) => Some(limit),
         None => read_variable()?,
@@ -67,7 +67,8 @@ pub(crate) fn client(store: Arc<dyn Store>) -> ClientBuilder {
     Client::builder(store).op_timeout(or(DEFAULT))
 }
 
-/// Connects to a server. If the user has given a limit, a silent server is tried again for that long.
+/// Connects to a server with `attempt`. If the user has given a limit, a server that may only be slow is tried again for that long.
+/// Otherwise there is one attempt.
 pub(crate) async fn connect<T, F: Future<Output = tenure::Result<T>>>(attempt: impl Fn() -> F) -> tenure::Result<T> {
     let give_up_at = clock::now() + or(Duration::ZERO);
     let tries_again = |error: &tenure::Error, took| {
@@ -77,10 +78,11 @@ pub(crate) async fn connect<T, F: Future<Output = tenure::Result<T>>>(attempt: i
     connect_while(attempt, tries_again).await
 }
 
-/// Repeats an attempt to connect as long as `tries_again` says so. That gets the error, and the time that the attempt took.
+/// Repeats `attempt` until it succeeds. After each failure, `tries_again` gets the error and the time that the attempt took, and
+/// decides whether to go on.
 ///
-/// A slow server needs several attempts: the library goes on listening after one has failed, and if a late answer comes, it gives
-/// the next attempt more time.
+/// A slow server needs several attempts. After an attempt has timed out, the library still listens for the answer. If that answer
+/// comes late, the library gives the next attempt more time.
 pub(crate) async fn connect_while<T, E, F: Future<Output = Result<T, E>>>(
     attempt: impl Fn() -> F,
     mut tries_again: impl FnMut(&E, Duration) -> bool,

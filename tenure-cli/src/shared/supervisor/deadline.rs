@@ -1,5 +1,8 @@
 //! When to stop a command whose lock can no longer be renewed.
 //!
+//! The *grace* is the time that the command gets to end by itself after TERM. The *watchdog* is a second process, which kills the
+//! command at the deadline unless we give it a later one.
+//!
 //! ```text
 //!     last renewal                             grace        margin
 //!   ──────┼──────────────────────────────────────┼────────────┼────┤ our deadline ┆ the lock expires in the store
@@ -25,16 +28,17 @@ const CHECK: Duration = Duration::from_secs(1);
 /// The time between two checks while little is left.
 const CHECK_OFTEN: Duration = Duration::from_millis(10);
 
-/// What to do if the lock is certainly held for `remaining`. `is_failing`: the last renewal failed.
-///
-/// If we were suspended, little may be left although no renewal failed. One is under way then, so it gets half of the grace.
+/// Decides whether to stop the command now, or when to check again. The lock is certainly held for `remaining`, and `is_failing`
+/// says that the last renewal has failed.
 pub(crate) fn next_step(remaining: Duration, is_failing: bool, grace: Duration) -> Step {
     if remaining > grace {
         let until_grace = remaining - grace;
-        // The watchdog gets its next order at the check. That must be long before the deadline, when it would kill the command.
+        // Each check also gives the watchdog the latest deadline. So the next check must come long before the present deadline.
         let until_watchdog_needs_order = remaining / 2;
         return Step::CheckAfter(CHECK.min(until_grace).min(until_watchdog_needs_order));
     }
+    // The grace has begun. If no renewal has failed, this process was probably suspended, and a renewal is under way now. We give
+    // that renewal the first half of the grace.
     let half_of_grace = grace / 2;
     if is_failing || remaining <= half_of_grace {
         return Step::StopWithin(time_to_kill(remaining, grace));
@@ -49,8 +53,10 @@ pub(crate) fn time_to_kill(remaining: Duration, grace: Duration) -> Duration {
     remaining.saturating_sub(margin)
 }
 
-/// How long a command has to end if the lock is already gone. If it `was_stopped` because the lock was about to expire, it has had
-/// its time.
+/// How long a command gets to end after its lock is lost: the grace, but at most a second.
+///
+/// `was_stopped` says that we have already told the command to end. If the lock has expired after that, the command has had its
+/// grace, and gets no more time.
 pub(crate) fn time_after_loss(loss: Loss, was_stopped: bool, grace: Duration) -> Duration {
     if was_stopped && loss == Loss::Expired { Duration::ZERO } else { grace.min(Duration::from_secs(1)) }
 }

@@ -15,7 +15,7 @@ use crate::shared::exit::{End, LOST, MAX_HOLD};
 pub(crate) enum Ending {
     /// The command exited by itself with this code.
     Exited(u8),
-    /// A signal ended it. `is_passed_on`: we had received INT, TERM or QUIT.
+    /// A signal ended it. `is_passed_on` says that we ourselves had received INT, TERM or QUIT, and had forwarded it.
     Signalled { signal: i32, is_passed_on: bool },
     /// We ended it after this time.
     MaxHold(Duration),

@@ -26,7 +26,7 @@ use self::watchdog::Watchdog;
 use crate::shared::clock::{self, ms, unix_ms};
 use crate::shared::exit::{Failure, LOST, Result};
 use crate::shared::identity;
-use crate::shared::locking::acquire::RELEASE;
+use crate::shared::locking::acquire::RELEASE_LIMIT;
 use crate::shared::locking::report::{Event, Level, Reporter};
 use crate::shared::locking::waiting;
 use crate::shared::process::child::{Child, Setup, cannot_start};
@@ -37,8 +37,8 @@ use crate::shared::store::Choice;
 /// The store gets at least this long to answer a release.
 const SHORTEST_RELEASE: Duration = Duration::from_millis(200);
 
-/// Runs the command until it ends. It gets the variables of the lock besides those of `setup`. A process may call this any number
-/// of times, one after the other.
+/// Runs the command under the lock of `guard`, and returns how it has ended. The command gets the variables of `setup`, and also
+/// those that describe the lock and the store. A process may call this any number of times, one after the other.
 pub(crate) async fn run_command(
     client: &Client,
     guard: &Guard,
@@ -52,9 +52,11 @@ pub(crate) async fn run_command(
     SigSet::from(Signal::SIGCHLD).thread_unblock().map_err(|errno| cannot_start(io::Error::from(errno)))?;
     setup.environment.extend(variables_of_lock(guard));
     setup.environment.extend(store.variables());
-    // The watchdog starts first, because we could be killed as soon as the command has started other processes.
+    // The watchdog is a second process, which kills the command's processes if we are killed or suspended. It starts before the
+    // command, because we could be killed as soon as the command has started other processes.
     let watchdog = start_watchdog(store, guard, options, reporter);
-    // A Ctrl-C from before the command starts would not reach the command. So we look for a signal here, without waiting.
+    // If a signal such as Ctrl-C has come already, the command would never get it. So we look for one without waiting, and then
+    // end as if that signal had killed the command.
     if let Some(signal) = clock::timeout(Duration::ZERO, signals.next_fatal()).await {
         return Ok(Ending::Signalled { signal: signal as i32, is_passed_on: true });
     }
@@ -64,10 +66,14 @@ pub(crate) async fn run_command(
     }
     let child =
         Child::spawn(&options.command, guard.id(), options.is_daemon, setup, reporter.out).map_err(cannot_start)?;
+    // The client's events tell the supervisor when a renewal has failed or succeeded.
     Supervisor::new(child, watchdog, guard, options, reporter).run(client.events(), signals).await
 }
 
-/// The variables that describe the lock to the command. Two of them also list the locks that we run under ourselves.
+/// The variables that describe the lock to the command.
+///
+/// This process may itself be the command of an outer `tenure run`. So `FENCES` and `OWNERS` are lists: they name the outer locks
+/// first, and then ours.
 fn variables_of_lock(guard: &Guard) -> [(&'static str, String); 6] {
     let mut all_fences = waiting::inherited_fences();
     all_fences.push(guard.fence().get());
@@ -119,9 +125,10 @@ pub(crate) enum Verdict {
     FailAsLost,
 }
 
-/// Releases the lock, and reports that.
+/// Releases the lock, reports that, and returns whether the run must fail because the lock had been lost.
 ///
-/// If the store fails, this closes the client, unless the command is a daemon. A daemon's client goes on releasing in the background.
+/// If the store fails, this closes the client, unless the command is a daemon. A daemon's client stays open, and repeats the release
+/// in the background.
 pub(crate) async fn release(
     client: &Client,
     guard: Guard,
@@ -131,7 +138,7 @@ pub(crate) async fn release(
 ) -> Verdict {
     let held_ms = ms(guard.held_for());
     let was_known_lost = !guard.is_held();
-    // We wait until the deadline, but at least `SHORTEST_RELEASE`. If the store does not answer, the lock then expires by itself.
+    // We wait for the store until the lock's deadline, but at least for `SHORTEST_RELEASE`. After that, the lock expires by itself.
     let limit = guard.remaining().max(SHORTEST_RELEASE);
     let released = match clock::timeout(limit, guard.release()).await {
         Some(released) => released,
@@ -143,17 +150,20 @@ pub(crate) async fn release(
         Err(error) => {
             let mut is_released = false;
             if !options.is_daemon {
-                // While it closes, the client repeats the release. It gets as much time as a restart of the store may take.
-                let closed = clock::timeout(limit.min(RELEASE), client.close()).await;
+                // `close` repeats the release until the store confirms it. `RELEASE_LIMIT` is long enough for a restart of the store.
+                let closed = clock::timeout(limit.min(RELEASE_LIMIT), client.close()).await;
                 is_released = closed.is_some();
             }
             if !is_released {
                 reporter.say(&Event::ReleaseFailed { error: Failure::from(error).message });
             }
+            // A failure of the store does not show that the lock was lost, so the command's exit code stands.
             return Verdict::KeepExitCode;
         }
     };
+    // `was_ours` is the older name of `was_held` in the JSON output.
     let event = Event::Released { held_ms, was_held, was_ours: was_held };
+    // `say` prints the release of a lost lock as an error. We lower the level if the caller has reported that loss already.
     if was_known_lost && known_loss == KnownLoss::ReportIfVerbose {
         reporter.say_at(Level::Info, &event);
     } else {

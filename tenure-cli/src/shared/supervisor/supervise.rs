@@ -1,4 +1,8 @@
-//! Supervises the command while the lock is held: forwards signals, and stops it before the lock expires.
+//! Supervises the command while the lock is held: forwards signals to it, and stops it before the lock expires.
+//!
+//! The command's *own process* is the one that we have started. Its *processes* also include all that it has started in turn. An
+//! *orphan* is such a process that has left the command's process group, and whose parent has ended. The *grace* is the time
+//! between TERM and KILL. The *watchdog* is a second process of ours, which kills the command if we are suspended or killed.
 
 use std::ffi::OsString;
 use std::os::unix::process::ExitStatusExt;
@@ -40,8 +44,8 @@ pub(crate) struct Supervisor<'a> {
     reporter: Reporter<'a>,
     /// How the lock was lost, once we know of it.
     loss: Option<Loss>,
-    /// Whether `--on-lost` was carried out.
-    has_acted: bool,
+    /// Whether we have carried out `--on-lost`, which is the user's choice between killing the command, a signal and a warning.
+    has_carried_out_on_lost: bool,
     /// Why we have ended the command, if we have.
     stop_reason: Option<StopReason>,
     /// When to kill the command's processes.
@@ -68,6 +72,7 @@ const POLL_RARELY: Duration = Duration::from_millis(100);
 const REPORT_AFTER: Duration = Duration::from_secs(1);
 
 impl<'a> Supervisor<'a> {
+    /// Also gives the watchdog its first deadline.
     pub(crate) fn new(
         child: Child,
         watchdog: Option<Watchdog>,
@@ -82,40 +87,45 @@ impl<'a> Supervisor<'a> {
             options,
             reporter,
             loss: None,
-            has_acted: false,
+            has_carried_out_on_lost: false,
             stop_reason: None,
             kill_at: None,
             end_signal: None,
         };
-        supervisor.feed_watchdog();
+        supervisor.send_deadline_to_watchdog();
         supervisor
     }
 
-    /// Waits until the command has ended. `events` are those of the guard's client.
+    /// Supervises the command until it has ended, and returns how it has ended. `events` are those of the guard's client.
     pub(crate) async fn run(mut self, events: Events, signals: &mut Signals) -> Result<Ending> {
         let status = self.wait_for_command(events, signals).await?;
-        // So far, `end_signal` can only be a signal that we have received and passed on.
+        // `wait_for_command` sets `end_signal` if we have received a signal to end, and have passed it on to the command.
         let is_passed_on = self.end_signal.is_some();
         if !is_passed_on {
+            // Such a signal may also have reached the command directly, as Ctrl-C does.
             self.end_signal = end_signal_of(status);
         }
-        // No process of a daemon may outlive it. If we have ended the command ourselves, they all have got TERM already.
-        if self.options.is_daemon && self.stop_reason.is_none() && !self.child.processes.are_gone() {
+        // No process of a daemon may outlive it, so we end those that are left. If we have stopped the command ourselves, they all
+        // have got TERM already.
+        let has_stopped_command = self.stop_reason.is_some();
+        if self.options.is_daemon && !has_stopped_command && !self.child.processes.are_gone() {
             let group_has_got_term = is_passed_on && self.end_signal == Some(Signal::SIGTERM);
             if group_has_got_term {
-                // We leave the group out, because many programs take a second TERM for an order to quit at once.
+                // Only the orphans get TERM now, because many programs take a second TERM for an order to quit at once.
                 self.child.processes.signal_orphans(Signal::SIGTERM);
             } else {
-                self.terminate();
+                self.send_term_to_all();
             }
-            self.kill_within(self.options.grace);
+            self.plan_kill_within(self.options.grace);
         }
         self.wait_for_processes(signals).await;
         Ok(match self.stop_reason {
             Some(StopReason::LockLost) => self.report_loss(),
+            // `max_hold` is always set in this case.
             Some(StopReason::MaxHold) => Ending::MaxHold(self.options.max_hold.unwrap_or_default()),
             None => match status.code() {
                 Some(code) => Ending::Exited(code as u8),
+                // A process without an exit code was killed by a signal.
                 None => Ending::Signalled { signal: status.signal().unwrap_or_default(), is_passed_on },
             },
         })
@@ -123,6 +133,7 @@ impl<'a> Supervisor<'a> {
 
     /// Reports that we have stopped the command because of its lock, and returns that ending.
     fn report_loss(&self) -> Ending {
+        // This says who has taken the lock away, as with `tenure break`, if the store has told us.
         let broken_by = self.guard.broken_by();
         // If no loss is known, we have stopped the command because the lock was about to expire.
         let loss = self.loss.unwrap_or(Loss::Expired);
@@ -143,16 +154,20 @@ impl<'a> Supervisor<'a> {
         let mut lost = pin!(self.guard.lost());
         let mut max_hold_at = self.options.max_hold.map(|limit| clock::now() + limit);
         let mut check_at = clock::now();
+        // The error of the latest renewal, for the message if we have to stop the command.
         let mut renewal_error = None;
         loop {
+            // The deadline no longer matters once the lock is lost, or once we have begun to stop the command because of it.
             let watches_deadline = self.loss.is_none() && !self.is_stopped_for_loss();
             tokio::select! {
                 biased;
-                loss = &mut lost, if self.loss.is_none() => self.lock_lost(loss),
-                () = until(self.kill_at) => {
+                loss = &mut lost, if self.loss.is_none() => self.handle_loss(loss),
+                // The command's grace is over.
+                () = sleep_until_if_set(self.kill_at) => {
                     self.kill_at = None;
-                    self.signal(Signal::SIGKILL);
+                    self.signal_all_and_report(Signal::SIGKILL);
                 }
+                // The client reports a renewal: `Suspect` if it has failed, and `Renewed` if it has succeeded.
                 Some(event) = events.recv() => match event.kind {
                     EventKind::Suspect { error, .. } => renewal_error = Some(error),
                     EventKind::Renewed { .. } => {
@@ -162,16 +177,19 @@ impl<'a> Supervisor<'a> {
                     }
                     _ => {}
                 },
+                // It is time to check how close the lock is to its expiry.
                 () = clock::sleep_until(check_at), if watches_deadline => {
                     let checked_at = clock::now();
                     let pause = self.check_deadline(renewal_error.clone());
                     check_at = checked_at + pause;
                 }
-                () = until(max_hold_at) => {
+                // The command has held the lock for as long as `--max-hold` allows.
+                () = sleep_until_if_set(max_hold_at) => {
                     max_hold_at = None;
                     self.stop_for_max_hold();
                 }
-                signal = signals.next_for(&self.child.processes) => {
+                // We have received a signal. SIGCHLD says that the command may have ended, and all others are for the command.
+                signal = signals.next_to_forward(&self.child.processes) => {
                     if signal != Signal::SIGCHLD {
                         self.pass_on(signal);
                     } else if let Some(status) = self.poll_command()? {
@@ -191,15 +209,17 @@ impl<'a> Supervisor<'a> {
         if self.stop_reason.is_none() {
             self.stop_reason = Some(StopReason::MaxHold);
         }
-        self.terminate();
-        self.kill_within(self.options.grace);
+        self.send_term_to_all();
+        self.plan_kill_within(self.options.grace);
     }
 
-    /// How the command has ended; `None` if it still runs. Call this after each SIGCHLD.
+    /// Returns the command's exit status, or `None` if it still runs. Call this after each SIGCHLD.
+    ///
+    /// If the lock has expired unnoticed, this first handles that loss.
     fn poll_command(&mut self) -> Result<Option<ExitStatus>> {
         // If we were suspended, the watchdog may have killed the command, and no timer of ours has noticed the loss yet.
         if self.loss.is_none() && !self.guard.is_held() {
-            self.lock_lost(Loss::Expired);
+            self.handle_loss(Loss::Expired);
         }
         self.child.poll().map_err(|error| Failure::system("cannot wait for the command", error))
     }
@@ -207,15 +227,16 @@ impl<'a> Supervisor<'a> {
     /// Passes a signal that we have received on to the command.
     fn pass_on(&mut self, signal: Signal) {
         match signal {
-            // Nobody can catch KILL itself. `Signals` gives us KILL when `tenure cron` orders us to kill the command.
+            // A real KILL cannot be caught. This one stands for the order of `tenure cron` to kill the command.
             Signal::SIGKILL => {
                 self.end_signal = Some(Signal::SIGKILL);
-                self.signal(Signal::SIGKILL);
+                self.signal_all_and_report(Signal::SIGKILL);
             }
             Signal::SIGTERM | Signal::SIGINT | Signal::SIGQUIT => {
                 self.end_signal = Some(signal);
+                // A daemon only gets the grace to end. Any other command may take as long as it wants.
                 if self.options.is_daemon {
-                    self.kill_within(self.options.grace);
+                    self.plan_kill_within(self.options.grace);
                 }
                 self.child.processes.signal_group(signal);
             }
@@ -223,41 +244,48 @@ impl<'a> Supervisor<'a> {
         }
     }
 
-    /// Carries out `--on-lost` if the lock can hardly be renewed in time. Returns the pause before the next check.
+    /// Gives the watchdog the latest deadline, and carries out `--on-lost` if the lock is about to expire. Returns the pause before
+    /// the next check.
     fn check_deadline(&mut self, renewal_error: Option<String>) -> Duration {
-        self.feed_watchdog();
+        self.send_deadline_to_watchdog();
         let remaining = self.guard.remaining();
+        // A hold is suspect if its last renewal has failed.
         let is_failing = self.guard.state() == HoldState::Suspect;
         match next_step(remaining, is_failing, self.options.grace) {
             Step::CheckAfter(pause) => {
                 if remaining > self.options.grace {
-                    // If we have acted before, the lock was renewed after all. So we act again when it is next in danger.
-                    self.has_acted = false;
+                    // The lock is out of danger. If we have carried out `--on-lost` before, a renewal has succeeded since then,
+                    // and the next danger must carry it out again.
+                    self.has_carried_out_on_lost = false;
                 }
                 pause
             }
-            Step::StopWithin(_) if self.has_acted => CHECK_RENEWAL,
-            Step::StopWithin(time) => {
+            // The lock is still in danger, and we have reacted already. We only watch whether a renewal succeeds after all.
+            Step::StopWithin(_) if self.has_carried_out_on_lost => CHECK_RENEWAL,
+            // The lock has just come into danger. We check again when the command's time is up.
+            Step::StopWithin(time_to_end) => {
                 self.reporter.say(&Event::RenewalFailing { remaining_ms: ms(remaining), error: renewal_error });
-                self.act(time);
-                time
+                self.carry_out_on_lost(time_to_end);
+                time_to_end
             }
         }
     }
 
-    fn feed_watchdog(&mut self) {
+    /// Tells the watchdog to kill the command shortly before the lock's present deadline. This replaces the time that it had before.
+    fn send_deadline_to_watchdog(&mut self) {
         if let Some(watchdog) = &mut self.watchdog {
-            watchdog.feed(&self.child.processes, time_to_kill(self.guard.remaining(), self.options.grace));
+            watchdog.order_kill_after(&self.child.processes, time_to_kill(self.guard.remaining(), self.options.grace));
         }
     }
 
-    fn lock_lost(&mut self, loss: Loss) {
+    /// Records and reports the loss of the lock, and carries out `--on-lost`.
+    fn handle_loss(&mut self, loss: Loss) {
         self.loss = Some(loss);
         let event = Event::Lost { reason: loss.to_string() };
-        // If the command is killed, one line at the end reports both.
+        // If we are going to kill the command, `report_loss` prints the error after the command's end. So this line is no error.
         let level = if self.on_lost() == OnLost::Kill { Level::Info } else { Level::Error };
         self.reporter.say_at(level, &event);
-        self.act(time_after_loss(loss, self.has_acted, self.options.grace));
+        self.carry_out_on_lost(time_after_loss(loss, self.has_carried_out_on_lost, self.options.grace));
     }
 
     /// What to do if the lock is lost. A command that runs as another user, as with sudo, cannot be signalled. Then we only warn.
@@ -266,31 +294,35 @@ impl<'a> Supervisor<'a> {
         if on_lost == OnLost::Kill && !self.child.processes.may_signal() { OnLost::Warn } else { on_lost }
     }
 
-    /// Carries out `--on-lost`. The command's processes must be gone after `time`.
-    fn act(&mut self, time: Duration) {
-        let is_first = !self.has_acted;
-        self.has_acted = true;
+    /// Carries out `--on-lost`. With `kill`, the command's processes get TERM now, and KILL after `time_to_end`.
+    ///
+    /// We call this when the lock is about to expire, and again when it is lost. Only the first call sends a signal at once. A later
+    /// call can only bring KILL forward.
+    fn carry_out_on_lost(&mut self, time_to_end: Duration) {
+        let is_first = !self.has_carried_out_on_lost;
+        self.has_carried_out_on_lost = true;
         match self.on_lost() {
             OnLost::Kill => {
                 self.stop_reason = Some(StopReason::LockLost);
-                self.kill_within(time);
+                self.plan_kill_within(time_to_end);
                 if is_first {
-                    self.terminate();
+                    self.send_term_to_all();
                 }
             }
-            OnLost::Signal(signal) if is_first => self.signal(signal),
+            OnLost::Signal(signal) if is_first => self.signal_all_and_report(signal),
             OnLost::Signal(_) | OnLost::Warn => {}
         }
     }
 
-    fn terminate(&self) {
-        self.signal(Signal::SIGTERM);
+    /// Sends TERM to all processes of the command.
+    fn send_term_to_all(&self) {
+        self.signal_all_and_report(Signal::SIGTERM);
         // A suspended process only receives TERM when it continues.
         self.child.processes.signal(Signal::SIGCONT);
     }
 
     /// Plans to kill the command's processes after `time`, unless an earlier time is planned already.
-    fn kill_within(&mut self, time: Duration) {
+    fn plan_kill_within(&mut self, time: Duration) {
         let moment = clock::now() + time;
         self.kill_at = match self.kill_at {
             Some(planned) => Some(planned.min(moment)),
@@ -298,30 +330,34 @@ impl<'a> Supervisor<'a> {
         };
     }
 
-    /// Keeps the lock after the command's own process has ended, until its other processes have ended too, or until their time is up.
-    /// It returns at once if a command has ended by itself, and nobody has told its processes to end.
+    /// Waits for the command's remaining processes after its own process has ended, so that the caller keeps the lock meanwhile.
+    ///
+    /// It only waits if a signal or we ourselves have told the command to end. If the command has ended by itself, it may leave
+    /// processes in the background. The wait ends early if `kill_at` comes, or if the lock is lost.
     async fn wait_for_processes(&mut self, signals: &mut Signals) {
-        // If a kill is planned, we have told all processes to end already, and they have their time limit.
+        // Without a planned kill, the remaining processes have no time limit yet, and the orphans have got no signal.
         if self.kill_at.is_none() {
+            // If no signal has ended the command either, we do not wait.
             let Some(signal) = self.end_signal else { return };
             self.child.processes.signal_orphans(signal);
+            // `--max-hold` also limits the remaining processes.
             if let Some(max_hold) = self.options.max_hold {
                 let rest_of_max_hold = max_hold.saturating_sub(self.guard.held_for());
-                self.kill_within(rest_of_max_hold + self.options.grace);
+                self.plan_kill_within(rest_of_max_hold + self.options.grace);
             }
         }
         let report_at = clock::now() + REPORT_AFTER;
-        let mut has_reported = false;
+        let mut has_reported_wait = false;
         while !self.child.processes.are_gone() {
-            // On a busy machine, we can learn of the command's end before we receive the Ctrl-C that has caused it. We allow for
-            // that until we report the wait.
-            let first_interrupt_may_be_late = signals.interrupts == 0 && !has_reported;
+            // Ctrl-C goes to both us and the command. On a busy machine, we can see the command's end before we receive that
+            // Ctrl-C. So during the first second, a first INT or QUIT may be that late signal, and not a new one.
+            let first_interrupt_may_be_late = signals.interrupts == 0 && !has_reported_wait;
             let is_held = self.guard.is_held();
             if is_held {
-                self.feed_watchdog();
+                self.send_deadline_to_watchdog();
             }
-            if !has_reported && clock::now() >= report_at {
-                has_reported = true;
+            if !has_reported_wait && clock::now() >= report_at {
+                has_reported_wait = true;
                 self.reporter.say(&Event::ProcessesLeft { command: self.child.program.clone() });
             }
 
@@ -329,23 +365,26 @@ impl<'a> Supervisor<'a> {
             let is_cleaning_up = self.is_stopped_for_loss() && self.kill_at.is_some();
             let may_run = is_held || is_cleaning_up;
             if !may_run || self.is_kill_due() {
+                // We stop waiting. We kill the processes if a kill was planned, or if the user wants that for a lost lock.
+                // Otherwise they go on without the lock.
                 if self.kill_at.is_some() || self.options.on_lost == OnLost::Kill {
-                    self.signal(Signal::SIGKILL);
+                    self.signal_all_and_report(Signal::SIGKILL);
                 }
                 return;
             }
 
-            let mut pause = if has_reported { POLL_RARELY } else { POLL };
+            // We pause until the next check or the planned kill, and forward a signal that comes meanwhile.
+            let mut pause = if has_reported_wait { POLL_RARELY } else { POLL };
             if let Some(kill_at) = self.kill_at {
                 pause = pause.min(kill_at.saturating_duration_since(clock::now()));
             }
             if let Some(signal) = clock::timeout(pause, signals.next_fatal()).await {
-                let has_caused_the_end = first_interrupt_may_be_late && self.end_signal == Some(signal);
+                let is_late_interrupt = first_interrupt_may_be_late && self.end_signal == Some(signal);
                 match signal {
                     // The user has pressed Ctrl-C only once, and the command has got that already.
-                    Signal::SIGINT | Signal::SIGQUIT if has_caused_the_end => {}
-                    // We send TERM instead, because shells start background jobs with INT and QUIT ignored.
-                    Signal::SIGINT | Signal::SIGQUIT => self.terminate(),
+                    Signal::SIGINT | Signal::SIGQUIT if is_late_interrupt => {}
+                    // This is a new interrupt. We forward it as TERM, because shells start background jobs with INT and QUIT ignored.
+                    Signal::SIGINT | Signal::SIGQUIT => self.send_term_to_all(),
                     _ => self.child.processes.signal(signal),
                 }
             }
@@ -357,7 +396,7 @@ impl<'a> Supervisor<'a> {
     }
 
     /// Signals all processes of the command, and reports it.
-    fn signal(&self, signal: Signal) {
+    fn signal_all_and_report(&self, signal: Signal) {
         self.child.processes.signal(signal);
         self.reporter.say(&Event::SignalSent { signal: signal.as_str() });
     }
@@ -369,13 +408,14 @@ fn end_signal_of(status: ExitStatus) -> Option<Signal> {
     if status.code() == Some(130) {
         return Some(Signal::SIGINT);
     }
-    // HUP only counts here, where the command has died of it. To a command that survives it, it may mean to read its settings again.
+    // HUP is in this list because the command has died of it. Elsewhere we do not take HUP for an order to end, because it also
+    // tells many programs to read their settings again.
     let end_signals = [Signal::SIGINT, Signal::SIGQUIT, Signal::SIGTERM, Signal::SIGHUP];
     end_signals.into_iter().find(|signal| status.signal() == Some(*signal as i32))
 }
 
 /// Waits until `moment`, or for ever without one.
-async fn until(moment: Option<Instant>) {
+async fn sleep_until_if_set(moment: Option<Instant>) {
     match moment {
         Some(moment) => clock::sleep_until(moment).await,
         None => std::future::pending().await,

@@ -42,6 +42,7 @@ pub(crate) struct Watchdog {
 }
 
 impl Watchdog {
+    /// Starts the watchdog's process. Its variables tell it which lock to release, and how to recognize the command's processes.
     pub(crate) fn start(store: &Choice, guard: &Guard, is_daemon: bool) -> io::Result<Self> {
         let mut process = Command::new(this_program()?)
             .arg0("tenure")
@@ -49,15 +50,17 @@ impl Watchdog {
             // The URL may have a password. Other users can read a process's arguments but not its environment, and the watchdog
             // starts nothing that could inherit it.
             .env("TENURE_STORE", store.absolute_url())
+            // On Kubernetes, the watchdog must use the same cluster as we do.
             .envs(kubernetes::context_variable())
             .env("TENURE_NAME", guard.name())
             .env(REQUEST, guard.id().to_string())
             .env(IS_DAEMON, is_daemon.to_string())
+            // The store's URL above has absolute paths, so the watchdog does not need our working directory.
             .current_dir("/")
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(Stdio::null())
-            // Ctrl-Z must not suspend it.
+            // The watchdog gets a process group of its own, so that Ctrl-Z does not suspend it together with us.
             .process_group(0)
             .spawn()?;
         let pipe = process.stdin.take().ok_or(io::ErrorKind::BrokenPipe)?;
@@ -67,7 +70,7 @@ impl Watchdog {
     }
 
     /// Orders the watchdog to kill `processes` after `left`, unless another order comes first.
-    pub(crate) fn feed(&mut self, processes: &Processes, left: Duration) {
+    pub(crate) fn order_kill_after(&mut self, processes: &Processes, left: Duration) {
         let order = Order { command: processes.command, group: processes.group, kill_at: clock::since_boot() + left };
         // If the watchdog has died, `tenure run` still does all this itself.
         let _ = self.pipe.write(&order.encode());
@@ -133,15 +136,21 @@ impl Target {
 
 /// The longest time between two checks: timers stop while the machine is suspended.
 const CHECK: Duration = Duration::from_secs(1);
-/// The same after `tenure run` was killed. When the last process of the group has ended, others may soon get the group's id.
+/// The time between two checks after `tenure run` was killed. It is short, because other processes may get the id of the command's
+/// group soon after its last process has ended.
 const CHECK_OFTEN: Duration = Duration::from_millis(50);
 
-/// The main function of the watchdog's process.
+/// The main function of the watchdog's process. It reads orders from stdin, and ends in one of three ways:
+///
+/// - The time of the latest order has come. It kills the command's processes.
+/// - `tenure run` was killed, and the command's processes have ended. It releases the lock.
+/// - `tenure run` was killed before its first order. It does nothing.
 pub(crate) fn run() -> ExitCode {
     // We read stdin as a plain file, because `poll` does not see what `Stdin` has buffered.
     let Ok(mut pipe) = stdin().as_fd().try_clone_to_owned().map(File::from) else { return ExitCode::from(SYSTEM) };
     // The pipe closes when `tenure run` is killed.
     let mut is_pipe_open = true;
+    // This is `None` until the first order comes.
     let mut target: Option<Target> = None;
     loop {
         let mut wait = if is_pipe_open { CHECK } else { CHECK_OFTEN };
@@ -152,7 +161,7 @@ pub(crate) fn run() -> ExitCode {
                 return ExitCode::SUCCESS;
             }
             if !is_pipe_open && processes.are_gone() {
-                // If the release fails, the lock expires.
+                // We try the release at most until the kill time, because the lock expires soon after that anyway.
                 let _ = tenure::block_on(clock::timeout(left, release(left)));
                 return ExitCode::SUCCESS;
             }
@@ -184,14 +193,18 @@ enum Received {
 /// Waits for orders, at most for `limit`.
 fn receive(pipe: &mut File, limit: Duration) -> Received {
     let ready_files = poll(&mut [PollFd::new(pipe.as_fd(), PollFlags::POLLIN)], poll_timeout(limit));
+    // `Ok(1)` means that our one pipe is ready. Anything else is a timeout or an interruption.
     if ready_files != Ok(1) {
         return Received::Nothing;
     }
+    // The buffer takes a whole number of orders, which have 16 bytes each.
     let mut buffer = [0; 512];
+    // An error counts as the end of the pipe.
     let length = pipe.read(&mut buffer).unwrap_or(0);
     if length == 0 {
         return Received::Closed;
     }
+    // Each order replaces the earlier ones, so we only decode the last 16 bytes.
     match buffer[..length].last_chunk() {
         Some(latest) => Received::Order(Order::decode(*latest)),
         None => Received::Nothing,
@@ -207,17 +220,22 @@ fn poll_timeout(time: Duration) -> PollTimeout {
     PollTimeout::try_from(time).unwrap_or(PollTimeout::ZERO)
 }
 
-/// Releases the lock, which expires after `left`; `None` if that fails. The caller sets the time limit.
+/// Releases the lock that our variables name, which expires after `left`. Returns `None` if that fails.
+///
+/// It tries a slow store again and again, so the caller must set a time limit.
 async fn release(left: Duration) -> Option<()> {
     let name = std::env::var("TENURE_NAME").ok()?;
     let key = Key::new(name).ok()?;
     let request = std::env::var(REQUEST).ok()?;
     let id = RequestId::parse(&request)?;
+    // This finds the store in TENURE_STORE, which `Watchdog::start` has set.
     let store = Choice::configured_or_default().ok()?;
     let may_be_slow = |error: &tenure::Error, took| op_timeout::may_be_slow(&Failure::from(error.clone()), took);
     let opened = op_timeout::connect_while(|| store.open_existing(), may_be_slow).await;
+    // `Ok(None)` is a SQLite file that does not exist.
     let Ok(Some(client)) = opened else { return None };
-    // The tombstone keeps a late request of the killed process from taking the lock again.
+    // With a tombstone, the store refuses this request id for the time `left`. So a late request of the killed process cannot take
+    // the lock again. The fence 0 means that we name no fence.
     let release = Op::Release(Release { id, tombstone: left, fence: 0 });
     client.store().apply(&key, &release).await.ok()?;
     Some(())

@@ -1,4 +1,6 @@
 //! A job and its history as JSON, and the slot that a retry would run.
+//!
+//! A *slot* is a time at which the job is due, and a *gap* is a series of slots that did not run.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -79,7 +81,7 @@ pub(crate) struct GapJson {
     reason: &'static str,
     /// The reason in words.
     cause: String,
-    /// The gap's place among the runs.
+    /// How many runs are newer than the gap, which gives its position in the list of runs.
     newer_runs: usize,
 }
 
@@ -194,9 +196,11 @@ pub(crate) fn source_text(job: &JobInfo) -> Option<String> {
 pub(crate) fn latest_slot(job: &JobInfo) -> Option<SystemTime> {
     let schedule = parse_stored_schedule(&job.schedule)?;
     let now_micros = job.read_at.duration_since(UNIX_EPOCH).ok()?.as_micros() as u64;
-    let (slot_micros, _) = schedule.around(now_micros).ok()?;
+    // `around` gives the latest slot that is not after now, and the next one.
+    let (slot_micros, _next_slot) = schedule.around(now_micros).ok()?;
     let scheduled_slot = UNIX_EPOCH + Duration::from_micros(slot_micros);
     match &job.last_run {
+        // If a scheduled run has begun an even later slot, that slot counts. A triggered run is outside of the schedule.
         Some(run) if !run.triggered => Some(scheduled_slot.max(run.slot)),
         _ => Some(scheduled_slot),
     }

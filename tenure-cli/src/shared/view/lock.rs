@@ -72,12 +72,14 @@ impl<'a> From<&'a Holder> for HolderJson<'a> {
         let Program { user, program } = Program::of(holder);
         Self {
             id: holder.id.to_string(),
+            // If the holder has named no owner, its process stands for it.
             owner: holder.owner.clone().or_else(|| host_and_pid(holder)),
             host: holder.host.as_deref(),
             pid: holder.pid,
             user,
             program,
             purpose: holder.purpose.as_deref(),
+            // An exclusive holder has all permits, which the JSON shows as `null`.
             permits: if holder.permits == Permits::ALL { None } else { Some(holder.permits) },
             since: holder.since.map(timestamp),
             until: holder.until.map(timestamp),
@@ -127,13 +129,16 @@ pub(crate) fn by(holders: &[String]) -> String {
     }
 }
 
+/// The kind of the lock in one word, as the JSON shows it.
 fn kind(info: &LockInfo) -> &'static str {
     if info.unreadable.is_some() {
         return "unreadable";
     }
+    // Only a semaphore has a limit. The command's option for it is `--slots`.
     if info.limit.is_some() {
         return "slots";
     }
+    // The first holder decides the kind, or the first waiter if nobody holds the lock.
     let first_request = info.holders.first().or(info.waiters.first());
     match first_request {
         None => "free",
@@ -170,16 +175,16 @@ fn warning_if_stale(is_stale: bool) -> String {
 
 /// The cells of a lock in the table of [`list_of_rows`].
 pub(crate) fn row(info: &LockInfo) -> Vec<String> {
-    let since = info.holders.iter().filter_map(|holder| holder.since).min();
-    let until = info.holders.iter().filter_map(|holder| holder.until).max();
+    let earliest_grant = info.holders.iter().filter_map(|holder| holder.since).min();
+    let latest_expiry = info.holders.iter().filter_map(|holder| holder.until).max();
     let held_by = match info.holders.as_slice() {
-        // If the record cannot be read, this cell says why.
+        // A lock that cannot be read has no holders. This cell then says why it cannot be read.
         [] => info.unreadable.as_deref().map(brief),
         [one] => Some(who(one)),
         [one, others @ ..] => Some(format!("{} and {}", who(one), count(others.len(), "other"))),
     };
-    let held_for = since.map(|since| between(since, info.read_at));
-    let expires_in = until.map(|until| between(info.read_at, until));
+    let held_for = earliest_grant.map(|grant| duration_text_between(grant, info.read_at));
+    let expires_in = latest_expiry.map(|expiry| duration_text_between(info.read_at, expiry));
     let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
     vec![
         info.name.clone(),
@@ -192,11 +197,11 @@ pub(crate) fn row(info: &LockInfo) -> Vec<String> {
     ]
 }
 
-fn between(from: SystemTime, to: SystemTime) -> String {
+fn duration_text_between(from: SystemTime, to: SystemTime) -> String {
     duration::text(to.duration_since(from).unwrap_or_default())
 }
 
-/// One lock with its holders and waiters.
+/// The full text about one lock, with a block for each holder and each waiter.
 pub(crate) fn details(info: &LockInfo) -> String {
     let fence = if info.fence == Fence::NONE { "none remembered".to_owned() } else { info.fence.to_string() };
     let mut shown = paint(BOLD, &printable(&info.name)) + "\n";
@@ -217,12 +222,14 @@ pub(crate) fn details(info: &LockInfo) -> String {
     shown
 }
 
+/// The lines about one holder or waiter. `read_at` is the time at which the lock was read, and stands for the present.
 fn holder_details(holder: &Holder, read_at: SystemTime) -> String {
     let permits = if holder.permits == Permits::ALL { "all".to_owned() } else { holder.permits.to_string() };
     let meta = brief(&String::from_utf8_lossy(&holder.meta));
-    let since = holder.since.map(|since| format!("{} ({} ago)", timestamp(since), between(since, read_at)));
+    let since =
+        holder.since.map(|since| format!("{} ({} ago)", timestamp(since), duration_text_between(since, read_at)));
     let expires = match holder.until {
-        Some(until) => format!("{} (in {})", timestamp(until), between(read_at, until)),
+        Some(until) => format!("{} (in {})", timestamp(until), duration_text_between(read_at, until)),
         None => "never".to_owned(),
     };
     fields([

@@ -32,7 +32,7 @@ pub(super) fn without_empty_texts(mut file: Kubeconfig) -> Kubeconfig {
     file
 }
 
-/// Goes through JSON, which lets us visit all fields of any type.
+/// Removes the fields of `settings` that are empty texts. It converts to JSON and back, so that one function works for all types.
 fn remove_empty_texts<T: Serialize + DeserializeOwned>(settings: &mut T) {
     let Ok(Value::Object(mut fields)) = serde_json::to_value(&*settings) else { return };
     fields.retain(|_, value| value != "");
@@ -41,7 +41,7 @@ fn remove_empty_texts<T: Serialize + DeserializeOwned>(settings: &mut T) {
     }
 }
 
-/// The settings of the current context.
+/// The settings of the current context. Their proxy is that of the kubeconfig, or else that of the environment variables.
 ///
 /// We choose the proxy ourselves, because kube would compare NO_PROXY with the proxy's address instead of the server's.
 pub(super) fn config(file: Kubeconfig) -> Result<Config, KubeconfigError> {
@@ -63,9 +63,10 @@ fn proxy_of_current_cluster(file: &Kubeconfig) -> Option<String> {
     named_cluster.cluster.as_ref()?.proxy_url.clone()
 }
 
-/// The proxy that the variables choose for a server. `variable` reads the environment.
+/// The proxy that HTTPS_PROXY, HTTP_PROXY and NO_PROXY choose for a server. `variable` reads an environment variable.
 fn proxy(server: &Uri, variable: impl Fn(&str) -> Option<String>) -> Option<String> {
     let non_empty = |name: &str| variable(name).filter(|text| !text.is_empty());
+    // As for kubectl, each variable may also have its name in lower case.
     let in_either_case = |name: &str| non_empty(name).or_else(|| non_empty(&name.to_lowercase()));
 
     let proxy = in_either_case(if has_tls(server) { "HTTPS_PROXY" } else { "HTTP_PROXY" })?;
@@ -84,12 +85,13 @@ fn is_local(host: &str) -> bool {
 
 /// Whether the server is in `no_proxy`, which is the value of NO_PROXY.
 fn is_listed(server: &Uri, no_proxy: &str) -> bool {
-    // hyper's matcher knows neither `*.` nor ports. So we turn `*.example.com` into `.example.com`, and remove the server's port.
+    // We let hyper's `Matcher` compare the server with the list. It knows neither `*.` nor ports. So we turn `*.example.com` into
+    // `.example.com`, and remove the port from each entry that has the server's port. An entry with another port then never matches.
     let default_port = if has_tls(server) { 443 } else { 80 };
     let port_suffix = format!(":{}", server.port_u16().unwrap_or(default_port));
     let list = no_proxy.replace("*.", ".");
     let hosts: Vec<&str> = list.split(',').map(|entry| entry.trim().trim_end_matches(&port_suffix)).collect();
-    // For the matcher, `*` would match no IP address.
+    // A `*` stands for all servers. We handle it here, because the matcher would not apply it to an IP address.
     if hosts.contains(&"*") {
         return true;
     }
@@ -99,18 +101,19 @@ fn is_listed(server: &Uri, no_proxy: &str) -> bool {
     !would_use_proxy
 }
 
-/// Chooses among the user's credentials. The error says why they cannot be used, and quotes none of them.
+/// Changes `config` so that kube uses the same credentials as kubectl would. If they cannot be used, the error says why, and quotes
+/// none of them.
 pub(super) fn choose_login(config: &mut Config) -> Result<(), &'static str> {
     let login = &mut config.auth_info;
     if !has_tls(&config.cluster_url) {
-        // kubectl sends no credentials without TLS, but it still impersonates.
+        // kubectl sends no credentials without TLS. It still sends the name of a user to impersonate, so we keep those settings.
         login.token = None;
         login.token_file = None;
         login.username = None;
         login.exec = None;
         login.auth_provider = None;
     }
-    // The token in a file wins over the one in the kubeconfig, which only stands in for it.
+    // A token in a file wins over a token in the kubeconfig itself. The latter is only used if the file gives no token.
     if let Some(path) = &login.token_file {
         if let Some(token) = read_token(path) {
             login.token = Some(token.into());
@@ -118,12 +121,13 @@ pub(super) fn choose_login(config: &mut Config) -> Result<(), &'static str> {
             return Err("its tokenFile is empty or cannot be read");
         }
     }
-    // A client certificate wins over a credential plugin.
+    // A client certificate wins over a credential plugin, which is the setting `exec`.
     let has_certificate = login.client_certificate.is_some() || login.client_certificate_data.is_some();
     if has_certificate {
         login.exec = None;
     }
-    // kube would panic at a control character in the token. The token's type hides its text, so we read that from JSON.
+    // kube would panic at a control character in the token. The token has a secret type that hides its text, so we serialize the
+    // settings to JSON to see that text.
     let fields = serde_json::to_value(&*login).unwrap_or_default();
     if fields["token"].as_str().is_some_and(|token| token.contains(char::is_control)) {
         return Err("its token has a line break or another control character");

@@ -1,4 +1,7 @@
-//! The store over kube's client, which logs in again when its credentials have expired.
+//! Builds the Kubernetes store on the client of the crate kube, and logs in again when the credentials have expired.
+//!
+//! A *login* is a kube client with the credentials that the kubeconfig gave at one moment. A *plugin* is a program that the
+//! kubeconfig names to fetch such credentials.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -28,6 +31,8 @@ const LOGIN_PAUSE: Duration = Duration::from_secs(1);
 const TOKEN_FILE_MAX_AGE: Duration = Duration::from_secs(60);
 /// How much longer than an operation a credential plugin may take.
 const PLUGIN_EXTRA_TIME: Duration = Duration::from_secs(15);
+/// Stands for the server's address in a message if we do not know it: "the Kubernetes API server of the kubeconfig".
+const UNNAMED_SERVER: &str = "of the kubeconfig";
 /// kube lacks some kinds of certificates and keys that kubectl has.
 const ADVICE: &str = "Check that `kubectl get leases` works. If it does, run `kubectl proxy`, and use \
                       kubernetes://NAMESPACE?server=http://127.0.0.1:8001";
@@ -53,15 +58,17 @@ pub(super) async fn open(url: &KubernetesUrl) -> Result<Kubernetes> {
     let latest_login = Arc::new(Mutex::new(first_login.clone()));
     let runtime = Handle::current();
     let send_request = move |request| send_in_task(&runtime, latest_login.clone(), request, has_plugin);
+    // The library builds the store, and sends each of its HTTP requests through our closure.
     let store = url.over(first_login.client.default_namespace(), send_request)?;
 
+    // If an earlier attempt of this process got no answer, the server may only be slow, so we give it more time.
     let limit = if WAS_SILENT.load(Relaxed) { REQUEST_LIMIT / 2 } else { CONNECT_LIMIT };
     match clock::timeout(limit, store.ping()).await {
         Some(Ok(())) => Ok(store),
         Some(Err(error)) => Err(error),
         None => {
             WAS_SILENT.store(true, Relaxed);
-            Err(silent(&first_login.server))
+            Err(no_answer_error(&first_login.server))
         }
     }
 }
@@ -73,6 +80,7 @@ fn send_in_task(
     request: Request<Vec<u8>>,
     has_plugin: bool,
 ) -> impl Future<Output = Result<Response<Body>>> + use<> {
+    // This future only starts in the task below.
     let sending = clock::timeout(REQUEST_LIMIT, send(latest_login, request));
     let (mut sender, receiver) = oneshot::channel();
     runtime.spawn(async move {
@@ -80,21 +88,24 @@ fn send_in_task(
             response = sending => {
                 let _ = sender.send(response);
             }
-            () = given_up(&mut sender, has_plugin) => {}
+            // The caller has dropped its future, so we drop the request.
+            () = until_abandoned(&mut sender, has_plugin) => {}
         }
     });
     async {
         match receiver.await {
             Ok(Some(response)) => response,
             // The time limit has passed, or the task was dropped.
-            Ok(None) | Err(_) => Err(silent("of the kubeconfig")),
+            Ok(None) | Err(_) => Err(no_answer_error(UNNAMED_SERVER)),
         }
     }
 }
 
-/// Ends when nobody waits for the reply. But a few such requests go on for a while: a credential plugin may take longer than an
-/// operation waits, and has to finish for the next one.
-async fn given_up<T>(reply: &mut oneshot::Sender<T>, has_plugin: bool) {
+/// Returns when a request should be dropped, which is when nobody waits for its `reply` any more.
+///
+/// With a plugin, a few such requests get extra time. The plugin may take longer than one operation waits, and must be allowed to
+/// finish, so that the next operation has credentials.
+async fn until_abandoned<T>(reply: &mut oneshot::Sender<T>, has_plugin: bool) {
     /// Limits the number of requests that go on although nobody waits for them.
     static ABANDONED_REQUESTS: Semaphore = Semaphore::const_new(8);
     reply.closed().await;
@@ -109,9 +120,11 @@ async fn given_up<T>(reply: &mut oneshot::Sender<T>, has_plugin: bool) {
 async fn send(latest_login: Arc<Mutex<Login>>, request: Request<Vec<u8>>) -> Result<Response<Body>> {
     let mut login = latest_login.lock().await.clone();
     if login.has_token_file {
-        // A new login may fail while somebody replaces the files. The old token still works then.
-        login = recent_login(&latest_login, TOKEN_FILE_MAX_AGE).await.unwrap_or(login);
+        // The token in a file may be replaced, so we log in again from time to time. That may fail while somebody replaces the
+        // files. We go on with the old token then, which still works.
+        login = log_in_unless_recent(&latest_login, TOKEN_FILE_MAX_AGE).await.unwrap_or(login);
     }
+    // Credentials without a known end never count as expired.
     let has_expired = login.client.valid_until().is_some_and(|end| SystemTime::from(end) <= clock::wall());
     if !has_expired {
         let response = login.send(request.clone()).await?;
@@ -119,15 +132,16 @@ async fn send(latest_login: Arc<Mutex<Login>>, request: Request<Vec<u8>>) -> Res
             return Ok(response);
         }
     }
-    let new_login = recent_login(&latest_login, LOGIN_PAUSE).await?;
+    // The credentials have expired, or the server has refused them.
+    let new_login = log_in_unless_recent(&latest_login, LOGIN_PAUSE).await?;
     new_login.send(request).await
 }
 
-/// Logs in again, unless that was tried within `max_age`.
-async fn recent_login(latest_login: &Mutex<Login>, max_age: Duration) -> Result<Login> {
+/// Logs in again, and saves the new login in `latest_login`. If a login was tried within `max_age`, it returns the saved one instead.
+async fn log_in_unless_recent(latest_login: &Mutex<Login>, max_age: Duration) -> Result<Login> {
     let mut latest = latest_login.lock().await;
     if clock::now() > latest.tried_at + max_age {
-        // A login that fails counts, too.
+        // We set the time first, so that a login that fails also delays the next one.
         latest.tried_at = clock::now();
         *latest = log_in().await?;
     }
@@ -144,7 +158,7 @@ impl Login {
 async fn log_in() -> Result<Login> {
     match spawn_blocking(log_in_blocking).await {
         Ok(login) => login,
-        Err(error) => Err(unreachable("of the kubeconfig", &error.to_string())),
+        Err(error) => Err(unreachable_error(UNNAMED_SERVER, &error.to_string())),
     }
 }
 
@@ -161,7 +175,8 @@ fn log_in_blocking() -> Result<Login> {
     Ok(Login { client, server, tried_at: clock::now(), has_token_file, has_plugin })
 }
 
-/// Our own error for one of kube. kube's texts would show a plugin's arguments, variables and output, and a proxy's password.
+/// Turns an error of kube into our own. We avoid kube's texts where they would show a plugin's arguments, variables or output, or
+/// a proxy's password.
 fn explain(server: &str, plugin: Option<&ExecConfig>, error: &kube::Error) -> Error {
     if let Some(auth_error) = causes(error).find_map(|cause| cause.downcast_ref::<AuthError>()) {
         return explain_auth_error(server, plugin, auth_error);
@@ -170,9 +185,10 @@ fn explain(server: &str, plugin: Option<&ExecConfig>, error: &kube::Error) -> Er
         kube::Error::ProxyProtocolUnsupported { .. } | kube::Error::ProxyProtocolDisabled { .. } => {
             cannot_log_in(server, ErrorKind::Invalid, "its proxy must begin with http://, https:// or socks5://")
         }
+        // The connection has failed.
         kube::Error::Service(_) | kube::Error::HyperError(_) => {
             let root_cause = causes(error).last().unwrap_or(error);
-            unreachable(server, &root_cause.to_string())
+            unreachable_error(server, &root_cause.to_string())
         }
         _ => cannot_log_in(server, ErrorKind::Invalid, &error.to_string()),
     }
@@ -185,16 +201,19 @@ fn causes(error: &kube::Error) -> impl Iterator<Item = &(dyn std::error::Error +
 
 fn explain_auth_error(server: &str, plugin: Option<&ExecConfig>, error: &AuthError) -> Error {
     match error {
+        // The plugin has run, and has exited with an error. We quote at most 300 characters of its stderr.
         AuthError::AuthExecRun { out, .. } => {
             let stderr = printable(String::from_utf8_lossy(&out.stderr).trim());
             let why = format!("its credential plugin failed ({}) {stderr:.300}", out.status);
-            // This counts as an outage: a plugin also fails while its own server is down, and a standby must keep waiting then.
+            // `Unavailable` makes callers try again. A plugin also fails while its own server is down, and a waiting `tenure lead`
+            // must not give up then.
             cannot_log_in(server, ErrorKind::Unavailable, &why)
         }
         AuthError::AuthExecParse(_) => {
             cannot_log_in(server, ErrorKind::Denied, "its credential plugin printed no credential")
         }
         AuthError::AuthExecStart(cause) => {
+            // We only name the plugin's program, and not its arguments. If we do not know the program, the advice is "Install it".
             let command = plugin.and_then(|plugin| plugin.command.as_ref());
             let program = command.and_then(|command| command.split(' ').next()).unwrap_or("it");
             let mut why = format!("its credential plugin does not start: {cause}. Install {program}");
@@ -212,11 +231,11 @@ fn cannot_log_in(server: &str, kind: ErrorKind, why: &str) -> Error {
     Error::new(kind, format!("cannot log in at {server} with the kubeconfig: {why}. {ADVICE}"))
 }
 
-fn silent(server: &str) -> Error {
-    because(unreachable(server, "it is silent"), Cause::Silent)
+fn no_answer_error(server: &str) -> Error {
+    because(unreachable_error(server, "it is silent"), Cause::Silent)
 }
 
-fn unreachable(server: &str, why: &str) -> Error {
+fn unreachable_error(server: &str, why: &str) -> Error {
     let message = format!("the Kubernetes API server {server} cannot be reached: {why}. {ADVICE}");
     Error::new(ErrorKind::Unavailable, message)
 }

@@ -25,12 +25,14 @@ pub(super) struct Context {
     pub(super) namespace: String,
 }
 
-/// The context of this process. The first call chooses it, unless the `tenure` that has started us has chosen one with the same
-/// KUBECONFIG.
+/// The cluster and the namespace that this process uses. The first call saves them in [`CONTEXT`] for all later calls.
+///
+/// If another `tenure` has started us, we inherit its choice from [`VARIABLE`]. Otherwise we read the kubeconfig's current context.
 pub(super) fn context() -> Result<Context> {
     let earlier_json = CONTEXT.get().cloned().or_else(|| env::var(VARIABLE).ok());
     let earlier = earlier_json.and_then(|json| serde_json::from_str::<Context>(&json).ok());
     let context = match earlier {
+        // An earlier choice only counts if it was made with the same value of KUBECONFIG.
         Some(context) if context.list == kubeconfig_variable() => context,
         _ => current_context()?,
     };
@@ -39,7 +41,8 @@ pub(super) fn context() -> Result<Context> {
     Ok(context)
 }
 
-/// Reads the files anew, because they may have new credentials. It blocks.
+/// Reads the settings of our context from the files again, because they may have new credentials. It blocks the thread, and fails
+/// if the context now names another server.
 pub(super) fn read() -> Result<Config> {
     let context = context()?;
     let mut config = load(&context.files, context.name)?.config;
@@ -53,18 +56,19 @@ pub(super) fn read() -> Result<Config> {
     }
     as_kubectl::choose_login(&mut config).map_err(|why| unusable(&context.files, why))?;
     config.default_namespace = context.namespace;
-    // The store obeys Retry-After itself, for all its requests together.
+    // kube must not repeat requests, because our store obeys the server's Retry-After itself, for all its requests together.
     config.default_retry = false;
     if let Some(plugin) = &mut config.auth_info.exec
         && !stdin().is_terminal()
     {
-        // kube would give the plugin our stdin, which belongs to the command.
+        // The plugin is a program that fetches credentials. kube would let it read our stdin, which belongs to the user's command.
         plugin.interactive_mode = Some(ExecInteractiveMode::Never);
     }
     Ok(config)
 }
 
-/// The warning if we have inherited another cluster or namespace than the kubeconfig chooses now.
+/// Returns a warning if we have inherited a cluster or namespace from the `tenure` that has started us, and the kubeconfig now
+/// chooses another one. A namespace in the store's URL wins over both.
 pub(super) fn overruled(namespace_in_url: Option<&str>) -> Option<String> {
     let has_inherited = env::var_os(VARIABLE).is_some();
     if !has_inherited {
@@ -74,13 +78,13 @@ pub(super) fn overruled(namespace_in_url: Option<&str>) -> Option<String> {
         let namespace = namespace_in_url.unwrap_or(&context.namespace);
         format!("the namespace {namespace} at {}", context.server)
     };
-    let kept = describe(context().ok()?);
+    let inherited = describe(context().ok()?);
     let current = describe(current_context().ok()?);
-    if kept == current {
+    if inherited == current {
         return None;
     }
     Some(format!(
-        "using {kept}, like the tenure that has started this one, although the kubeconfig now chooses {current}. To follow \
+        "using {inherited}, like the tenure that has started this one, although the kubeconfig now chooses {current}. To follow \
          it, unset {VARIABLE} in the script, or restart that tenure"
     ))
 }
@@ -126,8 +130,8 @@ fn kubeconfig_files() -> Vec<PathBuf> {
         };
     }
     let listed = env::split_paths(&list).filter_map(|file| std::path::absolute(file).ok());
-    // Our messages name these files. We leave out those that do not exist, because somebody may have put the contents of a
-    // kubeconfig into the variable, with its secrets.
+    // We leave out the files that do not exist. Somebody may have put the contents of a kubeconfig into the variable by mistake,
+    // and our messages, which name these files, would then show its secrets.
     listed.filter(|file| may_exist(file)).collect()
 }
 
@@ -147,6 +151,7 @@ fn load(files: &[PathBuf], name: Option<String>) -> Result<Loaded> {
     // Unlike kube, kubectl skips the files that do not exist.
     let mut existing_files = files.iter().filter(|file| may_exist(file));
     let Some(first_file) = existing_files.next() else { return Err(unusable(files, "it does not exist")) };
+    // kubectl takes a setting that is an empty text for no setting, so we remove those from each file.
     let read = |file| Kubeconfig::read_from(file).map(as_kubectl::without_empty_texts).map_err(explain);
     let mut merged = read(first_file)?;
     for file in existing_files {

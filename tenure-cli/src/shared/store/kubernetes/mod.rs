@@ -47,11 +47,14 @@ pub(super) struct Cluster {
 pub(super) fn describe(url: &str) -> (String, Option<Cluster>) {
     let given = without_secrets(url);
     let Ok(parsed) = KubernetesUrl::parse(url) else { return (given, None) };
+    // We only show these two options, which name no file.
     let is_shown = |option: &&str| option.starts_with("server=") || option.starts_with("skew=");
     let options = given.split(['?', '&']).filter(is_shown).collect::<Vec<_>>().join("&");
-    let with_namespace = |default_namespace: String| {
+    // This builds the URL to show. It uses `default_namespace` if neither the URL nor the pod has a namespace.
+    let shown_url = |default_namespace: String| {
         let namespace = parsed.namespace().unwrap_or(default_namespace);
         let url = format!("kubernetes://{namespace}?{options}");
+        // Without options, the URL ends with a `?` that we do not want.
         url.trim_end_matches('?').to_owned()
     };
     #[cfg(any(feature = "kubeconfig", tenure_kubeconfig))]
@@ -59,12 +62,14 @@ pub(super) fn describe(url: &str) -> (String, Option<Cluster>) {
         && let Ok(kubeconfig::Context { name, server, namespace, .. }) = kubeconfig::context()
     {
         let cluster = Cluster { context: name.unwrap_or_default(), server };
-        return (with_namespace(namespace), Some(cluster));
+        return (shown_url(namespace), Some(cluster));
     }
-    (with_namespace(String::new()), None)
+    // No kubeconfig is in use, so there is no default namespace.
+    (shown_url(String::new()), None)
 }
 
-/// Warns if [`VARIABLE`] overrules the kubeconfig. Only the script's author knows which of the two is meant.
+/// Warns if we have inherited a cluster or namespace in [`VARIABLE`], while the kubeconfig now chooses another one. We keep the
+/// inherited one, but only the user knows which of the two is meant.
 #[cfg(any(feature = "kubeconfig", tenure_kubeconfig))]
 pub(crate) fn warn_if_overruled(url: &str, out: Output) {
     let Ok(parsed) = KubernetesUrl::parse(url) else { return };
