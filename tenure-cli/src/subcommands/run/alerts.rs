@@ -1,6 +1,9 @@
 //! `tenure run --on-failure`: runs the hook for the job's alerts. Under `tenure cron`, the scheduler does that instead.
 //!
-//! The hook runs beside the steps of the run, so that a slow one costs no slot. It works in *rounds*: a round takes the job's due
+//! The *hook* is the user's command of `--on-failure`. An *alert* is an entry in the store for which the hook has to run: a failed or
+//! interrupted attempt on any machine, or missed slots. Our *own failure* is that of the attempt that this process has made.
+//!
+//! The hook runs beside the steps of the run, so that a slow hook delays no job. It works in *rounds*: a round takes the job's due
 //! alerts from the store one by one, and runs the hook for each. All machines do that, and the store gives each alert to one of them.
 
 use std::cell::{Cell, RefCell};
@@ -26,7 +29,7 @@ use crate::shared::process::signals::Signals;
 use crate::shared::store::Choice;
 
 /// After this time, a round leaves further alerts to later runs, so that this one can end.
-pub(super) const ROUND: Duration = Duration::from_secs(10);
+pub(super) const ROUND_LIMIT: Duration = Duration::from_secs(10);
 
 /// The failure of this run's own attempt.
 pub(super) struct OwnFailure {
@@ -56,7 +59,7 @@ pub(super) struct Hook<'a> {
     reporter: Reporter<'a>,
     /// `None` until the store is open.
     followed: watch::Sender<Option<FollowedJob>>,
-    /// It stays here until we have dealt with it.
+    /// The failure of our own attempt, until the hook has run for it or another process has taken its alert.
     own_failure: RefCell<Option<OwnFailure>>,
     /// Whether a round was requested that has not begun yet.
     is_round_requested: Cell<bool>,
@@ -91,6 +94,7 @@ impl<'a> Hook<'a> {
         if let Some(followed) = &*self.followed.borrow() {
             self.is_round_requested.set(true);
             self.is_busy.send_replace(true);
+            // This wakes `do_rounds`.
             followed.plan.alerts().look_again();
         }
     }
@@ -106,9 +110,11 @@ impl<'a> Hook<'a> {
         let _ = self.is_busy.subscribe().wait_for(|is_busy| !is_busy).await;
     }
 
-    /// The same, and it passes signals on to the hook meanwhile. `earlier_signal` has come before this call.
+    /// Waits until no round is under way or requested, and meanwhile passes each fatal signal on to a hook that runs.
+    ///
+    /// `earlier_signal` is a signal that has told the run to end before this call.
     pub(super) async fn finish(&self, earlier_signal: Option<Signal>, signals: &mut Signals) {
-        // Each send wakes a running hook's wait for a signal, so we only send a change.
+        // A hook that runs gets a signal each time we set `end_signal`. So we only set it if its value changes.
         let is_change = *self.end_signal.borrow() != earlier_signal;
         if is_change {
             self.end_signal.send_replace(earlier_signal);
@@ -141,24 +147,26 @@ impl<'a> Hook<'a> {
         followed.clone()
     }
 
-    /// Only returns after a signal has told the run to end.
+    /// Does one round after the other. It only returns after a signal has told the run to end.
     async fn do_rounds(&self, followed: &FollowedJob) {
         loop {
+            // This waits until an alert is due, or until `request_round` wakes us.
             followed.plan.alerts().until_due().await;
             self.is_round_requested.set(false);
             self.is_busy.send_replace(true);
 
-            // If the store lacks our own failure, a round would not find it.
+            // If the store could not record our own failure, it has no alert for it, and a round would not find it. So we skip the
+            // round. With `Incomplete`, the next step then runs the hook for that failure directly.
             let has_unrecorded_failure = self.own_failure.borrow().as_ref().is_some_and(|own| !own.is_recorded);
-            let round = if has_unrecorded_failure { Round::Incomplete } else { self.round(&followed.plan).await };
+            let round = if has_unrecorded_failure { Round::Incomplete } else { self.do_round(&followed.plan).await };
             // If a further round was requested meanwhile, we leave our own failure to that one.
             if !self.is_round_requested.get() {
-                self.settle_own_failure(round, &followed.job).await;
+                self.run_hook_for_own_failure(round, &followed.job).await;
             }
 
             let has_further_round = self.is_round_requested.get();
             self.is_busy.send_replace(has_further_round);
-            // After a signal, a round leaves the alerts due, so the next one would begin at once.
+            // After a signal, a round ends without taking the due alerts. So we must return, or this loop would spin.
             let is_told_to_end = self.end_signal.borrow().is_some();
             if is_told_to_end && !has_further_round {
                 return;
@@ -166,31 +174,33 @@ impl<'a> Hook<'a> {
         }
     }
 
-    /// Runs the hook for our own failure, if the round has not done so and no other process will.
-    async fn settle_own_failure(&self, round: Round, job: &Job) {
+    /// Runs the hook for our own failure, unless the round has done so, or another process is going to. It clears `own_failure`.
+    async fn run_hook_for_own_failure(&self, round: Round, job: &Job) {
         let Some(own) = self.own_failure.take() else { return };
         if round == Round::Complete {
-            // The round has not met our failure. So another process has taken its alert, unless the job is gone.
+            // The round has seen all due alerts, and ours was not among them. So another process has taken it, and runs the hook.
+            // The exception is a job that somebody has removed from the store, or a store that we cannot ask.
             let job_exists = matches!(job.info().await, Ok(Some(_)));
             if job_exists {
                 return;
             }
         }
-        self.run(&own.attempt).await;
+        self.run_hook(&own.attempt).await;
     }
 
     /// Runs the hook for the alerts that are due, one after the other.
-    async fn round(&self, plan: &Plan) -> Round {
+    async fn do_round(&self, plan: &Plan) -> Round {
         let alerts = plan.alerts();
-        let give_up_at = clock::now() + ROUND;
+        let give_up_at = clock::now() + ROUND_LIMIT;
         let mut end_signal = self.end_signal.subscribe();
         while clock::now() < give_up_at {
-            // A signal does not end the round before our own failure is reported. It may be the one that has ended the command, or
-            // a repetition of that.
+            // A signal only ends the round after the hook has run for our own failure. The same signal may have ended the command,
+            // and the user still wants that failure reported.
             let may_end_at_signal = self.own_failure.borrow().is_none();
             let next = tokio::select! {
                 biased;
                 _ = end_signal.wait_for(Option::is_some), if may_end_at_signal => return Round::Incomplete,
+                // This takes the next due alert from the store, so that no other machine gets it.
                 next = alerts.next() => next,
             };
             let alert = match next {
@@ -201,10 +211,12 @@ impl<'a> Hook<'a> {
 
             let is_own_failure = self.own_failure.borrow().as_ref().is_some_and(|own| own.is_subject_of(&alert));
             if is_own_failure {
+                // The hook runs for our failure now, so `run_hook_for_own_failure` must not run it again.
                 self.own_failure.replace(None);
             }
             self.print(&alert);
-            let has_succeeded = self.run(&FailedAttempt::from(&alert)).await;
+            let has_succeeded = self.run_hook(&FailedAttempt::from(&alert)).await;
+            // This tells the store that the alert is done, or that a later run must try it again.
             alerts.settle(&alert, has_succeeded).await;
         }
         Round::Incomplete
@@ -220,14 +232,16 @@ impl<'a> Hook<'a> {
         self.reporter.say(&event);
     }
 
-    /// Runs the hook once, and returns whether it has succeeded.
-    async fn run(&self, failed: &FailedAttempt) -> bool {
+    /// Runs the hook once with the shell, and returns whether it has succeeded. It prints the hook's own failure.
+    async fn run_hook(&self, failed: &FailedAttempt) -> bool {
+        // `command` is a helper process, which runs its arguments as a program.
         let prepare = |command: &mut Command| {
             command.arg(hook_shell()).arg("-c").arg(self.script).envs(self.store.variables());
             Ok(())
         };
         // The hook only gets the signals that come from now on.
         let mut end_signal = self.end_signal.subscribe();
+        // This waits until `finish` sets a new signal. TERM stands in if there is none, or if the sender is gone.
         let next_signal = async || match end_signal.changed().await {
             Ok(()) => end_signal.borrow().unwrap_or(Signal::SIGTERM),
             Err(_) => Signal::SIGTERM,

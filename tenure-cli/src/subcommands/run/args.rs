@@ -102,14 +102,16 @@ impl Options {
         vec![shell(), "-c".into(), script.clone()]
     }
 
-    /// Refuses what clap cannot check.
+    /// Refuses the mistakes in the options that clap cannot find.
     pub(super) fn check(&self) -> Result<(), Failure> {
+        // We only accept flock(1)'s option -u so that we can give this advice.
         if self.unlock {
             return Err(Failure::usage(
                 "-u has nothing to unlock, because the lock ends with its command. For a lock across several commands, use \
                  `tenure acquire` and `tenure release`",
             ));
         }
+        // The command is stopped when only the grace is left of the ttl. A renewal must have had its chance before that.
         if self.grace() > self.ttl / 2 {
             return Err(Failure::usage(
                 "--grace is more than half of --ttl, so the command would be stopped between two renewals: give less",

@@ -1,4 +1,8 @@
 //! `tenure run --every` and `--cron`: the steps of a slot before and after the command.
+//!
+//! A *slot* is a time at which the job is due, and an *attempt* is one start of the command for a slot. Several machines may be
+//! started for the same slot, and the store lets only one of them make each attempt. Either the system's cron has started us, and we
+//! choose the slot by the time, or our own scheduler `tenure cron` has started us, and has named the slot.
 
 use std::io::{Write, stdout};
 use std::pin::pin;
@@ -24,9 +28,9 @@ use crate::shared::supervisor::Ending;
 /// How long a job without --wait waits for a store that is down at its start. A misspelt host must not hang for a day.
 pub(crate) const OUTAGE: Duration = Duration::from_secs(60);
 /// For this long, a signal does not end the recording of a result. The signal that ended the command may come a second time.
-const UNDISTURBED: Duration = Duration::from_secs(2);
+const IGNORE_SIGNALS_FOR: Duration = Duration::from_secs(2);
 /// A start so long after a fixed time suggests that cron has another time zone.
-const OTHER_ZONE: Duration = Duration::from_secs(59 * 60);
+const SUSPICIOUS_DELAY: Duration = Duration::from_secs(59 * 60);
 
 /// The slot that this process was started for.
 pub(super) struct Due<'a> {
@@ -46,7 +50,8 @@ enum ChosenBy {
 }
 
 impl<'a> Due<'a> {
-    /// Chooses the slot.
+    /// Chooses the slot: the one that `tenure cron` has named, or else the one in which this process was `started`. It asks the store
+    /// for the time, and tries a failing store again for `retry_for`.
     pub(super) async fn find(
         plan: &'a Plan,
         options: &Job,
@@ -57,13 +62,16 @@ impl<'a> Due<'a> {
             Some(micros) => Slot::exact(plan, UNIX_EPOCH + Duration::from_micros(micros), retry_for).await?,
             None => Slot::of_caller(plan, started, clock::wall(), retry_for).await?,
         };
+        // A triggered run is one that a user has asked for with `tenure jobs trigger`, outside of the schedule.
         slot.is_triggered = options.triggered;
         let chosen_by = if options.exact_slot.is_some() { ChosenBy::Scheduler } else { ChosenBy::Us { started } };
         Ok(Self { slot, chosen_by, has_warned_of_schedule: false })
     }
 
-    /// Stops unless the slot is still to be run, and this machine can run it.
+    /// Returns `Ok` if the slot is still to be run, and this machine can run it. Otherwise it reports why not, and returns how the run
+    /// must end.
     pub(super) async fn check(&mut self, retry_for: Duration, reporter: Reporter<'_>) -> Result<(), Stop> {
+        // If the store has another schedule for the job, `check` replaces it with ours, and passes a warning to the closure.
         let mut other_schedule = None;
         let checked = self.slot.check(retry_for, |message| other_schedule = Some(message)).await;
         if let Some(message) = other_schedule
@@ -73,23 +81,27 @@ impl<'a> Due<'a> {
             reporter.say(&Event::OtherSchedule { message });
         }
         if let Some(skipped) = checked? {
-            return Err(self.skip(skipped, reporter).await);
+            return Err(self.report_skip(skipped, reporter).await);
         }
         // A machine that can start no command must not begin an attempt, because it would use up the attempts of the others.
-        if let Err(failure) = child::probe() {
+        if let Err(failure) = child::check_can_start() {
+            // This records the cause in the store, in case the slot is missed.
             self.slot.give_up(Some(&failure.message)).await;
             return Err(Stop::Failure(failure));
         }
         Ok(())
     }
 
-    /// Claims the next attempt at the latest slot, unless another machine has dealt with it while we waited.
+    /// Records in the store that we begin the slot's next attempt. Call this with the job's lock. It stops the run if the slot must be
+    /// skipped by now, as when another machine has run it while we waited.
     pub(super) async fn begin(&mut self, guard: &Guard, reporter: Reporter<'_>) -> Result<Attempt<'_>, Stop> {
+        // If a later slot has become due while we waited for the lock, we run that one instead.
         self.slot.catch_up(clock::wall())?;
         let attempt = match self.slot.begin(guard).await? {
             Ok(attempt) => attempt,
-            Err(skipped) => return Err(self.skip(skipped, reporter).await),
+            Err(skipped) => return Err(self.report_skip(skipped, reporter).await),
         };
+        // We only warn at the first attempt, because a later attempt is late for a good reason.
         if attempt.number() == 1 {
             self.warn_if_far_from_slot(reporter);
         }
@@ -97,20 +109,24 @@ impl<'a> Due<'a> {
         Ok(attempt)
     }
 
-    /// Reports why the slot is skipped, and ends the run with 0. The usual reasons only show with `--verbose`.
-    async fn skip(&self, skipped: Skipped, reporter: Reporter<'_>) -> Stop {
+    /// Reports why the slot is skipped, and returns a [`Stop`] with the exit code 0.
+    async fn report_skip(&self, skipped: Skipped, reporter: Reporter<'_>) -> Stop {
         let slot = slot_name(self.slot.time());
+        // Skipping is normal, so it only shows with `--verbose`. But after a warning about the schedule, the user should also learn
+        // that nothing has run.
         let level = if self.has_warned_of_schedule { Level::Error } else { Level::Info };
         reporter.say_at(level, &Event::Skipped { slot: slot.clone(), reason: skipped.skip.to_string() });
         if skipped.skip == Skip::TooLate {
             self.warn_if_far_from_slot(reporter);
         }
+        // `tenure cron` gives the warnings below itself.
         if self.chosen_by == ChosenBy::Scheduler {
             return Stop::End(End::Code(0));
         }
         if let Some(pause) = skipped.pause {
             reporter.say(&Event::Paused { slot, reason: pause.reason, until: pause.until.map(clock::timestamp) });
         } else if let Ok(Some(run)) = self.slot.final_failure(skipped).await {
+            // The slot is skipped because it has no attempts left, and `run` is its last attempt, which has failed.
             let cause = run.cause().unwrap_or_default().to_owned();
             reporter.say(&Event::Failed {
                 slot,
@@ -127,14 +143,15 @@ impl<'a> Due<'a> {
     fn warn_if_far_from_slot(&self, reporter: Reporter<'_>) {
         let ChosenBy::Us { started } = self.chosen_by else { return };
         let late = started.duration_since(self.slot.time()).unwrap_or_default();
-        if self.slot.is_fixed() && late >= OTHER_ZONE {
+        // A slot is fixed if the schedule names times of the day. A mere period does not depend on cron's time zone.
+        if self.slot.is_fixed() && late >= SUSPICIOUS_DELAY {
             reporter.say(&Event::FarFromSlot { slot: slot_name(self.slot.time()), late_ms: ms(late) });
         }
     }
 }
 
 /// Says what is doubtful about the job, before the store is opened.
-pub(super) fn warn(schedule: &Schedule, reporter: Reporter<'_>) {
+pub(super) fn warn_of_doubtful_schedule(schedule: &Schedule, reporter: Reporter<'_>) {
     for message in schedule.warnings() {
         reporter.say(&Event::DoubtfulSchedule { message: message.clone() });
     }
@@ -181,8 +198,9 @@ impl Outcome {
     }
 }
 
-/// Records how the command has ended. If the attempt has failed, it reports that, and returns the failure.
-pub(super) async fn end(
+/// Records the attempt's result in the store. If the attempt has failed, it also prints that, and returns the failure for
+/// `--on-failure`.
+pub(super) async fn record_end(
     attempt: Attempt<'_>,
     ending: &Result<Ending>,
     output: Option<String>,
@@ -200,9 +218,11 @@ pub(super) async fn end(
             cause: cause.clone(),
         });
     }
-    let recorded =
-        wait_for_record(attempt.end(cause.as_deref(), Some(exit_code), output.as_deref()), reporter, signals).await;
+    // This future only starts in `wait_for_record`.
+    let recording = attempt.end(cause.as_deref(), Some(exit_code), output.as_deref());
+    let recorded = wait_for_record(recording, reporter, signals).await;
     let is_recorded = match recorded {
+        // The store has the result. It may still have refused the separate entry in the job's history.
         Ok(history_error) => {
             if let Some(error) = history_error {
                 reporter.say(&Event::NoHistory { error: error.to_string() });
@@ -232,14 +252,15 @@ fn report_failure(attempt: &Attempt<'_>, cause: String, reporter: Reporter<'_>) 
     }
 }
 
-/// Waits until the store has recorded a result. After [`UNDISTURBED`] it says that the store is slow, and a signal can end the wait.
+/// Awaits `recording`, which writes a result to the store. At first it ignores signals. If the store takes longer, it prints that,
+/// and from then on a signal ends the wait with an error.
 async fn wait_for_record<T>(
     recording: impl Future<Output = tenure::Result<T>>,
     reporter: Reporter<'_>,
     signals: &mut Signals,
 ) -> Result<T, String> {
     let mut recording = pin!(recording);
-    let recorded = match clock::timeout(UNDISTURBED, &mut recording).await {
+    let recorded = match clock::timeout(IGNORE_SIGNALS_FOR, &mut recording).await {
         Some(recorded) => recorded,
         None => {
             reporter.say(&Event::Recording);

@@ -9,6 +9,10 @@
 //!     ├── release the lock
 //!     └── after a failure, run --on-failure           alerts.rs
 //! ```
+//!
+//! With `--every` or `--cron`, the command is a *job*. A *slot* is a time at which the job is due, and an *attempt* is one start of
+//! the command for a slot. The *hook* is the user's command of `--on-failure`. It runs for each *alert*, which is a failed attempt or
+//! a missed slot in the store. Our scheduler `tenure cron` starts each of its jobs as a `tenure run --from-cron --exact-slot`.
 
 mod alerts;
 mod args;
@@ -34,7 +38,7 @@ use self::tail::Tail;
 use crate::shared::clock::{self, ms, unix_ms};
 use crate::shared::exit::{End, Failure, LOST, Result};
 use crate::shared::identity;
-use crate::shared::locking::acquire::{self, Stop, lasting_guard, unless_signalled};
+use crate::shared::locking::acquire::{self, Stop, lock_with_time_left, unless_signalled};
 use crate::shared::locking::report::{self, Event, Reporter};
 use crate::shared::locking::waiting::refuse_own_name;
 use crate::shared::output::Output;
@@ -44,10 +48,10 @@ use crate::shared::store::Choice;
 use crate::shared::supervisor::{Ending, KnownLoss, Supervision, Verdict, release, run_command};
 
 /// How long we wait for the store to explain a loss.
-const EXPLANATION: Duration = Duration::from_millis(200);
+const EXPLAIN_LOSS_LIMIT: Duration = Duration::from_millis(200);
 
 /// How long a job that has not got its lock tries to record who has it.
-const LAST_CAUSE: Duration = Duration::from_secs(2);
+const RECORD_CAUSE_LIMIT: Duration = Duration::from_secs(2);
 
 /// Runs the command under the lock.
 pub(crate) async fn run(store: &Choice, Run { options }: &Run, out: Output) -> Result<End> {
@@ -68,6 +72,7 @@ async fn lock_and_run(store: &Choice, options: &Options, out: Output) -> Result<
     options.check()?;
     let timing = Timing::of(options)?;
     let signals = listen_for_signals(options)?;
+    // This thread prints the lines that are sent to `writer`, so that a blocked stderr does not block us.
     let (writer, writer_thread) =
         report::start_writer().map_err(|error| Failure::system("cannot start a thread", error))?;
     let reporter = Reporter::new(&options.request, out);
@@ -83,9 +88,10 @@ async fn lock_and_run(store: &Choice, options: &Options, out: Output) -> Result<
         writer: &writer,
         signals,
         hook: hook.as_ref(),
-        duties: Duties::default(),
+        cleanup: Cleanup::default(),
     };
 
+    // This future only starts in the `select!` below.
     let run = async {
         let end = steps.work().await;
         steps.finish(end).await
@@ -93,6 +99,7 @@ async fn lock_and_run(store: &Choice, options: &Options, out: Output) -> Result<
     let end = tokio::select! {
         biased;
         end = run => end,
+        // This arm runs the hook whenever the steps ask for it or an alert is due. It never ends.
         never = Hook::serve(hook.as_ref()) => match never {},
     };
 
@@ -103,10 +110,11 @@ async fn lock_and_run(store: &Choice, options: &Options, out: Output) -> Result<
     end
 }
 
-/// Under `tenure cron`, this also leaves the terminal.
+/// Catches signals from now on. If `tenure cron` has started us, this also detaches our process from the terminal.
 fn listen_for_signals(options: &Options) -> Result<Signals> {
     let signals = if options.job.from_cron {
-        // As under cron, a job has no terminal. A prompt there would suspend us, and Ctrl-C would end the job without its grace.
+        // A job must have no terminal, as under the system's cron. Otherwise a prompt would suspend us, and Ctrl-C would end the job
+        // without giving it time to clean up.
         setsid().map_err(|error| Failure::system("cannot leave the terminal", error))?;
         Signals::listen_under_cron()
     } else {
@@ -120,29 +128,30 @@ struct Timing {
     /// `None` if the command is no job.
     schedule: Option<Schedule>,
     /// The start on the wall clock, which chooses the slot of a job.
-    started: SystemTime,
+    wall_start: SystemTime,
     /// The start on the monotonic clock, from which we measure the wait.
     start: Instant,
-    /// How long we wait for the lock.
+    /// How long we wait for the lock; `None` for no limit.
     wait: Option<Duration>,
-    /// How long we wait for a store that is down at the start.
-    outage: Option<Duration>,
+    /// How long we wait for a store that is down at the start. `None` if the command is no job, and the user has given no limit.
+    wait_for_store: Option<Duration>,
 }
 
 impl Timing {
     fn of(options: &Options) -> Result<Self> {
-        let started = clock::wall();
+        let wall_start = clock::wall();
         let schedule = options.job.schedule()?;
         let period = match &schedule {
-            Some(schedule) => Some(schedule.period_at(started)?),
+            Some(schedule) => Some(schedule.period_at(wall_start)?),
             None => None,
         };
         // Unless the user says otherwise, a job waits for one period at most, so that waiters do not pile up.
         let wait_of_user = options.request.wait();
         let wait = wait_of_user.or(period);
-        let default_outage = period.map(|period| period.min(job::OUTAGE));
-        let outage = wait_of_user.or(default_outage);
-        Ok(Self { schedule, started, start: clock::now(), wait, outage })
+        // For a store that is down, a job by default waits for one period too, but at most for `job::OUTAGE`.
+        let default_wait_for_store = period.map(|period| period.min(job::OUTAGE));
+        let wait_for_store = wait_of_user.or(default_wait_for_store);
+        Ok(Self { schedule, wall_start, start: clock::now(), wait, wait_for_store })
     }
 }
 
@@ -157,23 +166,23 @@ struct Steps<'a> {
     writer: &'a Sender<String>,
     signals: Signals,
     hook: Option<&'a Hook<'a>>,
-    duties: Duties,
+    cleanup: Cleanup,
 }
 
-/// The things that the steps leave for [`Steps::finish`].
+/// The work that the steps leave for [`Steps::finish`], and the facts that it needs.
 #[derive(Default)]
-struct Duties {
+struct Cleanup {
     /// The lock to release.
     held: Option<HeldLock>,
     /// Whether the lock was still held when the command ended.
     was_held_to_the_end: bool,
     /// Whether the command has ended although we have not stopped it.
     has_ended_by_itself: bool,
-    /// `tenure cron` knows that the attempt has begun.
+    /// Whether we have told `tenure cron` that the attempt has begun.
     has_announced: bool,
     /// The failure to run `--on-failure` for.
     failure: Option<OwnFailure>,
-    /// The output to pass on.
+    /// With `--keep-output`, the threads that may still be copying the command's output to ours.
     tail: Option<Tail>,
 }
 
@@ -188,36 +197,41 @@ impl Steps<'_> {
         let client = self.connect().await?;
         let lock = self.build_lock(&client)?;
         let plan = self.build_plan(&client)?;
-        // Only a job has a plan, and a slot that is due.
+        // Only a job has a plan, which is its schedule with its settings. We then look for its due slot before we take the lock.
         let mut due = None;
         if let Some(plan) = &plan {
             let name = self.options.request.name.as_str();
+            // This fails if we run inside another `tenure run` that holds the same lock. The first `?` is for a signal.
             unless_signalled(&mut self.signals, refuse_own_name(&client, name)).await??;
             if let Some(hook) = self.hook {
+                // From now on, the hook can run for this job's alerts.
                 hook.follow(plan.clone(), client.job(name));
             }
             due = Some(self.find_slot(plan).await?);
         }
+        // With `--keep-output`, the command writes into pipes. `Tail` copies them to our own output, and keeps the last bytes.
         let kept_output = if self.options.job.keep_output { Some(Tail::start().map_err(cannot_start)?) } else { None };
         let guard = self.acquire(&client, &lock, due.as_ref()).await?;
         let ending = match due {
             Some(due) => self.run_attempt(&client, &guard, due, kept_output).await,
-            None => self.run_plain(&client, &guard).await,
+            None => self.run_without_job(&client, &guard).await,
         };
         // `finish` releases the lock, also after an error.
-        self.duties.held = Some(HeldLock { client, guard });
+        self.cleanup.held = Some(HeldLock { client, guard });
         Ok(ending?.end())
     }
 
-    /// Does the duties that the steps have left, and returns how our process ends. `end` is the result of [`work`](Self::work).
+    /// Releases the lock, waits for the hook and for the command's last output, and returns how our process ends. `end` is the result
+    /// of [`work`](Self::work).
     async fn finish(mut self, end: Result<End, Stop>) -> Result<End, Stop> {
-        let owes_announcement = self.options.job.from_cron && !self.duties.has_announced;
+        // `tenure cron` reads one line from our stdout, which says that the attempt has begun, or why it could not begin.
+        let owes_announcement = self.options.job.from_cron && !self.cleanup.has_announced;
         if owes_announcement && let Err(Stop::Failure(failure)) = &end {
             job::announce_failure(failure);
         }
         let verdict = self.release().await;
         if let Some(hook) = self.hook {
-            if let Some(failure) = self.duties.failure.take() {
+            if let Some(failure) = self.cleanup.failure.take() {
                 hook.report_own_failure(failure);
             }
             let signal_that_stopped_us = match end {
@@ -225,13 +239,15 @@ impl Steps<'_> {
                 _ => None,
             };
             let earlier_signal = signal_that_stopped_us.or(self.signals.told_to_end);
+            // We wait until the hook is done. It handles fewer alerts if a signal has told us to end.
             hook.finish(earlier_signal, &mut self.signals).await;
         }
-        if let Some(tail) = &self.duties.tail
+        if let Some(tail) = &self.cleanup.tail
             && !tail.is_passed_on()
         {
-            unless_signalled(&mut self.signals, tail.passed_on()).await?;
+            unless_signalled(&mut self.signals, tail.until_passed_on()).await?;
         }
+        // An error of `work` wins over the result of the release.
         let end = end?;
         match verdict {
             Verdict::KeepExitCode => Ok(end),
@@ -241,13 +257,13 @@ impl Steps<'_> {
 
     /// Opens the store. The time that this takes is deducted from the wait for the lock.
     async fn connect(&mut self) -> Result<Client, Stop> {
-        // If `tenure cron` has chosen the slot, it gives the warnings itself.
+        // `exact_slot` is only set if `tenure cron` has started us, which warns of a doubtful schedule itself.
         if self.options.job.exact_slot.is_none()
             && let Some(schedule) = &self.timing.schedule
         {
-            job::warn(schedule, self.reporter);
+            job::warn_of_doubtful_schedule(schedule, self.reporter);
         }
-        let open = acquire::open(self.store, self.timing.outage, self.reporter);
+        let open = acquire::open(self.store, self.timing.wait_for_store, self.reporter);
         let client = unless_signalled(&mut self.signals, open).await??;
         let spent = clock::now() - self.timing.start;
         self.timing.wait = acquire::left(self.timing.wait, spent);
@@ -269,14 +285,15 @@ impl Steps<'_> {
         Ok(Some(Rc::new(plan.with_hook(job.on_failure.is_some()))))
     }
 
-    /// Chooses the job's slot, and stops the run unless that is still to be run.
+    /// Chooses the job's slot. It stops the run if that slot must be skipped, as when another machine has run it.
     async fn find_slot<'p>(&mut self, plan: &'p Plan) -> Result<Due<'p>, Stop> {
         let job = &self.options.job;
-        let retry_for = self.timing.outage.unwrap_or_default();
+        let retry_for = self.timing.wait_for_store.unwrap_or_default();
         let mut due =
-            unless_signalled(&mut self.signals, Due::find(plan, job, self.timing.started, retry_for)).await??;
+            unless_signalled(&mut self.signals, Due::find(plan, job, self.timing.wall_start, retry_for)).await??;
         let checked = unless_signalled(&mut self.signals, due.check(retry_for, self.reporter)).await?;
-        // The hook also looks for alerts if the check stops the run.
+        // Each run lets the hook handle the alerts that earlier runs have left, even if it skips its slot. So we ask for that before
+        // we return the result of the check.
         if let Some(hook) = self.hook {
             hook.request_round();
         }
@@ -288,20 +305,21 @@ impl Steps<'_> {
     async fn acquire(&mut self, client: &Client, lock: &Lock, due: Option<&Due<'_>>) -> Result<Guard, Stop> {
         let ttl = self.options.ttl;
         let guard = if self.options.job.exact_slot.is_some() {
-            // `tenure cron` has started us. If the lock is busy, it waits for the lock itself.
+            // `tenure cron` has started us. We exit if the lock is busy, because `tenure cron` then waits for the lock itself.
             acquire::if_free(lock, client, ttl, self.reporter, &mut self.signals).await?
         } else {
             let wait = self.timing.wait;
+            // If less than half of the ttl is left when the grant arrives, we renew the lock before we use it.
             let least_remaining = ttl / 2;
             let acquiring = async {
                 match due {
                     Some(due) => acquire_for_slot(lock, wait, least_remaining, &due.slot).await,
-                    None => lasting_guard(lock, wait, least_remaining).await,
+                    None => lock_with_time_left(lock, wait, least_remaining).await,
                 }
             };
             acquire::wait_for(acquiring, client, &self.options.request, ttl, self.reporter, &mut self.signals).await?
         };
-        // While we hold the lock, a blocked stderr must not stop us.
+        // From now on, a separate thread prints our messages, because a blocked stderr must not stop us while we hold the lock.
         self.reporter.writer = Some(self.writer);
         self.reporter.say(&Event::Acquired {
             fence: guard.fence().get(),
@@ -312,13 +330,15 @@ impl Steps<'_> {
     }
 
     /// Runs a command that is no job.
-    async fn run_plain(&mut self, client: &Client, guard: &Guard) -> Result<Ending, Stop> {
+    async fn run_without_job(&mut self, client: &Client, guard: &Guard) -> Result<Ending, Stop> {
         let ending = self.supervise(client, guard, Setup::default()).await?;
         report_kill(&ending, &self.supervision, self.reporter);
         Ok(ending)
     }
 
-    /// Begins an attempt, runs the command, and records its result.
+    /// Begins an attempt at the job's slot, runs the command, and records its result in the store.
+    ///
+    /// With `--keep-output`, `kept_output` has the copier of the command's output, and the pipes that the command must write to.
     async fn run_attempt(
         &mut self,
         client: &Client,
@@ -329,11 +349,12 @@ impl Steps<'_> {
         let attempt = unless_signalled(&mut self.signals, due.begin(guard, self.reporter)).await??;
         if self.options.job.from_cron {
             job::announce_attempt(&attempt);
-            self.duties.has_announced = true;
+            self.cleanup.has_announced = true;
         }
         let (tail, streams) = kept_output.unzip();
         let signal_before_start = self.report_interrupted(&attempt).await;
         let mut ending = match signal_before_start {
+            // We do not start the command, and record the attempt as if that signal had killed it.
             Some(signal) => Ok(Ending::Signalled { signal: signal as i32, is_passed_on: true }),
             None => self.supervise(client, guard, Setup { environment: job::environment(&attempt), streams }).await,
         };
@@ -341,12 +362,15 @@ impl Steps<'_> {
             Some(tail) => Some(self.collect_output(tail, &mut ending).await),
             None => None,
         };
-        self.duties.failure = job::end(attempt, &ending, output, self.reporter, &mut self.signals).await;
+        // `finish` runs the hook if this returns a failure.
+        self.cleanup.failure = job::record_end(attempt, &ending, output, self.reporter, &mut self.signals).await;
         Ok(ending?)
     }
 
-    /// Reports the attempt before ours if that was interrupted, and runs the hook for it. This comes before the command, which may
-    /// kill us as it has killed that attempt. Returns the signal that has told us to end meanwhile.
+    /// If the attempt before ours has recorded no end, this reports it as interrupted, and runs the hook for it. Returns a signal
+    /// that has told us to end while we waited for the hook.
+    ///
+    /// We do this before our command starts, because the command may bring this process down, as it may have done with the last one.
     async fn report_interrupted(&mut self, attempt: &Attempt<'_>) -> Option<Signal> {
         let interrupted_run = attempt.interrupted()?;
         if self.options.job.from_cron {
@@ -357,11 +381,11 @@ impl Steps<'_> {
             self.reporter.say(&alerts::interrupted(interrupted_run));
             return None;
         };
-        // The round finds the interrupted attempt among the job's alerts.
+        // In a round, the hook runs for all due alerts, and the interrupted attempt is one of them. We wait for that round.
         hook.request_round();
         tokio::select! {
             signal = self.signals.next_fatal() => Some(signal),
-            _ = clock::timeout(alerts::ROUND, hook.until_idle()) => None,
+            _ = clock::timeout(alerts::ROUND_LIMIT, hook.until_idle()) => None,
         }
     }
 
@@ -369,38 +393,42 @@ impl Steps<'_> {
     async fn supervise(&mut self, client: &Client, guard: &Guard, setup: Setup) -> Result<Ending> {
         let ending =
             run_command(client, guard, self.store, &self.supervision, self.reporter, &mut self.signals, setup).await;
-        self.duties.was_held_to_the_end = guard.is_held();
-        self.duties.has_ended_by_itself = matches!(ending, Ok(Ending::Exited(_) | Ending::Signalled { .. }));
+        self.cleanup.was_held_to_the_end = guard.is_held();
+        self.cleanup.has_ended_by_itself = matches!(ending, Ok(Ending::Exited(_) | Ending::Signalled { .. }));
         ending
     }
 
-    /// The end of the command's output. If some output could not be written, a success in `ending` becomes a failure.
+    /// Returns the end of the command's output, for the job's history. If some output could not be written, this also changes a
+    /// success in `ending` into a failure.
     async fn collect_output(&mut self, tail: Tail, ending: &mut Result<Ending>) -> String {
-        // After a signal to us or after --max-hold, the run must end even if nobody reads its output.
+        // If the command has ended by itself, `finish` waits until all its output is passed on. If it was stopped, as by a signal to
+        // us or by --max-hold, the run must end even if nobody reads its output.
         let must_pass_on_all = matches!(ending, Ok(Ending::Exited(_) | Ending::Signalled { is_passed_on: false, .. }));
-        let text = tail.text().await;
+        let text = tail.finish_and_get_text().await;
         let has_succeeded = matches!(ending, Ok(Ending::Exited(0)));
         if has_succeeded && let Some(error) = tail.write_error() {
             *ending = Err(Failure::system("cannot write the command's output", error));
         }
         if must_pass_on_all {
-            self.duties.tail = Some(tail);
+            self.cleanup.tail = Some(tail);
         }
         text
     }
 
-    /// Releases the lock, if we have it.
+    /// Releases the lock, if we have it. Returns whether the run must fail because the lock was lost.
     async fn release(&mut self) -> Verdict {
-        let Some(HeldLock { client, guard }) = self.duties.held.take() else { return Verdict::KeepExitCode };
-        // The lock may expire after the command's end, while the store refuses the job's result. It has still protected the command.
-        let has_expired_afterwards = self.duties.was_held_to_the_end && !guard.is_held() && guard.broken_by().is_none();
+        let Some(HeldLock { client, guard }) = self.cleanup.held.take() else { return Verdict::KeepExitCode };
+        // The lock may expire after the command's end, while we try to record a job's result. That is no failure, because the lock has
+        // protected the whole command. A lock that somebody has broken does not count as expired.
+        let has_expired_afterwards =
+            self.cleanup.was_held_to_the_end && !guard.is_held() && guard.broken_by().is_none();
         if has_expired_afterwards {
             return Verdict::KeepExitCode;
         }
-        // The supervisor reports each loss that it notices. But if a loss should have killed the command, and the command has ended
-        // by itself, the supervisor has noticed none.
-        let has_escaped_kill = self.duties.has_ended_by_itself && self.supervision.on_lost == OnLost::Kill;
-        let known_loss = if has_escaped_kill { KnownLoss::ReportAsError } else { KnownLoss::ReportIfVerbose };
+        // If the lock turns out to be lost, we must not report that twice. The supervisor has reported each loss that it has noticed,
+        // and with `--on-lost kill` it has then stopped the command. So if the command has ended by itself, it has reported none.
+        let is_any_loss_unreported = self.cleanup.has_ended_by_itself && self.supervision.on_lost == OnLost::Kill;
+        let known_loss = if is_any_loss_unreported { KnownLoss::ReportAsError } else { KnownLoss::ReportIfVerbose };
         let verdict = release(&client, guard, known_loss, &self.supervision, self.reporter).await;
         if verdict == Verdict::FailAsLost {
             self.explain_loss(&client).await;
@@ -408,9 +436,10 @@ impl Steps<'_> {
         verdict
     }
 
-    /// The store may know why it has lost the lock, as SQLite does after its files were removed. It then fails to read the lock.
+    /// Prints why the store has lost the lock, if the store knows. SQLite knows after its files were removed, and then answers a read
+    /// with an error of the kind `Foreign`.
     async fn explain_loss(&self, client: &Client) {
-        let answer = clock::timeout(EXPLANATION, client.info(&self.options.request.name)).await;
+        let answer = clock::timeout(EXPLAIN_LOSS_LIMIT, client.info(&self.options.request.name)).await;
         if let Some(Err(error)) = answer
             && error.kind() == ErrorKind::Foreign
         {
@@ -419,7 +448,8 @@ impl Steps<'_> {
     }
 }
 
-/// Acquires a job's lock; `None` if it is busy. The store gets a record of who keeps us waiting, in case the slot is missed.
+/// Acquires a job's lock; `None` if it is busy. While we wait, we record in the store who holds the lock. If the slot is missed, the
+/// job's history can then name the cause.
 async fn acquire_for_slot(
     lock: &Lock,
     wait: Option<Duration>,
@@ -428,8 +458,8 @@ async fn acquire_for_slot(
 ) -> tenure::Result<Option<Guard>> {
     let acquired = tokio::select! {
         biased;
-        acquired = lasting_guard(lock, wait, least_remaining) => acquired,
-        // This only writes the record from time to time. It acquires nothing.
+        acquired = lock_with_time_left(lock, wait, least_remaining) => acquired,
+        // This arm only writes that record from time to time. It acquires nothing, and never ends.
         never = slot.wait_for_lock() => match never {},
     };
     let is_busy = match &acquired {
@@ -437,13 +467,14 @@ async fn acquire_for_slot(
         Err(error) => error.is_timeout(),
     };
     if is_busy {
-        // Without an error of our own, it records the lock's holder as the cause.
-        clock::timeout(LAST_CAUSE, slot.give_up(None)).await;
+        // We record the cause a last time. With `None` instead of an error, `give_up` names the lock's holder.
+        clock::timeout(RECORD_CAUSE_LIMIT, slot.give_up(None)).await;
     }
     acquired
 }
 
-/// Reports that a signal has killed the command, unless it came through us. Such a command says nothing itself.
+/// Prints that a signal has killed the command, because such a command says nothing itself. It prints nothing for a signal that we
+/// have forwarded.
 fn report_kill(ending: &Ending, supervision: &Supervision, reporter: Reporter<'_>) {
     let Ending::Signalled { signal, is_passed_on: false } = *ending else { return };
     // As in a shell, Ctrl-C and a closed pipe need no message.

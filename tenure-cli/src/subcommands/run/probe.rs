@@ -20,6 +20,7 @@ pub(super) async fn probe(store: &Choice, request: &Request, out: Output) -> Res
     let info = client.info(&request.name).await?;
     let is_free = is_free(&info, request)?;
     let event = if is_free { Event::Free } else { Event::Busy { held_by: info.holders.iter().map(who).collect() } };
+    // With --json, the answer is a result, so it goes to stdout. The reporter would write it to stderr.
     if out.json && !request.quiet {
         let mut answer = json!(event);
         answer["name"] = json!(request.name);
@@ -32,6 +33,7 @@ pub(super) async fn probe(store: &Choice, request: &Request, out: Output) -> Res
 
 /// Whether the store would grant the request now. Fails if the request disagrees with the lock's users about `--slots`.
 fn is_free(info: &LockInfo, request: &Request) -> Result<bool> {
+    // `--slots N` makes the lock a semaphore with the limit N. All who use a lock at the same time must give the same limit, or none.
     let is_in_use = info.is_locked() || !info.waiters.is_empty();
     if is_in_use && info.limit != request.slots {
         let fix = match info.limit {
@@ -40,10 +42,13 @@ fn is_free(info: &LockInfo, request: &Request) -> Result<bool> {
         };
         return Err(Failure::usage(format!("{} is in use as another kind of lock: {fix}", info.name)));
     }
+    // Every lock counts permits. A semaphore has `--slots` of them, and any other lock has the huge number `Permits::ALL`. An
+    // exclusive request wants all of them, and any other request wants one.
     let is_exclusive = !request.shared && request.slots.is_none();
     let wanted_permits = if is_exclusive { Permits::ALL } else { 1 };
     let held_permits: u64 = info.holders.iter().map(|holder| u64::from(holder.permits)).sum();
     let limit = request.slots.unwrap_or(Permits::ALL);
     let has_room = held_permits + u64::from(wanted_permits) <= u64::from(limit);
+    // A new request may not overtake the waiters.
     Ok(has_room && info.waiters.is_empty())
 }

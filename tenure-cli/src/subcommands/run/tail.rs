@@ -18,7 +18,7 @@ use crate::shared::clock;
 use crate::shared::process::child::Streams;
 
 /// So many bytes are kept here. The store takes fewer.
-const KEPT: usize = 2_048;
+const MAX_KEPT_BYTES: usize = 2_048;
 /// How often a thread checks whether the command has ended, in milliseconds.
 const CHECK_MS: u8 = 50;
 /// How long the record of a result waits for a reader of our own output that is slow.
@@ -63,7 +63,7 @@ struct LastBytes {
 }
 
 impl Tail {
-    /// Starts the threads. Also returns the pipes that the command has to write to.
+    /// Starts the threads that copy the command's output to ours. Also returns the pipes that the command has to write to.
     pub(super) fn start() -> io::Result<(Self, Streams)> {
         let our_stdout = File::from(stdout().as_fd().try_clone_to_owned()?);
         let our_stderr = File::from(stderr().as_fd().try_clone_to_owned()?);
@@ -93,11 +93,12 @@ impl Tail {
         Ok(writer)
     }
 
-    /// The end of the output. Call it after the command has ended.
-    pub(super) async fn text(&self) -> String {
+    /// Tells the threads that the command has ended, gives them a short time to pass the rest on, and returns the end of the output.
+    pub(super) async fn finish_and_get_text(&self) -> String {
         self.shared.has_command_ended.store(true, Ordering::SeqCst);
-        clock::timeout(SLOW_READER, self.passed_on()).await;
-        // If a thread still waits for our reader, the true end of the output is still in its pipe. So we read those pipes here.
+        clock::timeout(SLOW_READER, self.until_passed_on()).await;
+        // A thread may still be blocked, because the program that reads our own output is slow. The true end of the command's output
+        // is then still in that thread's pipe, so we read it here. The pipe of a thread that has ended is gone, and is skipped.
         let mut last_bytes = self.shared.last_bytes.lock();
         for source in self.sources.iter().filter_map(Weak::upgrade) {
             match source.stream {
@@ -105,8 +106,8 @@ impl Tail {
                     source.read_rest(&mut last_bytes);
                 }
                 Stream::Stdout => {
-                    // We no longer know the order of the two streams. A backlog of stdout must not displace the latest error
-                    // message, so we move that message behind the backlog.
+                    // We no longer know the order of the two streams. We only keep the last bytes, so a large rest of stdout could
+                    // push out the latest error message. So we take that message out, and append it again afterwards.
                     let error_message = last_bytes.take_stderr_at_end();
                     source.read_rest(&mut last_bytes);
                     last_bytes.push(&error_message, Stream::Stderr);
@@ -126,8 +127,8 @@ impl Tail {
         self.threads.iter().all(JoinHandle::is_finished)
     }
 
-    /// Waits until all output is passed on. Call it after [`text`](Self::text).
-    pub(super) async fn passed_on(&self) {
+    /// Waits until all output is passed on. Call it after [`finish_and_get_text`](Self::finish_and_get_text).
+    pub(super) async fn until_passed_on(&self) {
         while !self.is_passed_on() {
             clock::sleep(Duration::from_millis(5)).await;
         }
@@ -137,22 +138,26 @@ impl Tail {
 impl Shared {
     /// Copies the pipe to `destination` and keeps the last bytes, until the command has ended or has closed the pipe.
     ///
-    /// It also returns if nobody reads `destination` any more. That closes the pipe, so the command notices it as it would
-    /// without us.
+    /// It also returns if nobody reads `destination` any more. The thread then ends and closes the pipe, so that the command's next
+    /// write fails, as it would without us in between.
     fn copy(&self, source: &Source, mut destination: File) -> io::Result<()> {
         let mut buffer = vec![0; 65_536];
         loop {
+            // We wait for output, but only briefly, so that we notice the command's end.
             let ready_pipes = poll(&mut [PollFd::new(source.pipe.as_fd(), PollFlags::POLLIN)], CHECK_MS);
             // We read under the mutex, but release it before we write, because a write may block.
             let mut last_bytes = self.last_bytes.lock();
             if self.has_command_ended.load(Ordering::SeqCst) {
+                // We pass on what is in the pipe now, and stop. A process in the background may keep the pipe open for ever.
                 let rest = source.read_rest(&mut last_bytes);
                 drop(last_bytes);
                 return self.pass_on(rest, &mut destination);
             }
+            // `Ok(1)` means that our one pipe is ready. Anything else is a timeout or an interruption.
             if ready_pipes == Ok(1) {
                 let length = (&source.pipe).read(&mut buffer)?;
                 if length == 0 {
+                    // The command has closed the pipe.
                     return Ok(());
                 }
                 last_bytes.push(&buffer[..length], source.stream);
@@ -162,7 +167,8 @@ impl Shared {
         }
     }
 
-    /// Writes all bytes. It only fails if nobody reads `destination` any more. Any other error goes into `write_error`.
+    /// Writes all bytes to `destination`, and only fails if nobody reads it any more. After any other error, it saves the error in
+    /// `write_error`, drops the remaining bytes, and returns `Ok`.
     fn pass_on(&self, mut bytes: &[u8], destination: &mut File) -> io::Result<()> {
         while !bytes.is_empty() {
             match destination.write(bytes) {
@@ -172,7 +178,8 @@ impl Shared {
                     let _ = poll(&mut [PollFd::new(destination.as_fd(), PollFlags::POLLOUT)], CHECK_MS);
                 }
                 Err(error) if error.kind() == ErrorKind::BrokenPipe => return Err(error),
-                // If we failed here, the pipe would close. That would kill the command with SIGPIPE, and hide the cause.
+                // We must not return this error, because our thread would end and close the command's pipe. That would kill the
+                // command with SIGPIPE, and hide the true cause, such as a full disk.
                 Err(error) => {
                     let _ = self.write_error.set(error);
                     break;
@@ -198,15 +205,16 @@ impl Source {
 }
 
 impl LastBytes {
-    /// Appends `new_bytes`, and drops all but the last [`KEPT`] bytes.
+    /// Appends `new_bytes`, and drops all but the last [`MAX_KEPT_BYTES`] bytes.
     fn push(&mut self, new_bytes: &[u8], stream: Stream) {
-        let first_kept = new_bytes.len().saturating_sub(KEPT);
+        let first_kept = new_bytes.len().saturating_sub(MAX_KEPT_BYTES);
         self.bytes.extend(&new_bytes[first_kept..]);
-        let excess = self.bytes.len().saturating_sub(KEPT);
+        let excess = self.bytes.len().saturating_sub(MAX_KEPT_BYTES);
         self.bytes.drain(..excess);
+        // This counts the bytes from stderr that no byte from stdout has followed yet.
         self.stderr_at_end = match stream {
             Stream::Stdout => 0,
-            Stream::Stderr => (self.stderr_at_end + new_bytes.len()).min(KEPT),
+            Stream::Stderr => (self.stderr_at_end + new_bytes.len()).min(MAX_KEPT_BYTES),
         };
     }
 
