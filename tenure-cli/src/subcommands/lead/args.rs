@@ -53,6 +53,7 @@ pub(crate) struct Lead {
 
 impl Lead {
     pub(super) fn supervision(&self) -> Result<Supervision> {
+        // The program is stopped when only the grace is left of the ttl. A renewal must have had its chance before that.
         let grace = self.grace.unwrap_or_else(|| (self.ttl / 5).min(Duration::from_secs(10)));
         if grace > self.ttl / 2 {
             return Err(Failure::usage(

@@ -4,6 +4,9 @@
 //!   ┌─▶ wait for the lock ──▶ run CMD until it ends or must stop ──▶ release the lock ──▶ pause ─┐
 //!   └────────────────────────────────────────────────────────────────────────────────────────────┘
 //! ```
+//!
+//! The holder of the lock is the leader. To *campaign* is to wait for the lock, and a *term* is one period in which we hold it and run
+//! the program. A *standby* is a candidate that waits. An *orphan* is a process of the program whose parent has ended.
 
 mod args;
 mod report;
@@ -39,12 +42,16 @@ const LATE_CTRL_C: Duration = Duration::from_millis(500);
 /// Campaigns and runs the program, until a signal ends us.
 pub(crate) async fn lead(store: &Choice, options: &Lead, out: Output) -> Result<End> {
     let supervision = options.supervision()?;
+    // Our working directory may be a link such as `current`. From now on, each term starts the program where that link leads then.
+    // We get the same store back, with absolute paths in its URL.
     let store = &folder::follow(store);
+    // From now on, orphans become our children, so that we can end them after each term.
     orphans::adopt();
     let mut signals =
         Signals::listen_for_daemon().map_err(|error| Failure::system("cannot listen for signals", error))?;
     let (writer, writer_thread) = start_writer().map_err(|error| Failure::system("cannot start a thread", error))?;
     let reporter = Reporter::named(&options.name, options.quiet, options.verbose, out).with_writer(&writer);
+    // `reporter` prints the events that we share with `tenure run`, and `report` those about our terms.
     let report = Report { reporter, options };
     if let Some(message) = folder::warning() {
         report.say(&Change::FolderKept { message });
@@ -65,28 +72,31 @@ async fn campaign_and_withdraw(
 ) -> Result<End, Stop> {
     let Report { reporter, options } = report;
     let client = unless_told_to_end(signals, open(store, options, reporter)).await??;
-    let end = take_terms(&client, store, supervision, report, signals).await;
-    // We leave the queue, so that the lock is not granted to a process that is gone. If we have just led, `withdraw` also repeats
-    // a release that has failed, so that the standby need not wait for the ttl.
+    let end = lead_repeatedly(&client, store, supervision, report, signals).await;
+    // `withdraw` closes the client and leaves the lock's queue, so that the lock is not granted to a process that is gone. It also
+    // repeats a release that has failed, so that the standby need not wait for the ttl. That gets extra time if we have just led,
+    // which is the only case in which `lead_repeatedly` returns `Ok`.
     let has_just_led = end.is_ok();
-    let extra_time = if has_just_led { acquire::RELEASE } else { Duration::ZERO };
+    let extra_time = if has_just_led { acquire::RELEASE_LIMIT } else { Duration::ZERO };
     acquire::withdraw(&client, options.ttl, extra_time, reporter, signals).await;
     end
 }
 
-/// Waits for the store, however long it is down.
+/// Opens the store, and waits for it however long it is down. Returns a client with the settings of this candidate.
 async fn open(store: &Choice, options: &Lead, reporter: Reporter<'_>) -> Result<Client> {
     let opened = acquire::open(store, Some(Duration::MAX), reporter).await?;
+    // We build a second client on the same store. Its entry in the lock's queue expires no later than its hold would.
     let mut builder = op_timeout::client(opened.store().clone()).queue_ttl(queue_ttl(&opened, options.ttl));
     if let Some(purpose) = identity::purpose(options.purpose.as_deref()) {
         builder = builder.purpose(purpose);
     }
+    // This fails if we run inside another `tenure` that holds the same lock, because we could never lead then.
     refuse_own_name(&opened, &options.name).await?;
     Ok(builder.build()?)
 }
 
 /// Leads as often as we win the lock. It only returns `Ok` if a signal has told us to end while we led.
-async fn take_terms(
+async fn lead_repeatedly(
     client: &Client,
     store: &Choice,
     supervision: &Supervision,
@@ -100,7 +110,8 @@ async fn take_terms(
     }
     let program = &supervision.command[0];
     let mut campaign = Campaign::new(&election, &identity::details(program))?;
-    // `Campaign::win` makes the pause between two terms. We only need to know it for `report_standby`.
+    // `Campaign::win` itself sleeps for the pause between two terms. We only keep that pause and the fence of our last term for
+    // `report_standby`.
     let mut pause = Duration::ZERO;
     let mut last_fence = None;
     loop {
@@ -108,21 +119,24 @@ async fn take_terms(
             tokio::select! {
                 biased;
                 guard = campaign.win() => guard,
+                // These two arms only print, and never end.
                 never = report_outages(client.events(), reporter) => match never {},
                 never = report_standby(client, pause, last_fence, report) => match never {},
             }
         };
+        // The first `?` returns after a signal, and the second after an error of the campaign.
         let guard = unless_told_to_end(signals, win_and_report).await??;
         last_fence = Some(guard.fence());
         report.say(&Change::Leading { fence: guard.fence().get() });
 
         let ending = run_command(client, &guard, store, supervision, reporter, signals, Setup::default()).await;
-        // The orphans must be gone before the lock expires, too.
+        // The orphans must also be gone before the lock expires. So they get at most half of the remaining time before KILL.
         let grace_of_orphans = supervision.grace.min(guard.remaining() / 2);
         orphans::stop(grace_of_orphans).await;
+        // The program may have exited because of a Ctrl-C that has not reached us yet. We must not start it again then. So we wait
+        // briefly for that signal, which sets `signals.told_to_end`.
         if matches!(ending, Ok(Ending::Exited(_))) && has_terminal() {
-            // If a Ctrl-C has ended the program, this receives it and sets `signals.told_to_end`.
-            clock::timeout(LATE_CTRL_C, signals.end()).await;
+            clock::timeout(LATE_CTRL_C, signals.wait_until_told_to_end()).await;
         }
 
         let cause = cause(&ending);
@@ -132,6 +146,7 @@ async fn take_terms(
             return Ok(ending?.end());
         }
         let term_end = term_end(&ending);
+        // The campaign counts the failed terms in a row, and chooses a longer pause after each.
         pause = campaign.end_term(term_end, guard.held_for());
         report.say(&Change::TermEnded { failed: term_end != TermEnd::Returned, cause, pause_ms: Some(ms(pause)) });
         unless_told_to_end(signals, release(client, guard, KnownLoss::ReportIfVerbose, supervision, reporter)).await?;
@@ -150,19 +165,24 @@ fn cause(ending: &Result<Ending>) -> String {
 fn term_end(ending: &Result<Ending>) -> TermEnd {
     match ending {
         Ok(Ending::Exited(0)) => TermEnd::Returned,
+        // We have stopped the program because of its lock, so the program is not to blame.
         Ok(Ending::Lost { .. } | Ending::Broken { .. }) => TermEnd::Stopped,
+        // The lock was lost before the program had started.
         Err(failure) if failure.code == LOST => TermEnd::Stopped,
         Ok(_) | Err(_) => TermEnd::Failed,
     }
 }
 
-/// Reports the leader once, if we still wait a second after the `pause`. `last_fence` is that of our last term.
+/// Prints once who leads, as soon as we have campaigned for a second and the store lists another holder. It never returns.
+///
+/// The campaign only begins after `pause`. `last_fence` is the fence of our last term, or `None` before the first one.
 async fn report_standby(client: &Client, pause: Duration, last_fence: Option<Fence>, report: Report<'_>) -> Infallible {
     // If the release of our last term has failed, the store still lists us as a holder.
     let is_our_last_term = |holder: &Holder| last_fence.is_some() && holder.fence == last_fence;
     clock::sleep(pause).await;
     loop {
         clock::sleep(STANDBY).await;
+        // If the store fails, we find no holder, and try again.
         let holders = client.info(&report.options.name).await.map(|info| info.holders).unwrap_or_default();
         let held_by: Vec<_> = holders.iter().filter(|holder| !is_our_last_term(holder)).map(who).collect();
         if !held_by.is_empty() {
@@ -176,7 +196,7 @@ async fn report_standby(client: &Client, pause: Duration, last_fence: Option<Fen
 async fn unless_told_to_end<T>(signals: &mut Signals, future: impl Future<Output = T>) -> Result<T, Stop> {
     tokio::select! {
         biased;
-        signal = signals.end() => Err(Stop::End(End::Signal(signal as i32))),
+        signal = signals.wait_until_told_to_end() => Err(Stop::End(End::Signal(signal as i32))),
         output = future => Ok(output),
     }
 }

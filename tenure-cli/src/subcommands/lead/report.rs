@@ -1,4 +1,4 @@
-//! The lines that `tenure lead` prints about its terms, besides those of the supervisor.
+//! The lines that `tenure lead` prints about its terms, besides those of the supervisor. A *term* is one period in which we lead.
 
 use std::time::Duration;
 
@@ -29,6 +29,7 @@ pub(super) struct Report<'a> {
 }
 
 impl Report<'_> {
+    /// Prints the change to stderr, as text or as JSON. With `--quiet`, it only prints the end of a term that has failed.
     pub(super) fn say(self, change: &Change) {
         let name = &self.options.name;
         let is_error = matches!(change, Change::TermEnded { failed: true, .. });
@@ -50,6 +51,7 @@ impl Report<'_> {
         };
         let mut event = serde_json::json!(change);
         event["name"] = serde_json::json!(name);
+        // `tenure lead` always has this writer, which is a thread that prints the lines.
         if let Some(writer) = self.reporter.writer {
             let _ = writer.send(self.reporter.out.line(&event, &text));
         }
