@@ -42,7 +42,9 @@ pub(crate) struct Cli {
 pub(crate) fn explain(mut error: clap::Error) -> ExitCode {
     explain_unexpected_word(&mut error);
     let whole_text = error.render().to_string();
+    // clap quotes a wrong argument in full, however long it is. This cuts such words.
     let short_text = with_short_words(&whole_text);
+    // The user has given no subcommand, and the text of this error is the help.
     if error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand {
         let _ = print(&short_text);
         return ExitCode::from(NO_SUBCOMMAND);
@@ -66,12 +68,15 @@ fn asks_for_json() -> bool {
     own_arguments.any(|argument| argument == "--json")
 }
 
-/// Adds a tip to an error about an unexpected word, and removes secrets from that word. Most often it is the command to run,
-/// without `--` before it, or the URL of a store, without `--store` and with its password.
+/// Adds a tip to an error about an unexpected word, and removes secrets from that word.
+///
+/// Most often the user has forgotten `--` before the command to run, or `--store` before a URL, which may have a password.
 fn explain_unexpected_word(error: &mut clap::Error) {
     let usage = error.get(ContextKind::Usage).map(ToString::to_string).unwrap_or_default();
+    // clap stores the unexpected word under one of these three keys, depending on the kind of the error.
     for context in [ContextKind::InvalidArg, ContextKind::InvalidSubcommand, ContextKind::InvalidValue] {
         let Some(ContextValue::String(word)) = error.get(context) else { continue };
+        // A ticket is the secret JSON object that `tenure acquire` prints. We must not show it.
         let is_ticket = word.starts_with('{');
         let shown_word = if is_ticket { "{…}".to_owned() } else { excerpt(&without_password(word)) };
         let tip = match error.kind() {
@@ -88,6 +93,7 @@ fn explain_unexpected_word(error: &mut clap::Error) {
             _ => None,
         };
         if let Some(tip) = tip {
+            // Our tip replaces the suggestions of clap.
             error.remove(ContextKind::SuggestedSubcommand);
             error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![StyledStr::from(tip)]));
         }
@@ -95,8 +101,9 @@ fn explain_unexpected_word(error: &mut clap::Error) {
     }
 }
 
-/// `usage` is that of the subcommand which has refused `word`.
+/// A tip for a `word` that a subcommand has refused. `usage` is the subcommand's usage line, such as `Usage: tenure release [OPTIONS]`.
 fn tip_for_unknown_argument(usage: &str, word: &str) -> Option<String> {
+    // The usage line of `run` or `lead` ends with the command to run.
     let takes_command = usage.contains("-- <CMD>");
     let is_option = word.starts_with('-');
     if takes_command && is_option {
@@ -110,9 +117,11 @@ fn tip_for_unknown_argument(usage: &str, word: &str) -> Option<String> {
     }
 }
 
-/// Our subcommand for a `word` that other tools have. `usage` is that of the command which has refused the word.
+/// Suggests one of our subcommands to a user who has typed the `word` of another tool, such as `unlock`. `usage` is the usage
+/// line of the command that has refused the word.
 fn meant_subcommand(usage: &str, word: &str) -> Option<String> {
-    // In `Usage: tenure jobs [OPTIONS]`, the third word is the parent. In `Usage: tenure [OPTIONS]`, there is no parent.
+    // The parent is the subcommand before `word`. In `Usage: tenure jobs [OPTIONS]`, it is the third word. In
+    // `Usage: tenure [OPTIONS]`, the third word is a placeholder, so there is no parent.
     let third_word = usage.split_whitespace().nth(2);
     let parent = third_word.filter(|third_word| !third_word.starts_with(['[', '<', '-']));
     let meant = match (parent, word) {

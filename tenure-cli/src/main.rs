@@ -37,15 +37,16 @@ fn main() -> std::process::ExitCode {
     use crate::shared::supervisor::watchdog;
     use crate::subcommands::completions;
 
-    // The first process of a container runs the subcommand in a child.
-    if let Some(code) = init::run() {
+    // If we are the first process of a container, this runs the subcommand in a child process, and waits for its exit code.
+    if let Some(code) = init::run_if_first_process() {
         return code;
     }
     // If a shell has asked us to complete an argument, this answers and exits.
     completions::answer(Cli::command);
     let mut arguments = std::env::args_os();
     match arguments.nth(1) {
-        // The supervisor starts this program twice more, under these names.
+        // `tenure run` and `tenure lead` start this program again as two helpers, which are hidden subcommands. The first one
+        // becomes the user's command, and the second one kills that command if its parent cannot.
         Some(argument) if argument == exec::NAME => return exec::run(arguments),
         Some(argument) if argument == watchdog::NAME => return watchdog::run(),
         _ => {}
@@ -55,16 +56,18 @@ fn main() -> std::process::ExitCode {
         Err(error) => return args::explain(error),
     };
     let out = Output { json: cli.json };
-    let subcommand = cli.subcommand.run(cli.store.as_deref(), Cli::command, out);
-    let result = match op_timeout::choose(cli.op_timeout) {
-        Ok(()) => tenure::block_on(subcommand),
+    // This future only starts in `block_on`, after the time limit for the store's answers is set.
+    let subcommand_future = cli.subcommand.run(cli.store.as_deref(), Cli::command, out);
+    let result = match op_timeout::set_for_process(cli.op_timeout) {
+        Ok(()) => tenure::block_on(subcommand_future),
         Err(failure) => Err(failure),
     };
     match result {
         Ok(code) => ExitCode::from(code),
         Err(failure) => {
             let code = failure.code;
-            // A quorum or a ring has a time limit of its own for each node, so it needs other advice.
+            // If the store has not answered in time (`is_silent`), the message gets advice for a slow store. A group is a store of
+            // several nodes: a quorum or a ring. It has a second time limit for each node, so it needs other advice.
             let is_slow_group =
                 failure.is_silent && Choice::of(cli.store.as_deref()).is_ok_and(|store| store.is_group());
             let advice = if is_slow_group { op_timeout::GROUP_ADVICE } else { op_timeout::ADVICE };

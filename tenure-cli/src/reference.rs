@@ -30,12 +30,14 @@ fn page() -> String {
     blocks.join("\n\n") + "\n"
 }
 
-/// Adds a command and its subcommands. Commands share some options and sections, so those in `written` are not explained again.
+/// Appends the Markdown blocks for a command and its subcommands to `blocks`.
+///
+/// Commands share some options and help sections. `written` collects those that the page has already, so that each appears once.
 fn describe(command: &Command, blocks: &mut Vec<String>, written: &mut HashSet<String>) {
     let name = full_name(command);
     let usage = command.clone().render_usage().to_string().replace("Usage: ", "").replace(" [OPTIONS]", "");
     let about = command.get_about().map(ToString::to_string).unwrap_or_default();
-    // The subcommands of a subcommand, such as `tenure jobs pause`, need no heading.
+    // `tenure` and `tenure jobs` get a heading. A name of three words, such as `tenure jobs pause`, gets none.
     let has_heading = name.split(' ').count() <= 2;
     if has_heading {
         blocks.push(format!("## {name}"));
@@ -65,7 +67,8 @@ fn describe(command: &Command, blocks: &mut Vec<String>, written: &mut HashSet<S
     }
 }
 
-/// A list item for each option that is not in `written` yet, and a last one that names the other options.
+/// Returns a list item for each option that is not in `written` yet, and adds those options to `written`. A last item names the
+/// options that the page has explained before.
 fn list_options(command: &Command, written: &mut HashSet<String>) -> Vec<String> {
     let mut items = Vec::new();
     let mut repeated = Vec::new();
@@ -76,6 +79,7 @@ fn list_options(command: &Command, written: &mut HashSet<String>) -> Vec<String>
         if is_new {
             items.push(format!("* {option}: {meaning}"));
         } else if !arg.is_global_set() && !arg.is_positional() {
+            // We name only the ordinary options again: every command has the global ones, and the usage line shows the positional ones.
             repeated.push(option);
         }
     }
@@ -90,7 +94,8 @@ fn sections(help: &str) -> Vec<&str> {
     let mut included = Vec::new();
     let mut is_included = false;
     for text in help.split("\n\n").map(|text| text.trim_matches('\n')) {
-        // An indented paragraph belongs to the heading before it.
+        // A paragraph without indentation begins a new section. An indented one continues the section before it, and so keeps
+        // the value of `is_included`.
         if !text.starts_with(' ') {
             is_included = split_heading(text).is_some_and(|(heading, _)| heading != "Examples");
         }
@@ -110,10 +115,10 @@ fn full_name(command: &Command) -> &str {
     command.get_bin_name().unwrap_or(command.get_name())
 }
 
-/// All names of an option.
+/// All names of an option, such as `-w`, `--wait <DUR>`.
 fn spelling(arg: &Arg) -> String {
     let mut names = Vec::new();
-    // The text of `arg` itself has the long name if there is one, and else the short one.
+    // `{arg}` prints the long name, or the short one if there is no long one. So an option with both needs its short name added.
     if arg.get_long().is_some()
         && let Some(short) = arg.get_short()
     {
@@ -126,6 +131,7 @@ fn spelling(arg: &Arg) -> String {
     names.join(", ")
 }
 
+/// The help of an option in one line, with its possible values and its default.
 fn meaning(arg: &Arg) -> String {
     let help = arg.get_long_help().or(arg.get_help());
     let mut meaning = help.map(ToString::to_string).unwrap_or_default();
@@ -141,10 +147,12 @@ fn meaning(arg: &Arg) -> String {
     meaning.replace('\n', " ")
 }
 
-/// A paragraph of a help text may begin with a heading. Prose is one line, and everything else keeps its layout.
+/// Turns a paragraph of a help text into Markdown. A heading becomes a Markdown heading, and a single line of prose stays prose.
+/// Everything else becomes a code block, which keeps its layout.
 fn paragraph(text: &str) -> String {
     match split_heading(text) {
         Some((heading, rest)) => format!("### {heading}\n\n{}", paragraph(rest)),
+        // In Markdown, a tilde as in `~/.config` could strike text through, so we escape it.
         None if !text.contains('\n') && text.ends_with(['.', ':']) => text.trim().replace(" ~", " \\~"),
         None => format!("```text\n{text}\n```"),
     }
