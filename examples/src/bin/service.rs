@@ -3,7 +3,7 @@ use std::time::Duration;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::{Router, routing::post};
-use tenure::{Client, ErrorKind, Fence, WorkError};
+use tenure::{Client, Fence, WorkError};
 use tokio::signal::unix::{SignalKind, signal};
 
 async fn pay(State(client): State<Client>, Path(order): Path<u64>) -> Result<String, StatusCode> {
@@ -26,10 +26,12 @@ async fn charge(client: &Client, order: u64, fence: Fence) -> Result<String, Wor
 /// The handler did not get its lock, so the work has not begun, and the caller may try again.
 fn not_begun(error: tenure::Error) -> StatusCode {
     eprintln!("the work has not begun: {error}");
-    match error.kind() {
-        ErrorKind::Timeout => StatusCode::CONFLICT,
-        ErrorKind::Unavailable | ErrorKind::NoReply | ErrorKind::Overloaded => StatusCode::SERVICE_UNAVAILABLE,
-        _ => StatusCode::INTERNAL_SERVER_ERROR,
+    if error.is_timeout() {
+        StatusCode::CONFLICT
+    } else if error.is_transient() {
+        StatusCode::SERVICE_UNAVAILABLE
+    } else {
+        StatusCode::INTERNAL_SERVER_ERROR
     }
 }
 

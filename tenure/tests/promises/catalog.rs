@@ -401,7 +401,7 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
             program::a_blocked_program_releases_dropped_guards_and_notices_a_broken_lock:
                 "While the program is blocked, a dropped guard is released, and a broken lock is noticed.", except NO_NOTIFICATIONS, except NO_THREAD;
             [Once] program::a_guard_that_is_dropped_as_main_returns_is_released:
-                "A guard that is dropped as `main` returns is released, if the store answers within a second and the next promise allows the wait.", except NO_THREAD;
+                "A guard that is dropped as `main` returns is released, if the store answers within a second and before any hold's deadline, and the process has lost no lock.", except NO_THREAD;
             [Once] exit::exit_waits_neither_after_a_loss_nor_beyond_a_deadline:
                 "A process that exits does not wait beyond the deadline of one of its holds, and not at all once it has learned of a loss.", except NO_THREAD;
             [Once] exit::nothing_is_granted_once_the_process_exits:
