@@ -1,4 +1,4 @@
-//! Tasks that join and leave the local queue, and pass a hold on, in any order, also during renewals. See `sync.rs`. The renewal task
+//! Tasks that join and leave the local queue, and pass a hold on, in any order, also during renewals. See `sync/modelled.rs`. The renewal task
 //! does not run: a thread of the model does its work.
 //!
 //! A lost turn leaves all threads blocked, which loom reports.

@@ -1,4 +1,4 @@
-//! Notifications that arrive while a waiter begins or stops to watch. See `sync.rs`.
+//! Notifications that arrive while a waiter begins or stops to watch. See `sync/modelled.rs`.
 //!
 //! A lost notification leaves all threads blocked, which loom reports. The models find these bugs: a watch reads its slot before it
 //! registers its waker; `wake_all` overwrites a grant.

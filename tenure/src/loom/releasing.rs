@@ -1,4 +1,4 @@
-//! Releases that arrive while the renewal task goes to sleep, and tasks that wait for the last release. See `sync.rs`. The renewal
+//! Releases that arrive while the renewal task goes to sleep, and tasks that wait for the last release. See `sync/modelled.rs`. The renewal
 //! task does not run: a thread of the model does its work.
 
 use std::time::Duration;

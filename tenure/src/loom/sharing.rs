@@ -1,4 +1,4 @@
-//! An owner that acquires a lock again while its last guard is dropped. See `sync.rs`.
+//! An owner that acquires a lock again while its last guard is dropped. See `sync/modelled.rs`.
 
 use loom::thread;
 

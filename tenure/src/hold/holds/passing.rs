@@ -36,7 +36,7 @@ pub(crate) fn keep(holds: &Arc<Holds>, hold: &Hold) -> bool {
 
 /// Passes the hold on with `Event::Offered` or `Event::Kept`, and reports that. False if the hold has to be released instead.
 fn pass_on(holds: &Arc<Holds>, hold: &Hold, event: Event<'_>) -> bool {
-    // Each pass adds one to the fence. A store without a clock leaves room for only `max_passes` fences between two of its grants.
+    // Each pass adds one to the fence. Some stores leave room for only `max_passes` fences between two of their grants.
     // Other stores have no such limit.
     let are_passes_used_up = holds.store.properties.max_passes.is_some_and(|max_passes| hold.passes() >= max_passes);
     // At `pass_until` the lock goes back to the store, so that other processes get their chance.
