@@ -8,7 +8,7 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use rusqlite::{Connection, OpenFlags, OptionalExtension, Params, Row, Transaction, TransactionBehavior, params};
+use rusqlite::{Connection, OpenFlags, OptionalExtension, Params, Row, TransactionBehavior, params};
 use tenure::internals::{Env, SqliteOpenFile, spawn_thread, sqlite_create, sqlite_explain, sqlite_options};
 use tenure::{Error, ErrorKind, Result};
 use tokio::sync::oneshot;
@@ -145,25 +145,36 @@ fn open_connection(path: &Path, busy_timeout: Duration) -> Result<Connection> {
     connection.busy_timeout(busy_timeout).map_err(explain)?;
     // `fullfsync` makes macOS flush the disk's own cache, which its normal `fsync` does not. Other systems ignore this setting.
     connection.execute_batch("PRAGMA fullfsync = ON").map_err(explain)?;
+    // The mode WAL stays in the file, so we refuse another program's database before we set it.
+    read_contents(&connection, path)?;
     connection.execute_batch("PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL").map_err(explain)?;
     // `Immediate` takes the write lock at once, so two processes cannot both find the file empty.
     let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate).map_err(explain)?;
-    ensure_schema(&tx, path)?;
+    if read_contents(&tx, path)? == Contents::Nothing {
+        let write_header = format!("PRAGMA application_id = {APPLICATION_ID}; PRAGMA user_version = {SCHEMA_VERSION};");
+        tx.execute_batch(&format!("{SCHEMA}{write_header}")).map_err(explain)?;
+    }
     tx.commit().map_err(explain)?;
     Ok(connection)
 }
 
-/// Creates the schema if the file is empty. Fails if the file contains anything but a journal of this version.
-fn ensure_schema(tx: &Transaction<'_>, path: &Path) -> Result<()> {
+#[derive(PartialEq)]
+enum Contents {
+    Nothing,
+    Journal,
+}
+
+/// Fails if the file contains anything but a journal of this version.
+fn read_contents(connection: &Connection, path: &Path) -> Result<Contents> {
     const READ_HEADER_AND_COUNT_TABLES: &str =
         "SELECT application_id, user_version, (SELECT count(*) FROM sqlite_schema)
                  FROM pragma_application_id, pragma_user_version";
     let explain = |error| sqlite_explain(path, error);
     let read_columns = |row: &Row<'_>| Ok((row.get(0)?, row.get(1)?, row.get(2)?));
     let (application_id, version, tables): (i64, i64, i64) =
-        tx.query_row(READ_HEADER_AND_COUNT_TABLES, [], read_columns).map_err(explain)?;
+        connection.query_row(READ_HEADER_AND_COUNT_TABLES, [], read_columns).map_err(explain)?;
     if application_id == APPLICATION_ID && version == SCHEMA_VERSION {
-        return Ok(());
+        return Ok(Contents::Journal);
     }
     // In a new SQLite file, both numbers in the header are 0.
     let is_empty = application_id == 0 && version == 0 && tables == 0;
@@ -174,8 +185,7 @@ fn ensure_schema(tx: &Transaction<'_>, path: &Path) -> Result<()> {
         );
         return Err(Error::new(ErrorKind::Foreign, message));
     }
-    let write_header = format!("PRAGMA application_id = {APPLICATION_ID}; PRAGMA user_version = {SCHEMA_VERSION};");
-    tx.execute_batch(&format!("{SCHEMA}{write_header}")).map_err(explain)
+    Ok(Contents::Nothing)
 }
 
 /// How the SQL transaction of a write has ended, if all statements before its commit have succeeded.

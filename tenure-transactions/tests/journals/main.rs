@@ -113,6 +113,17 @@ async fn urls_without_a_journal_are_refused() {
     assert_eq!(error.kind(), ErrorKind::Foreign, "{error}");
 }
 
+#[tokio::test]
+async fn the_database_of_another_program_is_refused_and_stays_as_it_is() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("shop.db");
+    rusqlite::Connection::open(&file).unwrap().execute_batch("CREATE TABLE orders (id)").unwrap();
+    let before = std::fs::read(&file).unwrap();
+    let error = open_journal(&format!("sqlite:{}", file.display())).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Foreign, "{error}");
+    assert!(std::fs::read(&file).unwrap() == before, "the file has changed");
+}
+
 /// After a write without a reply, the coordinator loads the entry and acts on it.
 #[tokio::test]
 async fn postgres_vouches_for_no_entry_that_its_synchronous_standby_lacks() {
