@@ -1,4 +1,8 @@
 //! Logs the alerts of all jobs, and runs `--on-failure` for them. A job's future only hands them over, so a slow hook delays no slot.
+//!
+//! An alert reports a failed attempt, a missed slot (a time at which the job was due), or an outage of the store. Most alerts come from the
+//! job's history in the store, and only one machine reports each of them. A hook is the `--on-failure` command. A job's line is its entry
+//! in the crontab, which a reload may edit, and a `Plan` is the job as the library sees it.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -31,13 +35,13 @@ enum Duty {
 pub(super) struct Alerts<'a> {
     store: &'a Choice,
     log: &'a Log,
-    waiting: RefCell<Vec<Duty>>,
+    new_duties: RefCell<Vec<Duty>>,
     /// It is notified when [`take_futures`](Self::take_futures) has something new.
     pub(super) added: Notify,
     /// One permit for each job that may report at once.
-    room: Semaphore,
+    report_permits: Semaphore,
     /// The number of hooks that run.
-    running: Cell<usize>,
+    running_hooks: Cell<usize>,
     /// The jobs for which the store fails, each with its hook.
     in_outage: RefCell<BTreeMap<String, Option<String>>>,
     is_stopping: watch::Sender<bool>,
@@ -48,17 +52,17 @@ impl<'a> Alerts<'a> {
         Self {
             store,
             log,
-            waiting: RefCell::default(),
+            new_duties: RefCell::default(),
             added: Notify::new(),
-            room: Semaphore::new(PARALLEL),
-            running: Cell::new(0),
+            report_permits: Semaphore::new(PARALLEL),
+            running_hooks: Cell::new(0),
             in_outage: RefCell::default(),
             is_stopping: watch::Sender::new(false),
         }
     }
 
     /// Reports the alerts in the job's history until the result is dropped. Send each new version of the line to it.
-    pub(super) fn follow(&self, plan: Rc<Plan>, job: Rc<Job>) -> watch::Sender<Rc<Job>> {
+    pub(super) fn follow_history(&self, plan: Rc<Plan>, job: Rc<Job>) -> watch::Sender<Rc<Job>> {
         let (sender, line) = watch::channel(job);
         self.add(Duty::History { plan, line });
         sender
@@ -66,17 +70,18 @@ impl<'a> Alerts<'a> {
 
     /// Reports why this machine cannot schedule the job.
     pub(super) fn raise(&self, job: Rc<Job>, cause: String) {
+        // No attempt was made, so the hook gets the present time as the slot, and 0 as the attempt.
         let failed = FailedAttempt { slot: clock::wall(), attempt: 0, attempts: job.options.attempts, cause };
-        self.unrecorded(job, failed);
+        self.raise_unrecorded(job, failed);
     }
 
     /// Reports a failure that is in no history.
-    pub(super) fn unrecorded(&self, job: Rc<Job>, failed: FailedAttempt) {
+    pub(super) fn raise_unrecorded(&self, job: Rc<Job>, failed: FailedAttempt) {
         self.add(Duty::Unrecorded { job, failed });
     }
 
     /// Reports an outage, unless another job has done so with the same hook.
-    pub(super) fn outage(&self, job: Rc<Job>, error: &str) {
+    pub(super) fn raise_outage(&self, job: Rc<Job>, error: &str) {
         let mut jobs = self.in_outage.borrow_mut();
         let is_reported = jobs.values().any(|hook| *hook == job.options.on_failure);
         jobs.insert(job.name.clone(), job.options.on_failure.clone());
@@ -85,22 +90,22 @@ impl<'a> Alerts<'a> {
         }
     }
 
-    /// Ends the outage for that job.
-    pub(super) fn recovered(&self, name: &str) {
+    /// Forgets that the store fails for that job, so that a later outage can be reported again.
+    pub(super) fn forget_outage(&self, name: &str) {
         self.in_outage.borrow_mut().remove(name);
     }
 
     /// From now on, nothing waits to try a hook again.
     pub(super) fn stop(&self) {
         self.is_stopping.send_replace(true);
-        if self.running.get() > 0 {
+        if self.running_hooks.get() > 0 {
             self.log.say("stopping", None, "stopping: waiting for the commands of --on-failure");
         }
     }
 
     /// A future for each duty that was added since the last call.
     pub(super) fn take_futures(&self) -> impl Iterator<Item = impl Future<Output = ()>> {
-        self.waiting.take().into_iter().map(move |duty| async move {
+        self.new_duties.take().into_iter().map(move |duty| async move {
             match duty {
                 Duty::History { plan, line } => self.report_history(&plan, line).await,
                 Duty::Unrecorded { job, failed } => self.report_unrecorded(&job, failed).await,
@@ -109,7 +114,7 @@ impl<'a> Alerts<'a> {
     }
 
     fn add(&self, duty: Duty) {
-        self.waiting.borrow_mut().push(duty);
+        self.new_duties.borrow_mut().push(duty);
         self.added.notify_one();
     }
 
@@ -119,25 +124,29 @@ impl<'a> Alerts<'a> {
         loop {
             tokio::select! {
                 biased;
+                // The history may have a new alert, or a hook that has failed may be due for another try.
                 () = alerts.until_due() => {}
                 () = after_end_of_job(&mut line, Duration::ZERO) => return,
             }
-            // Report all alerts that are due.
+            // We report all alerts that are due, one after another.
             loop {
+                // `next` claims an alert in the store, so that no other machine reports it. The permit limits how many jobs report at once.
                 let claim_next = async {
-                    let permit = self.room.acquire().await;
+                    let permit = self.report_permits.acquire().await;
                     let next = alerts.next().await;
                     (permit, next)
                 };
                 let (_permit, next) = tokio::select! {
                     claimed = claim_next => claimed,
+                    // If the job ends meanwhile, the store still gets a short time to answer.
                     () = after_end_of_job(&mut line, LAST_ALERTS) => return,
                 };
-                // After an error of the store, `until_due` waits for the time to ask again.
+                // No alert is left, or the store has failed. In both cases, `until_due` waits for the time to ask again.
                 let Ok(Some(alert)) = next else { break };
                 let job = line.borrow().clone();
                 self.log_alert(&job, &alert);
                 let has_succeeded = self.run_hook(&job, &FailedAttempt::from(&alert)).await;
+                // This records the result in the store. If the hook has failed, the alert may become due again.
                 alerts.settle(&alert, has_succeeded).await;
             }
         }
@@ -151,12 +160,13 @@ impl<'a> Alerts<'a> {
         self.log.say(event, Some(&job.name), &format!("{} {message}", clock::timestamp(clock::wall())));
     }
 
-    /// Runs the hook until it succeeds, its retries are used up, or we stop.
+    /// Runs the hook for a failure that is in no history. It repeats the hook until it succeeds, the pauses in `RETRIES` are used up, or
+    /// the daemon stops.
     async fn report_unrecorded(&self, job: &Job, failed: FailedAttempt) {
         let mut pauses = RETRIES.into_iter();
         let mut is_stopping = self.is_stopping.subscribe();
         loop {
-            let permit = self.room.acquire().await;
+            let permit = self.report_permits.acquire().await;
             let has_succeeded = self.run_hook(job, &failed).await;
             drop(permit);
             if has_succeeded {
@@ -173,9 +183,9 @@ impl<'a> Alerts<'a> {
 
     /// Runs the job's `--on-failure`, and returns whether it has succeeded.
     async fn run_hook(&self, job: &Job, failed: &FailedAttempt) -> bool {
-        self.running.set(self.running.get() + 1);
+        self.running_hooks.set(self.running_hooks.get() + 1);
         let ended = process::hook(job, failed, self.store, self.log).await;
-        self.running.set(self.running.get() - 1);
+        self.running_hooks.set(self.running_hooks.get() - 1);
         let Err(cause) = ended else { return true };
         let name = &job.name;
         self.log.say("hook-failed", Some(name), &format!("the command of --on-failure for {name} failed: {cause}"));

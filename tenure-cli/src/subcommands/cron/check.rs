@@ -1,4 +1,6 @@
 //! `tenure cron --check`: the name, the next times and the command of each job.
+//!
+//! A dispatcher is a command of a web framework that runs every minute, and starts the framework's own tasks that are due in that minute.
 
 use jiff::Timestamp;
 use jiff::tz::{TimeZone, TimeZoneDatabase};
@@ -14,9 +16,10 @@ const TIMES: usize = 3;
 /// The tasks of Laravel, Crunz, Yii, Magento and Symfony's bundles that start whatever is due in their minute.
 const DISPATCHERS: [&str; 3] = ["schedule:run", "schedule/run", "cron:run"];
 
+/// Prints the jobs as a table with local times, or as JSON with UTC times.
 pub(super) fn print(jobs: &[Job], out: Output) -> Result<()> {
     let mut rows = Vec::new();
-    let mut values = Vec::new();
+    let mut json_rows = Vec::new();
     for job in jobs {
         warn_of_dispatcher(job, out);
         let schedule = job.schedule.to_string();
@@ -24,17 +27,18 @@ pub(super) fn print(jobs: &[Job], out: Output) -> Result<()> {
         let local_times = in_zone(&times, &job.zone);
         rows.push(vec![job.line.to_string(), job.name.clone(), schedule.clone(), local_times, job.command.clone()]);
         let utc_times: Vec<String> = times.iter().map(|time| format!("{time:.3}")).collect();
-        values.push(json!({
+        json_rows.push(json!({
             "file": job.file,
             "line": job.line,
             "name": job.name,
             "schedule": schedule,
             "next_slots": utc_times,
             "command": job.command,
+            // The label is the part of the command that the store gets.
             "stored_command": job.label,
         }));
     }
-    out.print(&values, &table(&["LINE", "NAME", "SCHEDULE", "NEXT TIMES", "COMMAND"], &rows))
+    out.print(&json_rows, &table(&["LINE", "NAME", "SCHEDULE", "NEXT TIMES", "COMMAND"], &rows))
 }
 
 /// The times as a list such as `Fri 2026-03-27 12:15, Fri 2026-03-27 12:30`. It shows seconds if one of the times needs them.
@@ -47,9 +51,11 @@ fn in_zone(times: &[Timestamp], zone_name: &str) -> String {
     texts.join(", ")
 }
 
-/// Warns if the job runs one of the [`DISPATCHERS`], unless it does so in the background and with its output redirected.
+/// Warns if the job runs one of the [`DISPATCHERS`] in the foreground, where a long task would make it miss the next minutes.
+///
+/// There is no warning if the dispatcher runs in the background, with its output redirected.
 fn warn_of_dispatcher(job: &Job, out: Output) {
-    // Splitting the command as a shell does leaves out a comment at the end of the line.
+    // We split the command as a shell does and join it again, to remove a comment at its end. That fails if a quote is left open.
     let command = match shlex::split(&job.command) {
         Some(words) => words.join(" "),
         None => job.command.clone(),
@@ -77,7 +83,7 @@ fn redirects_all_output(words: &str) -> bool {
     let mut redirects_stderr = false;
     for word in words.split_whitespace() {
         if word.starts_with("2>&1") {
-            // This sends stderr to where stdout leads at this point.
+            // This sends stderr to where stdout leads at this point. So it only counts if stdout has been redirected before.
             redirects_stderr = redirects_stdout;
         } else if word.starts_with("2>") {
             redirects_stderr = true;
@@ -88,6 +94,7 @@ fn redirects_all_output(words: &str) -> bool {
     redirects_stdout && redirects_stderr
 }
 
+/// The next times at which the job is due.
 fn next_times(job: &Job) -> Result<Vec<Timestamp>> {
     let mut micros = clock::unix_ms(clock::wall()) * 1_000;
     let mut times = Vec::new();

@@ -1,4 +1,7 @@
 //! The life of `tenure cron`: connect, keep the jobs, reload on HUP, and stop on TERM.
+//!
+//! Each job is one line of the crontab. A run is the process that executes a job once. An alert reports that a job has failed or cannot
+//! run, and a hook is the user's `--on-failure` command, which is started for each alert.
 
 use std::future::pending;
 use std::pin::pin;
@@ -38,21 +41,27 @@ const PARALLEL_ON_POSTGRES: u16 = 8;
 /// Each run needs up to three of our open files, of which there are 1,024 by default.
 const PARALLEL: u16 = 100;
 
-/// Runs the jobs until a signal stops us. `store_option` is the value of `--store`.
+/// Reads the crontab, chooses the store, and runs the jobs until a signal stops us.
+///
+/// `root` is clap's definition of the whole command, and `store_option` is the value of `--store`.
 pub(super) async fn run(options: &Cron, root: &clap::Command, store_option: Option<&str>, out: Output) -> Result<()> {
     let mut signals = Signals::default();
     signals.listen(&signals::RELOAD)?;
+    // We catch these signals only so that they do not kill us.
     signals.listen(&signals::IGNORED)?;
-    // The file may be a pipe that nobody writes to. So TERM and INT keep their usual effect until we have read it.
+    // Reading the crontab can block for ever if it is a pipe. So we catch TERM and INT only afterwards, and until then they kill us.
     let crontab = crontab::read(options, root, &|event, text| out.report(event, text))?;
     signals.listen(&signals::STOP)?;
 
     let chosen_store = reload::store_of(&crontab, store_option, options)?;
+    // This only checks the URL and the files that it names. It does not connect.
     chosen_store.check()?;
     chosen_store.warn_of_other_settings(out);
-    // Our working directory may be a link that moves to each new release. The resolved URL means the same store in all of them.
+    // Our working directory may be a link such as `current`, which each deployment moves to a new folder. From now on, the whole process
+    // follows that link. We get the store back with its paths resolved, so that its URL means the same store after each deployment.
     let resolved_store = folder::follow(&chosen_store);
     let log = Log::start(out, options.quiet).map_err(|error| Failure::system("cannot start a thread", error))?;
+    // `tenure cron --reload` connects to this socket.
     let socket = Socket::listen(&log);
     let reloader = Reloader {
         options,
@@ -64,6 +73,7 @@ pub(super) async fn run(options: &Cron, root: &clap::Command, store_option: Opti
         url_in_crontab: crontab.store_url(),
     };
     let end = serve(options, crontab, reloader, &log, &socket, &mut signals, out).await;
+    // This waits a short time for the last lines to be written.
     log.finish().await;
     end
 }
@@ -80,31 +90,36 @@ async fn serve(
 ) -> Result<()> {
     let store = reloader.resolved_store;
     log_warnings(store, log);
-    let mut lines: Vec<_> = crontab.jobs.into_iter().map(Rc::new).collect();
+    let mut crontab_jobs: Vec<_> = crontab.jobs.into_iter().map(Rc::new).collect();
 
-    // No job has a scheduler before the store is open. So we raise the alerts ourselves if it stays down for long.
-    let early_alerts = Alerts::new(store, log);
-    let mut early_hooks = FuturesUnordered::new();
+    // First phase: we wait for the store to open. A job's scheduler would raise an alert during a long outage, but there are no
+    // schedulers yet, so we raise those alerts here.
+    let startup_alerts = Alerts::new(store, log);
+    let mut startup_hooks = FuturesUnordered::new();
     let started_at = clock::now();
-    let (failures, mut last_failure) = watch::channel(String::new());
-    let mut opening = pin!(open(store, log, &failures, out));
+    let (failure_sender, mut last_failure) = watch::channel(String::new());
+    let mut opening = pin!(open(store, log, &failure_sender, out));
     let client = loop {
         tokio::select! {
             client = &mut opening => break client?,
+            // Another attempt to open the store has failed.
             Ok(()) = last_failure.changed() => {
-                for job in &lines {
+                for job in &crontab_jobs {
                     let down_for = clock::now() - started_at;
+                    // A short outage needs no alert. The limit depends on the job's schedule.
                     if down_for >= longest_outage(&job.schedule, clock::wall()) {
-                        early_alerts.outage(job.clone(), &last_failure.borrow());
+                        // This raises only one alert for each hook, however often it is called.
+                        startup_alerts.raise_outage(job.clone(), &last_failure.borrow());
                     }
                 }
-                early_hooks.extend(early_alerts.take_futures());
+                // Each new alert gives a future that runs its hook. The next arm drives those futures.
+                startup_hooks.extend(startup_alerts.take_futures());
             }
-            Some(()) = early_hooks.next() => {}
+            Some(()) = startup_hooks.next() => {}
             order = next_order(signals, socket, log) => match order {
                 Order::Reload(request) => {
-                    if let Some(new_lines) = reloader.reload(request) {
-                        lines = new_lines;
+                    if let Some(reloaded_jobs) = reloader.reload(request) {
+                        crontab_jobs = reloaded_jobs;
                     }
                 }
                 Order::Stop => return Ok(()),
@@ -112,32 +127,34 @@ async fn serve(
         }
     };
 
+    // Second phase: the store is open, and we run the jobs. By default, fewer run at once on Postgres, which allows few connections.
     let is_postgres = matches!(Layout::of(store.url()), Ok(Layout::Postgres(_)));
     let parallel = options.parallel.unwrap_or(if is_postgres { PARALLEL_ON_POSTGRES } else { PARALLEL });
     let runner = Runner::new(client.clone(), store, log, parallel);
-    let number = count(lines.len(), "job");
+    let job_count = count(crontab_jobs.len(), "job");
     let file = options.file().display();
-    log.say("started", None, &format!("keeping {number} of {file} on {}", store.name().place()));
-    let mut jobs = Jobs::new(&runner);
-    jobs.replace(lines);
+    log.say("started", None, &format!("keeping {job_count} of {file} on {}", store.name().place()));
+    let mut scheduled_jobs = Jobs::new(&runner);
+    scheduled_jobs.replace(crontab_jobs);
     loop {
         tokio::select! {
             biased;
             order = next_order(signals, socket, log) => match order {
                 Order::Reload(request) => {
-                    if let Some(new_lines) = reloader.reload(request) {
-                        jobs.replace(new_lines);
+                    if let Some(reloaded_jobs) = reloader.reload(request) {
+                        scheduled_jobs.replace(reloaded_jobs);
                     }
                 }
                 Order::Stop => break,
             },
-            // If no job is left, we go on waiting for orders, because a reload may add one.
-            () = async { jobs.drive().await; pending().await } => {}
-            Some(()) = early_hooks.next() => {}
+            // This runs the jobs. `drive` returns if no job is left, but we then go on waiting, because a reload may add one.
+            () = async { scheduled_jobs.drive().await; pending().await } => {}
+            // Hooks from the first phase may still be running.
+            Some(()) = startup_hooks.next() => {}
         }
     }
-    stop(jobs, options.grace, log, signals).await;
-    // A request that is still under way must not leave a lock behind.
+    stop(scheduled_jobs, options.grace, log, signals).await;
+    // Closing the client takes back any request that is still under way, so that no lock stays behind. We only wait briefly for that.
     clock::timeout(LAST_WORDS, client.close()).await;
     Ok(())
 }
@@ -155,6 +172,7 @@ fn log_warnings(store: &Choice, log: &Log) {
     }
 }
 
+/// An order from the operator, by a signal or through the socket.
 enum Order {
     /// It has a request if `tenure cron --reload` waits for an answer, and none if a signal has given the order.
     Reload(Option<Request>),
@@ -193,6 +211,8 @@ async fn open(store: &Choice, log: &Log, failures: &watch::Sender<String>, out: 
         clock::sleep(RECONNECT).await;
         match store.open().await {
             Ok(client) => {
+                // This tells the client that the store has only just come back. Runs that the outage has cut off then get time to
+                // record their ends.
                 opened_after_outage(&client);
                 return Ok(client);
             }
@@ -204,23 +224,25 @@ async fn open(store: &Choice, log: &Log, failures: &watch::Sender<String>, out: 
     }
 }
 
-/// Starts no further run, and ends the running ones after the grace.
+/// Starts no further run, and waits for the running ones. After the `grace` they get TERM, and after [`LAST_CHANCE`] they get KILL.
 async fn stop(mut jobs: Jobs<'_>, grace: Duration, log: &Log, signals: &mut Signals) {
-    let runs = jobs.stop();
-    if runs > 0 {
-        let running = count(runs, "running job");
+    let run_count = jobs.stop_scheduling();
+    if run_count > 0 {
+        let running = count(run_count, "running job");
         let grace = duration::text(grace);
         log.say("stopping", None, &format!("stopping: waiting up to {grace} for {running}"));
     }
-    for (limit, signal) in [(grace, Signal::SIGTERM), (LAST_CHANCE, Signal::SIGKILL)] {
+    for (time_before_signal, signal) in [(grace, Signal::SIGTERM), (LAST_CHANCE, Signal::SIGKILL)] {
         tokio::select! {
             biased;
+            // All runs and hooks have ended.
             () = jobs.drive() => return,
-            () = clock::sleep(limit) => {}
+            () = clock::sleep(time_before_signal) => {}
             // Only INT shortens the wait. A second TERM does not, because timeout(1) sends each signal twice.
             () = signals.until_interrupt(log) => {}
         }
-        jobs.signal(signal);
+        jobs.signal_runs(signal);
     }
+    // The runs need some time to record that they were killed, and to release their locks.
     clock::timeout(LAST_CHANCE, jobs.drive()).await;
 }

@@ -1,4 +1,8 @@
 //! The folder, the variables and the shell with which a job's command or its hook starts.
+//!
+//! A job's line is its entry in the crontab, and the variables above that line apply to it. The daemon starts a `tenure run`, which starts
+//! the job's command. A hook is the user's `--on-failure` command. A release is the folder of one deployment: the daemon's working directory
+//! may be a link that moves to each new release.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -15,27 +19,29 @@ use crate::shared::store::{Choice, kubernetes, op_timeout};
 
 pub(super) const DEFAULT_SHELL: &str = "/bin/sh";
 /// We put this before the name of a variable that is for the command, and that `tenure run` must not use.
-const HIDDEN: &str = "TENURE_CRON_";
+const RENAMED_PREFIX: &str = "TENURE_CRON_";
 
 /// A command must neither report to systemd in our name, nor replace our socket.
-pub(super) fn hide_service(command: &mut Command) {
+pub(super) fn remove_service_variables(command: &mut Command) {
     command.env_remove(systemd::VARIABLE).env_remove(reload_socket::VARIABLE);
 }
 
-/// Sets our own folder and variables. The crontab's variables only add to ours, and replace none.
+/// Gives a hook the daemon's own folder and variables, and the variables that name our store. Of the crontab's variables, it only adds
+/// those that the daemon lacks.
 ///
-/// This is for a hook, which has to run even if the crontab's HOME or SHELL, or the folder of the release, is missing.
-pub(super) fn set_ours(hook: &mut Command, job: &Job, store: &Choice) {
-    let usual = usual_variables();
-    if let Some(folder) = own_folder(&usual)
+/// So the hook runs even if the crontab's HOME or SHELL, or the folder of the release, is missing.
+pub(super) fn set_from_daemon(hook: &mut Command, job: &Job, store: &Choice) {
+    let login_variables = missing_login_variables();
+    if let Some(folder) = default_folder(&login_variables)
         && folder.is_dir()
     {
         hook.current_dir(folder);
     }
-    hook.envs(usual);
+    hook.envs(login_variables);
     for (name, value) in job.variables() {
-        let is_ours = env::var_os(name).is_some() || ["HOME", "SHELL", "PATH"].contains(&name);
-        if !is_ours {
+        // The crontab never sets HOME, SHELL or PATH here, even if the daemon lacks them, because a wrong value could stop the hook.
+        let keeps_daemons_value = env::var_os(name).is_some() || ["HOME", "SHELL", "PATH"].contains(&name);
+        if !keeps_daemons_value {
             hook.env(name, value);
         }
     }
@@ -45,19 +51,21 @@ pub(super) fn set_ours(hook: &mut Command, job: &Job, store: &Choice) {
 /// Sets the folder and the variables of the job's line.
 ///
 /// Returns the words that start the line's shell, such as `/bin/sh -c`. The caller adds the text to run as the next word.
-pub(super) fn set_of_line(run: &mut Command, job: &Job, store: &Choice) -> io::Result<Vec<String>> {
-    let usual = usual_variables();
-    if let Some(folder) = folder_of(job, &usual)? {
+pub(super) fn set_from_line(run: &mut Command, job: &Job, store: &Choice) -> io::Result<Vec<String>> {
+    let login_variables = missing_login_variables();
+    if let Some(folder) = folder_of(job, &login_variables)? {
         run.current_dir(folder);
     }
-    run.envs(usual);
+    run.envs(login_variables);
+    // `set_variables` hides some of the crontab's variables from `tenure run`. This shell script restores them for the job's command.
     let restoring_script = set_variables(run, job, store);
     let shell = job.variable("SHELL").filter(|shell| !shell.is_empty()).unwrap_or(DEFAULT_SHELL);
     run.env("SHELL", shell);
 
     let mut words = Vec::new();
     if !restoring_script.is_empty() {
-        // A first shell runs the script, and then replaces itself with the line's shell. The word `sh` is its `$0`.
+        // We start `/bin/sh -c SCRIPT sh SHELL -c TEXT`. The word `sh` becomes `$0`, and the words after it become `$@`. So the first shell
+        // restores the variables, and then replaces itself with `SHELL -c TEXT`.
         let script = format!("{restoring_script}exec \"$@\"");
         words.extend([DEFAULT_SHELL, "-c", &script, "sh"].map(str::to_owned));
     }
@@ -65,11 +73,11 @@ pub(super) fn set_of_line(run: &mut Command, job: &Job, store: &Choice) -> io::R
     Ok(words)
 }
 
-/// The variables that cron sets, and that our environment lacks.
-fn usual_variables() -> BTreeMap<&'static str, OsString> {
+/// HOME and LOGNAME of our user, as far as our own environment lacks them. Cron sets both for each command.
+fn missing_login_variables() -> BTreeMap<&'static str, OsString> {
     let Ok(Some(user)) = User::from_uid(Uid::effective()) else { return BTreeMap::new() };
-    let usual = [("HOME", OsString::from(user.dir)), ("LOGNAME", OsString::from(user.name))];
-    usual.into_iter().filter(|(name, _)| env::var_os(name).is_none()).collect()
+    let login_variables = [("HOME", OsString::from(user.dir)), ("LOGNAME", OsString::from(user.name))];
+    login_variables.into_iter().filter(|(name, _)| env::var_os(name).is_none()).collect()
 }
 
 /// The state in which the command must find a variable that has another value for `tenure run`.
@@ -78,33 +86,40 @@ enum ForCommand<'a> {
     Unset,
 }
 
-/// Sets the variables of the crontab and our store, and returns a script that has to run before the command.
+/// Sets the variables for a `tenure run`, and returns a shell script that changes them into those for the job's command.
 ///
-/// `tenure run` must use our store, with its password, but the command must get the crontab's variables. So we rename some
-/// variables, and the script restores their names. It contains no value, because other users can read arguments.
+/// The two need different values. `tenure run` must use the daemon's store, with its password, so no variable of the crontab may redirect
+/// it. But the command must get the crontab's variables. So we pass such a variable under a temporary name, and the script gives it its
+/// real name back. The script contains no values, because other users can read the arguments of a process.
 fn set_variables(run: &mut Command, job: &Job, store: &Choice) -> String {
+    // This URL has the password.
     let url = store.absolute_url();
+    // This one may lack the password. It is `None` if the command finds the store by itself, as in a configuration file.
     let url_for_command = store.url_for_command();
-    let mut hidden = BTreeMap::new();
+    // These are the variables that the script has to change, each with its state for the command.
+    let mut to_restore = BTreeMap::new();
     match &url_for_command {
         Some(same_url) if *same_url == url => {}
         Some(other_url) => {
-            hidden.insert("TENURE_STORE", ForCommand::Value(other_url));
+            to_restore.insert("TENURE_STORE", ForCommand::Value(other_url));
         }
         None => {
-            hidden.insert("TENURE_STORE", ForCommand::Unset);
+            to_restore.insert("TENURE_STORE", ForCommand::Unset);
         }
     }
 
+    // If our store is Kubernetes and we have read a kubeconfig, this variable makes `tenure run` use the same cluster.
     let kube_context = kubernetes::context_variable();
     let uses_kubeconfig = kube_context.is_some();
+    // This passes our --op-timeout on, if one was given.
     run.envs(op_timeout::variable());
     for (name, value) in job.variables() {
         if name == "TENURE_STORE" && url.starts_with("sqlite:") {
-            // The command gets the absolute path, because the path in the crontab may mean another file in each release.
-            hidden.insert(name, ForCommand::Value(&url));
+            // The command gets our absolute URL, because a relative path in the crontab would mean another file in each release.
+            to_restore.insert(name, ForCommand::Value(&url));
         } else if chooses_store(name) || (uses_kubeconfig && may_change_login(name)) {
-            hidden.insert(name, ForCommand::Value(value));
+            // This variable could change the store or the login of `tenure run`, so only the command gets it.
+            to_restore.insert(name, ForCommand::Value(value));
         } else {
             run.env(name, value);
         }
@@ -112,12 +127,12 @@ fn set_variables(run: &mut Command, job: &Job, store: &Choice) -> String {
     run.env("TENURE_STORE", &url).envs(kube_context);
 
     let mut script = String::new();
-    for (name, for_command) in hidden {
+    for (name, for_command) in to_restore {
         match for_command {
             ForCommand::Value(value) => {
-                let hidden_name = format!("{HIDDEN}{name}");
-                script += &format!("export {name}=\"${hidden_name}\"; unset {hidden_name}; ");
-                run.env(hidden_name, value);
+                let temporary_name = format!("{RENAMED_PREFIX}{name}");
+                script += &format!("export {name}=\"${temporary_name}\"; unset {temporary_name}; ");
+                run.env(temporary_name, value);
             }
             ForCommand::Unset => script += &format!("unset {name}; "),
         }
@@ -125,14 +140,19 @@ fn set_variables(run: &mut Command, job: &Job, store: &Choice) -> String {
     script
 }
 
-/// Whether a variable could change the store of `tenure run`, its login, or its time zones. A crontab sets PGHOST for `pg_dump`.
+/// Whether a variable could change the store of `tenure run`, its login, or its time zones.
+///
+/// For example, a crontab may set PGHOST for `pg_dump`, but that must not change our Postgres server.
 fn chooses_store(name: &str) -> bool {
     let is_postgres = name.starts_with("PG") && name.bytes().all(|letter| letter.is_ascii_uppercase());
     let is_pod = ["KUBERNETES_SERVICE_HOST", "KUBERNETES_SERVICE_PORT"].contains(&name);
     is_postgres || is_pod || ["TENURE_STORE", "HOME", "SSL_CERT_FILE", "SSL_CERT_DIR", "TZDIR"].contains(&name)
 }
 
-/// A kubeconfig's credential plugin may read any variable, such as PATH or AWS_PROFILE. So we hide all that a shell can restore.
+/// Whether we hide this variable from a `tenure run` that logs in through a kubeconfig.
+///
+/// The kubeconfig's credential plugin may read any variable, such as PATH or AWS_PROFILE. So we hide each one that a shell script can
+/// restore. That leaves out the shell's own variables, and those of tenure.
 fn may_change_login(name: &str) -> bool {
     let is_word = name.bytes().all(|letter| letter.is_ascii_alphanumeric() || letter == b'_');
     let is_valid_in_shell = is_word && !name.starts_with(|first: char| first.is_ascii_digit());
@@ -141,14 +161,19 @@ fn may_change_login(name: &str) -> bool {
     is_valid_in_shell && !is_special
 }
 
-/// The folder of the command; `None` if it stays in the working directory of our process.
-fn folder_of(job: &Job, usual: &BTreeMap<&str, OsString>) -> io::Result<Option<PathBuf>> {
+/// The folder in which the job's command starts: the crontab's HOME, or else the default. `None` means our own working directory.
+fn folder_of(job: &Job, login_variables: &BTreeMap<&str, OsString>) -> io::Result<Option<PathBuf>> {
     let home = job.variable("HOME").filter(|home| !home.is_empty()).map(PathBuf::from);
-    let needs_our_folder = home.as_ref().is_none_or(|home| home.is_relative());
-    if needs_our_folder {
+    let needs_working_directory = match &home {
+        Some(home) => home.is_relative(),
+        None => true,
+    };
+    if needs_working_directory {
+        // This fails if our working directory is a link that leads nowhere.
         folder::check().map_err(io::Error::other)?;
     }
-    let Some(home) = home else { return Ok(own_folder(usual)) };
+    let Some(home) = home else { return Ok(default_folder(login_variables)) };
+    // A relative HOME begins in the present release.
     let path = folder::join(&home);
     if !path.is_dir() {
         return Err(io::Error::other(format!("the crontab's HOME, {}, is no folder", home.display())));
@@ -160,11 +185,12 @@ fn folder_of(job: &Job, usual: &BTreeMap<&str, OsString>) -> io::Result<Option<P
 ///
 /// Cron starts commands in the home. But a container or a service that has chosen a working directory expects that one. So we only
 /// choose the home if our working directory is the root.
-fn own_folder(usual: &BTreeMap<&str, OsString>) -> Option<PathBuf> {
-    let home = env::var_os("HOME").or_else(|| usual.get("HOME").cloned());
+fn default_folder(login_variables: &BTreeMap<&str, OsString>) -> Option<PathBuf> {
+    let home = env::var_os("HOME").or_else(|| login_variables.get("HOME").cloned());
     let is_at_root = env::current_dir().is_ok_and(|folder| folder.parent().is_none());
     match home.map(PathBuf::from) {
         Some(home) if is_at_root && home.is_dir() => Some(home),
+        // This is the path of our working directory as the user gave it, so that a link leads to the present release.
         _ => folder::followed().map(Path::to_owned),
     }
 }

@@ -1,4 +1,7 @@
 //! The set of jobs of a running `tenure cron`, which a reload changes. Each job has one future.
+//!
+//! A `Job` is one line of the crontab, and a reload may edit or remove that line. A run is the process that executes a job once. A hook is
+//! the user's `--on-failure` command, which is started for each alert about a job.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -10,16 +13,16 @@ use nix::sys::signal::Signal;
 use tokio::sync::watch;
 
 use super::crontab::Job;
-use super::runner::{Runner, Wanted, reload_zones};
+use super::runner::{LatestLine, Runner, reload_zones};
 
 pub(super) struct Jobs<'a> {
     runner: &'a Runner<'a>,
     /// For each name, the channel that sends the job's latest line to its future.
     ///
     /// A name stays here until its future has ended, so a job that is removed and added again has only one future.
-    lines: BTreeMap<String, watch::Sender<Wanted>>,
+    line_senders: BTreeMap<String, watch::Sender<LatestLine>>,
     /// Each future returns the name of its job.
-    futures: FuturesUnordered<LocalBoxFuture<'a, String>>,
+    job_futures: FuturesUnordered<LocalBoxFuture<'a, String>>,
     /// Each looks for pauses among the jobs that a reload has removed.
     pause_checks: FuturesUnordered<LocalBoxFuture<'a, ()>>,
     /// Each reports alerts, and runs `--on-failure` for them.
@@ -30,34 +33,41 @@ impl<'a> Jobs<'a> {
     pub(super) fn new(runner: &'a Runner<'a>) -> Self {
         Self {
             runner,
-            lines: BTreeMap::new(),
-            futures: FuturesUnordered::new(),
+            line_senders: BTreeMap::new(),
+            job_futures: FuturesUnordered::new(),
             pause_checks: FuturesUnordered::new(),
             hooks: FuturesUnordered::new(),
         }
     }
 
-    /// Goes on with these jobs. A run that has begun is not disturbed.
+    /// Replaces the set of jobs: it passes each edit or removal on to the job's future, and creates a future for each new job.
+    ///
+    /// A run that has begun is not disturbed.
     pub(super) fn replace(&mut self, jobs: Vec<Rc<Job>>) {
-        let mut without_future: BTreeMap<String, _> = jobs.into_iter().map(|job| (job.name.clone(), job)).collect();
+        // The first loop takes out the jobs that have a future already, so that only the new jobs remain.
+        let mut unassigned_jobs: BTreeMap<String, _> = jobs.into_iter().map(|job| (job.name.clone(), job)).collect();
         let mut removed = Vec::new();
+        // A reload also picks up an update of the system's time zone data.
         reload_zones();
-        for (name, line) in &self.lines {
-            let new = without_future.remove(name);
-            if new.is_none()
-                && let Some(old) = &*line.borrow()
+        for (name, line_sender) in &self.line_senders {
+            // This is `None` if the crontab no longer has the job, and sending `None` ends the job's future.
+            let new_line = unassigned_jobs.remove(name);
+            // The old line is `None` if an earlier reload has removed the job already.
+            if new_line.is_none()
+                && let Some(old_line) = &*line_sender.borrow()
             {
                 self.log_removal(name);
-                removed.push(old.clone());
+                removed.push(old_line.clone());
             }
-            line.send_replace(new);
+            line_sender.send_replace(new_line);
         }
+        // This future asks the store whether an operator had paused one of the removed jobs, and warns that the pause no longer applies.
         self.pause_checks.push(self.runner.warn_of_pauses(removed).boxed_local());
-        for (name, job) in without_future {
-            let (line, wanted) = watch::channel(Some(job));
-            self.lines.insert(name.clone(), line);
-            let future = self.runner.run_job(wanted).map(|()| name);
-            self.futures.push(future.boxed_local());
+        for (name, job) in unassigned_jobs {
+            let (line_sender, latest_line) = watch::channel(Some(job));
+            self.line_senders.insert(name.clone(), line_sender);
+            let future = self.runner.run_job(latest_line).map(|()| name);
+            self.job_futures.push(future.boxed_local());
         }
     }
 
@@ -70,37 +80,39 @@ impl<'a> Jobs<'a> {
     }
 
     /// Starts no further run, and returns the number of those that have begun.
-    pub(super) fn stop(&mut self) -> usize {
+    pub(super) fn stop_scheduling(&mut self) -> usize {
         self.pause_checks.clear();
         self.runner.alerts.stop();
-        for line in self.lines.values() {
-            line.send_replace(None);
+        for line_sender in self.line_senders.values() {
+            line_sender.send_replace(None);
         }
         self.runner.count_runs()
     }
 
     /// Sends a signal to all runs.
-    pub(super) fn signal(&self, signal: Signal) {
+    pub(super) fn signal_runs(&self, signal: Signal) {
         self.runner.signal_runs(signal);
     }
 
-    /// Drives the jobs until none is left. Nothing is lost if the future is dropped.
+    /// Polls the futures of the jobs, the pause checks and the hooks, until none is left. Nothing is lost if this future is dropped.
     pub(super) async fn drive(&mut self) {
         loop {
             for hook in self.runner.alerts.take_futures() {
                 self.hooks.push(hook.boxed_local());
             }
-            if self.futures.is_empty() && self.pause_checks.is_empty() && self.hooks.is_empty() {
+            if self.job_futures.is_empty() && self.pause_checks.is_empty() && self.hooks.is_empty() {
                 return;
             }
             tokio::select! {
-                Some(name) = self.futures.next() => {
-                    self.lines.remove(&name);
+                // A job has ended, because it was removed or we are stopping.
+                Some(name) = self.job_futures.next() => {
+                    self.line_senders.remove(&name);
                 }
                 Some(()) = self.pause_checks.next() => {}
                 Some(()) = self.hooks.next() => {}
-                // The next turn of the loop takes the new alert.
+                // There is a new alert. The top of the loop takes the future for its hook.
                 () = self.runner.alerts.added.notified() => {}
+                // During an outage, this asks the store once whether it is back. Otherwise it waits for an outage to begin.
                 () = self.runner.probe_outage() => {}
             }
         }

@@ -1,7 +1,10 @@
 //! The output of `tenure cron`: its own messages, the start and the end of each run, and the lines of its jobs with their names.
 //!
-//! Threads do all the writing, so schedules and signals go on if nobody reads our output. A job that prints then waits only for a short
-//! time, after which its lines are dropped. A job that waited would hold its lock, so that no other machine could run it either.
+//! Threads do all the writing, so schedules and signals go on if our reader, the process that reads our stdout and stderr, stops. A job
+//! that prints then waits only for a short time, after which its lines are dropped. A job that waited for ever would hold its lock, so that
+//! no other machine could run it either.
+//!
+//! A run is the `tenure run` that makes one attempt at a slot, which is a time at which a job is due.
 
 use std::io::{self, BufRead, BufReader, PipeWriter, Read, Write, stderr, stdout};
 use std::os::unix::process::ExitStatusExt;
@@ -115,8 +118,10 @@ impl Log {
         Ok(writer)
     }
 
-    /// The same for the stdout of a `tenure run`. If its first line is an [`Announcement`], the receiver gets that, and the line is not
-    /// printed. The start of an attempt is logged.
+    /// Creates a pipe for the stdout of a `tenure run`, and a thread that prints its lines with the job's name.
+    ///
+    /// If the first line is an [`Announcement`], the thread sends it to the returned receiver instead of printing it, and logs the start of
+    /// the attempt.
     pub(super) fn stdout_of_run(&self, name: &str) -> io::Result<(PipeWriter, oneshot::Receiver<Announcement>)> {
         let (reader, writer) = io::pipe()?;
         let (sender, receiver) = oneshot::channel();
@@ -125,7 +130,9 @@ impl Log {
         thread::Builder::new().spawn(move || {
             let mut reader = BufReader::new(reader);
             let mut first_line = Vec::new();
+            // After an error, the line is empty or incomplete, and counts as no announcement.
             let _ = reader.by_ref().take(PIECE).read_until(b'\n', &mut first_line);
+            // A run announces its attempt as a JSON object, and an error as a JSON string. We clear such a line, so that it is not printed.
             if let Ok(began) = serde_json::from_slice::<Began>(&first_line) {
                 printer.report_run(&name, began, json!({ "event": "run-started" }), "started");
                 let _ = sender.send(Announcement::Attempt { began, at: clock::now() });
@@ -134,7 +141,7 @@ impl Log {
                 let _ = sender.send(Announcement::Error(error));
                 first_line.clear();
             } else {
-                // The receiver learns now that there is no announcement, and not only when the pipe closes.
+                // This is ordinary output. Dropping the sender tells the receiver at once that no announcement will come.
                 drop(sender);
             }
             let output = first_line.as_slice().chain(reader);
@@ -162,6 +169,7 @@ impl Log {
 
     /// Waits a short time for the last lines to be written.
     pub(super) async fn finish(self) {
+        // The writer threads end when they have written everything and no printer is left.
         drop(self.printer);
         let written = async {
             while !self.writers.iter().all(JoinHandle::is_finished) {
@@ -181,7 +189,9 @@ impl Printer {
         let _ = self.messages.send(self.out.line(event, message));
     }
 
-    /// Prints the start or the end of a run among the lines of the jobs. So these messages do not pile up if nobody reads them.
+    /// Logs the start or the end of a run. It adds the fields that both have to the JSON `event`, and to the `text`.
+    ///
+    /// The message goes into the limited queue for the lines of jobs, so that such messages do not pile up if nobody reads our output.
     fn report_run(&self, name: &str, began: Began, mut event: Value, text: &str) {
         if self.is_quiet {
             return;
@@ -190,6 +200,7 @@ impl Printer {
         let time = clock::timestamp(clock::wall());
         let slot = slot_name(slot);
         let mut message = format!("{time} {name} {text} (slot {slot}, attempt {attempt} of {attempts})");
+        // A catch-up is a late run for a slot that was missed. Later attempts are always late, so they do not count.
         let is_catch_up = attempt == 1 && delay > ON_TIME;
         if is_catch_up {
             let whole_seconds = Duration::from_secs(delay.as_secs());
@@ -205,18 +216,20 @@ impl Printer {
         let bytes = (self.out.line(&event, &message) + "\n").into_bytes();
         let line = Line { stream: Stream::Stderr, bytes };
         if let Err(TrySendError::Full(line)) = self.lines.try_send(line) {
-            // The caller keeps the schedules, so it must not wait.
+            // The caller may be the thread that runs all schedules, which must not block. So a new thread waits for room in the queue.
             let printer = self.clone();
             let _ = thread::Builder::new().spawn(move || printer.print(line));
         }
     }
 
-    /// Queues the line, and waits for room if the queue is full. Drops the line if our reader has stopped.
+    /// Queues the line, and waits for room if the queue is full. It drops the line if the writer thread has been stuck for [`DROP_AFTER`].
     fn print(&self, mut line: Line) {
         while let Err(TrySendError::Full(unsent)) = self.lines.try_send(line) {
+            // `writing` is set while the writer thread is in a write. If that write takes so long, nobody reads our output.
             if let Some(writing) = &mut *self.writing.lock()
                 && clock::now() - writing.since >= DROP_AFTER
             {
+                // We say so only once for each write that is stuck.
                 if !writing.has_dropped_others {
                     writing.has_dropped_others = true;
                     let message = "nobody reads our output, so the lines of jobs are dropped until it is read again";
@@ -225,11 +238,14 @@ impl Printer {
                 return;
             }
             line = unsent;
+            // Nobody unparks us, so this is a short sleep before the next try.
             thread::park_timeout(Duration::from_millis(1));
         }
     }
 }
 
+/// Writes the queued lines, and notes in `writing` since when each write is under way, so that others can see if it is stuck.
+///
 /// One thread writes to both streams, because they often lead to one pipe, where the long lines of two threads would mix.
 fn write_lines(queue: Receiver<Line>, writing: &Mutex<Option<Writing>>) {
     for Line { stream, bytes } in queue {
@@ -249,6 +265,7 @@ fn relay(mut pipe: impl BufRead, name: &str, stream: Stream, printer: &Printer) 
     let prefix = format!("{}: ", printable(name));
     let mut piece = Vec::new();
     loop {
+        // A piece is one line, or the next `PIECE` bytes of a longer line.
         let read = pipe.by_ref().take(PIECE).read_until(b'\n', &mut piece);
         if read.is_err() || piece.is_empty() {
             return;

@@ -104,10 +104,11 @@ fn parse_app(name: &str) -> Result<String, String> {
         .into())
 }
 
-/// `store` is the value of `--store`.
+/// Runs `--reload` or `--check`, or else the daemon. `store` is the value of `--store`, and `root` builds clap's definition of the whole
+/// command, with which the options in a crontab's comments are parsed.
 pub(crate) async fn cron(store: Option<&str>, options: &Cron, root: fn() -> Command, out: Output) -> Result<u8> {
     if options.reload {
-        reload_socket::ask()?;
+        reload_socket::request_reload()?;
     } else if options.check {
         let crontab = crontab::read(options, &root(), &|event, text| out.report(event, text))?;
         check::print(&crontab.jobs, out)?;

@@ -48,6 +48,7 @@ impl<'a> Outage<'a> {
             return;
         };
         clock::sleep(PROBE_INTERVAL).await;
+        // We repeat a read of the job that has noticed the outage. Any answer ends the outage, even a permanent error.
         let answer = client.job(name).info().await;
         let is_still_down = answer.is_err_and(|error| error.is_transient());
         if !is_still_down {

@@ -1,4 +1,7 @@
 //! One attempt at a job: a `tenure run` as a process of its own, which takes the lock, supervises the command and records its end.
+//!
+//! That process is called the run. A slot is a time at which a job is due. A job's line is its entry in the crontab, and a hook is the
+//! user's `--on-failure` command.
 
 use std::future::pending;
 use std::io::{self, Write};
@@ -52,27 +55,32 @@ pub(super) async fn run(
     signals: watch::Receiver<Option<Signal>>,
 ) -> io::Result<Ended> {
     let job = &order.job;
-    let child_signals = signal(SignalKind::child())?;
+    // We listen before we start the child, so that we cannot miss its end.
+    let sigchld = signal(SignalKind::child())?;
+    // The run's output goes to our log. But its first line on stdout announces to us the attempt that it begins, or the error that
+    // prevents an attempt. That line arrives in `announcement`.
     let (stdout, announcement) = log.stdout_of_run(&job.name)?;
     let stderr = log.pipe(&job.name, Stream::Stderr)?;
     // The `Command` owns our copies of the pipes. It is dropped with this statement, so that the pipes close when the run ends.
-    let spawned = command(order, store)?.stdin(input(&job.input)?).stdout(stdout).stderr(stderr).spawn();
+    let spawned =
+        tenure_run_command(order, store)?.stdin(stdin_with(&job.input)?).stdout(stdout).stderr(stderr).spawn();
     let child = spawned.map_err(explain_own_start)?;
-    let status = wait(child, child_signals, signals).await?;
+    let status = wait_and_forward_signals(child, sigchld, signals).await?;
     match announcement.await.ok() {
         Some(Announcement::Attempt { began, at }) => {
             log.run_ended(&job.name, began, status, clock::now() - at);
             Ok(Ended { status, began: Some(began), error: None })
         }
         Some(Announcement::Error(error)) => Ok(Ended { status, began: None, error: Some(error) }),
+        // The run has announced nothing, as when another machine was faster.
         None => Ok(Ended { status, began: None, error: None }),
     }
 }
 
-/// Waits for the end of the `run`, and sends it each new value of `signals`.
-async fn wait(
+/// Waits for the end of the `run`, and sends it each new value of `signals`. For KILL, it first asks the run to kill its own command.
+async fn wait_and_forward_signals(
     mut run: Child,
-    mut child_signals: unix::Signal,
+    mut sigchld: unix::Signal,
     mut signals: watch::Receiver<Option<Signal>>,
 ) -> io::Result<ExitStatus> {
     let pid = Pid::from_raw(run.id() as i32);
@@ -83,17 +91,19 @@ async fn wait(
         }
         tokio::select! {
             // One of our children has ended, which may be this run.
-            _ = child_signals.recv() => {}
+            _ = sigchld.recv() => {}
+            // The daemon is stopping, and wants all runs to get a signal.
             Ok(()) = signals.changed() => {
                 let signal = *signals.borrow();
                 if signal == Some(Signal::SIGKILL) {
-                    // Only the run knows all processes of its command. So it kills them, and we only kill the run if it takes too long.
+                    // Only the run knows all processes of its command. So we ask it to kill them, and give it a time limit for that.
                     let _ = order_to_kill_command(pid);
                     kill_at = Some(clock::now() + LAST_STEPS);
                 } else {
                     let _ = kill(pid, signal);
                 }
             }
+            // That time limit has passed, so we kill the run itself.
             () = sleep_until_or_forever(kill_at) => {
                 kill_at = None;
                 run.kill()?;
@@ -120,57 +130,64 @@ async fn sleep_until_or_forever(moment: Option<Instant>) {
 /// If the future is dropped, the hook goes on without its time limit.
 pub(super) async fn hook(job: &Job, failed: &FailedAttempt, store: &Choice, log: &Log) -> Result<(), String> {
     let Some(script) = &job.options.on_failure else { return Ok(()) };
+    // `hook::run` creates the `Command`, and calls this closure to complete it.
     let prepare = |hook: &mut Command| {
-        environment::hide_service(hook);
+        environment::remove_service_variables(hook);
         let shell_words = set_hook_environment(hook, job, store);
         hook.args(shell_words).arg(script);
         hook.stdout(log.pipe(&job.name, Stream::Stdout)?);
         hook.stderr(log.pipe(&job.name, Stream::Stderr)?);
         Ok(())
     };
+    // `hook::run` wants a function that waits for the next signal to pass on. We pass none on, so ours waits for ever.
     let no_signals = pending;
     hook::run(&job.name, failed, prepare, no_signals).await
 }
 
 /// Sets the folder and the variables of a hook, and returns the words that start its shell.
 ///
-/// A line's own hook runs like the line's command, if the line's shell and folder exist. Any other hook gets our own environment.
+/// A hook from the comment above the job's line gets the same shell, folder and variables as the job's command, if that shell and that
+/// folder exist. Otherwise, and for the `--on-failure` of `tenure cron` itself, the hook gets the daemon's environment.
 fn set_hook_environment(hook: &mut Command, job: &Job, store: &Choice) -> Vec<String> {
+    // We can only check a shell that is given by its absolute path.
     let is_shell_missing =
         job.variable("SHELL").is_some_and(|shell| shell.starts_with('/') && !Path::new(shell).is_file());
     if job.options.has_own_hook && !is_shell_missing {
-        // This fails if the folder is missing, and then it has set nothing.
-        let shell_words = environment::set_of_line(hook, job, store);
+        // If the line's folder is missing, this fails without changing `hook`, and we use the daemon's environment below.
+        let shell_words = environment::set_from_line(hook, job, store);
         if let Ok(shell_words) = shell_words {
             return shell_words;
         }
     }
-    environment::set_ours(hook, job, store);
+    environment::set_from_daemon(hook, job, store);
     vec![DEFAULT_SHELL.to_owned(), "-c".to_owned()]
 }
 
-/// The `tenure run` that makes the attempt.
-fn command(order: &Order, store: &Choice) -> io::Result<Command> {
+/// Builds the command line and the environment of the `tenure run` that makes the attempt.
+fn tenure_run_command(order: &Order, store: &Choice) -> io::Result<Command> {
     let Order { job, zone, slot, is_triggered } = order;
     let slot_micros = slot.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros().to_string();
     let mut run = Command::new(this_program()?);
-    environment::hide_service(&mut run);
+    environment::remove_service_variables(&mut run);
+    // `job.when` is the cron expression. With --from-cron, the run announces its attempt on stdout.
     run.arg0("tenure").args(["run", "--cron", &job.when, "--tz", zone, "--exact-slot", &slot_micros, "--from-cron"]);
     if *is_triggered {
+        // An operator has asked for this run with `tenure jobs trigger`.
         run.arg("--triggered");
     }
+    // These are the words of the comment `# tenure: NAME OPTIONS` above the job's line. If they have no name, we add the default name.
     run.args(&job.options.words);
-    // A name from the job's comment is among those words already.
     if job.options.name.is_none() {
         run.arg(&job.name);
     }
-    let shell_words = environment::set_of_line(&mut run, job, store)?;
+    let shell_words = environment::set_from_line(&mut run, job, store)?;
+    // The `shell_words` start a shell, as `/bin/sh -c` does.
     run.arg("--").args(shell_words).arg(&job.command);
     Ok(run)
 }
 
 /// A stdin from which the command can read `text`.
-fn input(text: &str) -> io::Result<Stdio> {
+fn stdin_with(text: &str) -> io::Result<Stdio> {
     if text.is_empty() {
         return Ok(Stdio::null());
     }

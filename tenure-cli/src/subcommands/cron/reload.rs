@@ -1,4 +1,7 @@
 //! Chooses the store at the start, and reads the crontab again at each reload. A reload never changes the store.
+//!
+//! The store can be named in two places: by TENURE_STORE in the crontab, and by the configuration, which means `--store`, our own environment
+//! or a configuration file. Our working directory may be a link that each deployment moves to a new release, and `folder` follows it.
 
 use std::rc::Rc;
 
@@ -13,13 +16,15 @@ use crate::shared::output::count;
 use crate::shared::process::folder;
 use crate::shared::store::Choice;
 
-/// The store of the crontab. `store_option` is the value of `--store`.
+/// Chooses the store: the configured one, or else that in the crontab, or else the user's default file. `store_option` is `--store`.
 ///
-/// Under cron, TENURE_STORE in the file is the store of its lines. So it must not be ignored here.
+/// It fails if the crontab names another store than the configuration. Under the system's cron, the crontab's TENURE_STORE would be the
+/// store of its jobs, so we must not ignore it.
 pub(super) fn store_of(crontab: &Crontab, store_option: Option<&str>, options: &Cron) -> Result<Choice> {
     let file = options.file().display();
     let configured = Choice::configured(store_option)?;
     let Some(StoreVariable { url, line }) = &crontab.store else {
+        // The crontab names no store. If it has an empty TENURE_STORE, its author has meant some store, so the default would be wrong.
         let has_empty_variable = crontab.jobs.iter().any(|job| job.variable("TENURE_STORE") == Some(""));
         return match configured {
             Some(store) => Ok(store),
@@ -32,6 +37,7 @@ pub(super) fn store_of(crontab: &Crontab, store_option: Option<&str>, options: &
     let error_at_line = |message: String| Failure::usage(format!("{file}:{line}: {message}"));
     let in_crontab = Choice::of(Some(url)).map_err(|failure| error_at_line(failure.message))?;
     let Some(configured) = configured else { return Ok(in_crontab) };
+    // These names are the URLs without their passwords.
     let name_in_crontab = in_crontab.name().store;
     if name_in_crontab != configured.name().store {
         return Err(error_at_line(format!(
@@ -59,10 +65,10 @@ pub(super) struct Reloader<'a> {
 impl Reloader<'_> {
     /// Reads the crontab again, and returns its jobs; `None` if the old jobs stay.
     ///
-    /// If a change has not taken effect, it says so in the log and in its answer to the `request`.
+    /// If a change has not taken effect, it says so in the log. A `request` is a `tenure cron --reload` that waits, and gets the same answer.
     pub(super) fn reload(&mut self, request: Option<Request>) -> Option<Vec<Rc<Job>>> {
         let mut new_jobs = None;
-        let problem = match self.read() {
+        let problem = match self.read_crontab() {
             Ok(Reloaded { jobs, store_problem }) => {
                 self.log_success(jobs.len());
                 new_jobs = Some(jobs.into_iter().map(Rc::new).collect());
@@ -77,6 +83,7 @@ impl Reloader<'_> {
                 Some(problem)
             }
         };
+        // There is a warning if the jobs would stay in the folder of an old release.
         if let Some(warning) = folder::warning() {
             self.log.say("folder-kept", None, &warning);
         }
@@ -86,23 +93,30 @@ impl Reloader<'_> {
         new_jobs
     }
 
+    /// Reads the crontab again, and compares its store with the one that we use. If it accepts the jobs, it updates `url_in_crontab`.
+    ///
     /// The error says why the old jobs have to stay.
-    fn read(&mut self) -> Result<Reloaded, String> {
+    fn read_crontab(&mut self) -> Result<Reloaded, String> {
         let file = self.options.file().display();
+        // This fails if our working directory is a link that leads nowhere.
         folder::check()?;
-        // A pipe would now be empty, and that would remove all jobs.
+        // If the crontab is a pipe, we have emptied it at the start. Reading it again would remove all jobs.
         if folder::join(self.options.file()).metadata().is_ok_and(|found| !found.is_file()) {
             return Err(format!("{file} is no regular file, so it cannot be read again without a restart"));
         }
         let crontab = crontab::read(self.options, self.root, &|event, text| self.log.report(event, text));
         let crontab = crontab.map_err(|failure| failure.message)?;
-        let has_new_url = crontab.store_url() != self.url_in_crontab;
+        let has_crontab_url_changed = crontab.store_url() != self.url_in_crontab;
         let store_problem = match store_of(&crontab, self.store_option, self.options) {
+            // A restart would choose the store that we use. The only possible problem is a new password in the crontab.
             Ok(store) if store.url() == self.chosen_store.url() => self.overruled_password(&crontab),
-            // These jobs are meant for another store.
-            Ok(_) if has_new_url => return Err(format!("{file}: TENURE_STORE has changed, which needs a restart")),
-            Err(failure) if has_new_url => return Err(failure.message),
-            // Only the configuration has changed, which must not hold the new jobs back.
+            // In all other cases, a restart would choose another store or fail. If the crontab is the cause, its jobs are meant for another
+            // store, so we refuse them.
+            Ok(_) if has_crontab_url_changed => {
+                return Err(format!("{file}: TENURE_STORE has changed, which needs a restart"));
+            }
+            Err(failure) if has_crontab_url_changed => return Err(failure.message),
+            // If only the configuration has changed, we accept the new jobs, keep our store, and report the problem.
             Ok(store) => Some(format!(
                 "kept the old store and login: the configuration has changed, which needs a restart. It now names {}",
                 store.name()
@@ -110,12 +124,14 @@ impl Reloader<'_> {
             Err(failure) => Some(format!("kept the old store, but the next start would fail: {}", failure.message)),
         };
         self.url_in_crontab = crontab.store_url();
-        Ok(Reloaded { jobs: crontab.jobs, store_problem: store_problem.or_else(|| self.missing_file()) })
+        Ok(Reloaded { jobs: crontab.jobs, store_problem: store_problem.or_else(|| self.missing_store_file()) })
     }
 
-    /// The problem if the crontab has a new URL with a password, while we use the configured URL of the same store.
+    /// Describes the problem if the crontab has a new URL with a password that we would not use, because the configured URL of the same store
+    /// wins. `None` if that is not the case.
     fn overruled_password(&self, crontab: &Crontab) -> Option<String> {
         let StoreVariable { url, line } = crontab.store.as_ref()?;
+        // `url_in_crontab` is still the URL from before this reload.
         let is_new = self.url_in_crontab.as_ref() != Some(url);
         let is_overruled = is_new && url != self.chosen_store.url() && has_secrets(url);
         if !is_overruled {
@@ -130,13 +146,14 @@ impl Reloader<'_> {
     }
 
     /// The problem if a password or a certificate is missing, as in a new release.
-    fn missing_file(&self) -> Option<String> {
+    fn missing_store_file(&self) -> Option<String> {
         let failure = self.resolved_store.check().err()?;
         Some(format!("the jobs cannot use the store: {}", failure.message))
     }
 
     fn log_success(&self, jobs: usize) {
         let mut message = format!("reloaded {}: {}", self.options.file().display(), count(jobs, "job"));
+        // If we follow a link, it may lead to a new release now, so we say where it leads.
         if let Some(folder) = folder::current()
             && folder::followed().is_some()
         {

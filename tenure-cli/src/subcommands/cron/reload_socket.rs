@@ -80,6 +80,7 @@ fn bind(path: &Path) -> io::Result<UnixListener> {
 pub(super) struct Request(UnixStream);
 
 impl Request {
+    /// Sends the answer, and closes the connection. `problem` describes a change that has not taken effect.
     pub(super) fn answer(mut self, problem: Option<String>) {
         let folder = folder::current().map(|folder| folder.to_string_lossy().into_owned());
         let answer = Answer {
@@ -93,10 +94,11 @@ impl Request {
     }
 }
 
-/// Lets the daemon reload, and fails unless all changes have taken effect.
+/// Asks the daemon to reload, and fails unless all changes have taken effect. This runs in the process of `tenure cron --reload`.
 ///
-/// systemd starts us as it would start a new daemon. So if our folder or our store differs from the daemon's, it needs a restart.
-pub(super) fn ask() -> Result<()> {
+/// systemd starts this process with the folder and the environment that a new daemon would get. So if our folder or our TENURE_STORE
+/// differs from that of the running daemon, the daemon needs a restart.
+pub(super) fn request_reload() -> Result<()> {
     let path = path().ok_or_else(|| {
         Failure::usage(format!(
             "--reload needs {VARIABLE}, as tenure-cron.service sets it. Run `systemctl reload tenure-cron`, or send HUP"
@@ -108,20 +110,22 @@ pub(super) fn ask() -> Result<()> {
     if let Some(problem) = answer.problem {
         return Err(Failure::usage(problem));
     }
+    // If we have no TENURE_STORE ourselves, there is nothing to compare.
     let has_other_store = store_variable_hash().is_some_and(|ours| answer.store_variable_hash != Some(ours));
     if has_other_store {
         return Err(Failure::usage("TENURE_STORE has changed in the service's environment, which needs a restart"));
     }
-    let Some(theirs) = answer.folder else {
+    let Some(daemon_folder) = answer.folder else {
         return Err(Failure::usage("the service's working directory has been removed, which needs a restart"));
     };
-    // A daemon that follows a link is always in the current release, even if a script has taken it there from our folder.
+    // The daemon must be in our folder, or below it. We need not check that if its working directory is a link such as `current`, because it
+    // then follows that link to each new deployment.
     if !answer.follows_link
-        && let Some(ours) = chosen_folder()
-        && !Path::new(&theirs).starts_with(&ours)
+        && let Some(our_folder) = chosen_folder()
+        && !Path::new(&daemon_folder).starts_with(&our_folder)
     {
         return Err(Failure::usage(format!(
-            "the jobs still run in {theirs} and not in {ours}, which needs a restart. To follow a link, add \
+            "the jobs still run in {daemon_folder} and not in {our_folder}, which needs a restart. To follow a link, add \
              Environment=PWD=LINK to the service"
         )));
     }
@@ -133,7 +137,8 @@ fn read_answer(path: &Path) -> io::Result<Answer> {
     Ok(serde_json::from_reader(io::BufReader::new(stream))?)
 }
 
-/// Our working directory, unless it is the home. From there, a script may have taken the daemon to any folder.
+/// Our working directory, or `None` if that is the home. A service that starts in the home may have a script that takes the daemon to any
+/// other folder, so a comparison would say nothing.
 fn chosen_folder() -> Option<String> {
     if env::var_os("HOME").is_some_and(|home| folder::is_working_directory(Path::new(&home))) {
         return None;

@@ -32,7 +32,7 @@ impl<'a> Room<'a> {
         self.permits.try_acquire().ok()
     }
 
-    /// Waits for a permit for one run of the job `name`.
+    /// Waits for a permit for one run of the job `name`, and logs a message if that takes long.
     pub(super) async fn acquire(&self, name: &str) -> SemaphorePermit<'_> {
         // The same future goes on after the message, so that it keeps its place in the queue.
         let mut acquiring = pin!(async { self.permits.acquire().await.expect("nobody closes the semaphore") });

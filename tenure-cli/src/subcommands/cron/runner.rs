@@ -1,4 +1,10 @@
 //! The future of one job: it waits for the job's slots, makes one attempt at a time, and follows the edits of the job's line.
+//!
+//! * A job's line is its entry in the crontab, as a [`Job`]. A reload of the crontab may edit or remove it.
+//! * A slot is a time at which a job is due. The library's `Scheduler` finds the due slots, and records the missed ones in the store.
+//! * A `Plan` is the job as the library sees it: its name, its schedule and its limits.
+//! * A run is a child process `tenure run`, which tries to take the job's lock and to make one attempt at a slot.
+//! * An alert reports a failure or a missed slot. A hook is the user's `--on-failure` command, which is started for each alert.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -36,7 +42,7 @@ const AFTER_ERROR: Duration = Duration::from_secs(60);
 const LOOKUP_LIMIT: Duration = Duration::from_secs(2);
 
 /// The latest line of a job; `None` if the job is to end.
-pub(super) type Wanted = Option<Rc<Job>>;
+pub(super) type LatestLine = Option<Rc<Job>>;
 
 /// A run that was under way when its line was edited or removed. It goes on until it ends.
 type UnfinishedRun<'a> = LocalBoxFuture<'a, ()>;
@@ -47,7 +53,7 @@ pub(super) struct Runner<'a> {
     store: &'a Choice,
     pub(super) log: &'a Log,
     pub(super) alerts: Alerts<'a>,
-    room: Room<'a>,
+    parallel_limit: Room<'a>,
     /// The names of the jobs that have a run on this machine.
     running: RefCell<BTreeSet<String>>,
     /// Each run passes each new value on to its command.
@@ -62,39 +68,47 @@ impl<'a> Runner<'a> {
             store,
             log,
             alerts: Alerts::new(store, log),
-            room: Room::new(log, parallel),
+            parallel_limit: Room::new(log, parallel),
             running: RefCell::default(),
             signals: watch::Sender::new(None),
             outage: Outage::new(log),
         }
     }
 
-    /// Runs one job until it is no longer wanted, and its last run has ended.
-    pub(super) async fn run_job(&self, mut wanted: watch::Receiver<Wanted>) {
+    /// Runs one job until its line is removed and its last run has ended.
+    ///
+    /// Each round of the loop runs one schedule, which lasts until a reload changes the job's [`Timing`] or removes its line, or until an
+    /// error. A run that is under way at such a reload goes on into the next round.
+    pub(super) async fn run_job(&self, mut latest_line: watch::Receiver<LatestLine>) {
+        // We remember the error that we have logged last, so that we do not log it again each minute.
         let mut reported_error = None;
-        let mut unfinished: Option<UnfinishedRun<'_>> = None;
+        let mut unfinished_run: Option<UnfinishedRun<'_>> = None;
         loop {
-            let line = wanted.borrow_and_update().clone();
+            let line = latest_line.borrow_and_update().clone();
             let Some(job) = line else {
-                let Some(last_run) = unfinished.take() else { return };
+                // The line was removed, or we are stopping.
+                let Some(last_run) = unfinished_run.take() else { return };
                 last_run.await;
                 // A reload may have brought the line back meanwhile.
                 continue;
             };
 
-            // The new schedule begins at once, beside the run of the earlier line. It starts no run before that one has ended.
-            let mut earlier_run = unfinished.take();
-            let earlier_has_ended = watch::Sender::new(earlier_run.is_none());
-            let run_schedule = async {
-                let ended =
-                    self.run_schedule(&job, &mut wanted, &mut reported_error, earlier_has_ended.subscribe()).await;
-                self.alerts.recovered(&job.name);
+            // We drive two futures side by side: the schedule of this line, and the run that an earlier line may have left unfinished.
+            // The schedule starts no run of its own until `earlier_run_has_ended` is true.
+            let mut earlier_run = unfinished_run.take();
+            let earlier_run_has_ended = watch::Sender::new(earlier_run.is_none());
+            let run_schedule_or_pause = async {
+                let ended = self
+                    .run_schedule(&job, &mut latest_line, &mut reported_error, earlier_run_has_ended.subscribe())
+                    .await;
+                // This schedule has ended, so it can no longer tell the alerts when an outage of the store ends.
+                self.alerts.forget_outage(&job.name);
                 match ended {
-                    Ok(run) => run,
+                    Ok(run_under_way) => run_under_way,
                     Err(error) => {
-                        self.report_error(&job, &wanted, &error, &mut reported_error);
-                        // An edit may correct the error, so it ends the pause.
-                        clock::timeout(AFTER_ERROR, wanted.changed()).await;
+                        self.report_error(&job, &latest_line, &error, &mut reported_error);
+                        // We pause before the next round. An edit may correct the error, so an edit ends the pause.
+                        clock::timeout(AFTER_ERROR, latest_line.changed()).await;
                         None
                     }
                 }
@@ -104,22 +118,25 @@ impl<'a> Runner<'a> {
                     run.await;
                 }
                 earlier_run = None;
-                earlier_has_ended.send_replace(true);
+                earlier_run_has_ended.send_replace(true);
+                // This future never ends, so that only the schedule ends the `select!` below.
                 pending().await
             };
             let new_run = tokio::select! {
-                run = run_schedule => run,
+                run = run_schedule_or_pause => run,
                 never = finish_earlier_run => never,
             };
-            unfinished = new_run.or(earlier_run);
+            // At most one of the two exists, because a new run only starts after the earlier one has ended.
+            unfinished_run = new_run.or(earlier_run);
         }
     }
 
-    /// Logs why the job cannot be scheduled, and raises an alert, unless the same cause was `reported` last.
+    /// Logs why the job cannot be scheduled, raises an alert, and stores the cause in `reported`. It does nothing if `reported` has the
+    /// same cause already.
     fn report_error(
         &self,
         job: &Rc<Job>,
-        wanted: &watch::Receiver<Wanted>,
+        latest_line: &watch::Receiver<LatestLine>,
         error: &tenure::Error,
         reported: &mut Option<String>,
     ) {
@@ -129,63 +146,75 @@ impl<'a> Runner<'a> {
         }
         *reported = Some(cause.clone());
         self.log.say("error", Some(&job.name), &format!("{} {cause}", job.name));
-        let latest_line = wanted.borrow().clone().unwrap_or(job.clone());
-        self.alerts.raise(latest_line, cause);
+        // The alert uses the hook of the latest line. If the line was removed meanwhile, it uses that of `job`.
+        let line_for_alert = latest_line.borrow().clone().unwrap_or(job.clone());
+        self.alerts.raise(line_for_alert, cause);
     }
 
-    /// Runs the job's slots until its line is removed or gets another [`Timing`], and returns the run that is under way then.
+    /// Starts a run for each due slot, one at a time, until the job's line is removed or gets another [`Timing`].
     ///
-    /// That run goes on, but only the new schedule has slots that can be missed. Each run clears the `reported_error`.
+    /// If a run is under way at that moment, it returns that run, and the caller must drive it to its end. `first_line` is the line with
+    /// which the schedule begins, and `latest_line` gets its edits. Each run clears `reported_error`, so that a later error is logged again.
     async fn run_schedule(
         &self,
         first_line: &Rc<Job>,
-        wanted: &mut watch::Receiver<Wanted>,
+        latest_line: &mut watch::Receiver<LatestLine>,
         reported_error: &mut Option<String>,
-        mut earlier_has_ended: watch::Receiver<bool>,
+        mut earlier_run_has_ended: watch::Receiver<bool>,
     ) -> tenure::Result<Option<UnfinishedRun<'_>>> {
         let timing = Timing::of(first_line);
         let (zone, schedule) = tokio::select! {
             biased;
-            _ = wanted.wait_for(|line| timing.unchanged(line).is_none()) => return Ok(None),
-            prepared = self.prepare(first_line) => prepared?,
+            // The line is removed or gets another timing while we still wait for the store.
+            _ = latest_line.wait_for(|line| timing.job_if_unchanged(line).is_none()) => return Ok(None),
+            prepared = self.choose_zone_and_check_lock(first_line) => prepared?,
         };
-        self.alerts.recovered(&first_line.name);
+        // The wait for the store is over, so the next outage needs a new alert.
+        self.alerts.forget_outage(&first_line.name);
         let plan = Rc::new(first_line.plan(&self.client, schedule)?);
         let mut scheduler = Scheduler::new(&plan);
-        let line_for_alerts = self.alerts.follow(plan.clone(), first_line.clone());
+        // From now on the job's failures and missed slots raise alerts, until this sender is dropped. We send it each edit of the line, so
+        // that the alerts use the latest hook.
+        let line_for_alerts = self.alerts.follow_history(plan.clone(), first_line.clone());
         let report = |notice| self.report_notice(&line_for_alerts.borrow(), notice);
 
-        // `Scheduler::watch` never ends. It records the slots that are missed while we can start no run.
+        // We wait until the run of an earlier line has ended. `scheduler.watch(delay, reason, …)` never ends. After the delay, it records
+        // each slot that passes as missed for that reason.
         tokio::select! {
             biased;
-            _ = earlier_has_ended.wait_for(|has_ended| *has_ended) => {}
-            () = pass_edits_on(wanted, &timing, &line_for_alerts) => return Ok(None),
+            _ = earlier_run_has_ended.wait_for(|has_ended| *has_ended) => {}
+            () = forward_edits_until_timing_changes(latest_line, &timing, &line_for_alerts) => return Ok(None),
             never = scheduler.watch(Duration::ZERO, GapReason::Busy, report) => match never {},
         }
         loop {
-            let Some(job) = timing.unchanged(&wanted.borrow_and_update()) else { return Ok(None) };
+            let Some(job) = timing.job_if_unchanged(&latest_line.borrow_and_update()) else { return Ok(None) };
             line_for_alerts.send_replace(job.clone());
+            // The scheduler stores the line's file, number and command, for `tenure jobs` to show.
             scheduler.describe(&job.file, job.line as u32, &job.label);
             let (slot, permit) = tokio::select! {
                 biased;
-                _ = wanted.changed() => continue,
-                due = self.due_with_room(&job.name, &mut scheduler, report) => due?,
+                // After a reload, we look at the line again.
+                _ = latest_line.changed() => continue,
+                due = self.wait_for_slot_and_permit(&job.name, &mut scheduler, report) => due?,
             };
 
             let order = Order { job, zone: zone.clone(), slot: slot.time(), is_triggered: slot.is_triggered };
-            let mut run = self.attempt(order, permit).boxed_local();
+            let mut run = self.run_attempt(order, permit).boxed_local();
             let outcome = tokio::select! {
                 biased;
                 outcome = &mut run => Some(outcome),
-                () = pass_edits_on(wanted, &timing, &line_for_alerts) => None,
+                () = forward_edits_until_timing_changes(latest_line, &timing, &line_for_alerts) => None,
+                // If the run lasts beyond the next slot, this records the slots that are missed.
                 never = scheduler.watch(slot.until_next(), GapReason::Busy, report) => match never {},
             };
             *reported_error = None;
             let Some(outcome) = outcome else {
-                // The timing has changed during the run.
+                // The line was removed or got another timing during the run, so the caller has to finish the run.
                 return Ok(Some(finish_run(run, plan.clone(), line_for_alerts).boxed_local()));
             };
+            // The scheduler needs the outcome to decide when it looks for the next attempt.
             match outcome {
+                // Another machine had the lock, or has made the attempt.
                 Outcome::Skipped => scheduler.busy(&slot),
                 Outcome::Succeeded => scheduler.ended(&slot),
                 Outcome::Failed => scheduler.failed(&slot),
@@ -194,8 +223,11 @@ impl<'a> Runner<'a> {
         }
     }
 
-    /// Returns the job's zone and schedule. Fails if the tenure that has started us holds the job's lock.
-    async fn prepare(&self, job: &Rc<Job>) -> tenure::Result<(String, Schedule)> {
+    /// Returns the job's time zone, and its schedule in that zone.
+    ///
+    /// It fails if `tenure cron` was itself started under the job's lock, as by `tenure run NAME -- tenure cron`, because the job could then
+    /// never get that lock.
+    async fn choose_zone_and_check_lock(&self, job: &Rc<Job>) -> tenure::Result<(String, Schedule)> {
         let (zone, schedule) = self.choose_zone(job).await;
         if let Err(failure) = refuse_own_name(&self.client, &job.name).await {
             return Err(tenure::Error::new(ErrorKind::Invalid, failure.message));
@@ -203,11 +235,13 @@ impl<'a> Runner<'a> {
         Ok((zone, schedule))
     }
 
-    /// The zone of a job, and its schedule in that zone.
+    /// Returns the time zone of a job, and its schedule in that zone.
     ///
-    /// If each machine used its own zone, a daily job would run once for each zone. So the stored zone comes before the machine's.
+    /// If the crontab gives no zone, the job has this machine's zone. But if each machine used its own, a daily job would run once for each
+    /// zone. So we then prefer the zone that another machine has stored, and log that.
     async fn choose_zone(&self, job: &Rc<Job>) -> (String, Schedule) {
         let stored_zone = if job.is_machine_zone { self.stored_zone(job).await } else { None };
+        // The stored zone only wins if it is valid here, and gives another schedule than ours. `job.when` is the cron expression.
         if let Some(zone) = stored_zone
             && let Ok(schedule) = Schedule::cron(&job.when, Some(&zone))
             && schedule.to_string() != job.schedule.to_string()
@@ -223,12 +257,14 @@ impl<'a> Runner<'a> {
         (job.zone.clone(), job.schedule.clone())
     }
 
-    /// The zone in the job's stored schedule, which is a text such as `30 2 * * * in Europe/Berlin`.
+    /// Reads the zone from the job's stored schedule, which is a text such as `30 2 * * * in Europe/Berlin`.
+    ///
+    /// It waits through an outage of the store, and raises an alert if the outage is long.
     async fn stored_zone(&self, job: &Rc<Job>) -> Option<String> {
         let alert_at = clock::now() + longest_outage(&job.schedule, clock::wall());
         let alert_if_long = |error: &str| {
             if clock::now() >= alert_at {
-                self.alerts.outage(job.clone(), error);
+                self.alerts.raise_outage(job.clone(), error);
             }
         };
         let stored = self.read_stored(job, alert_if_long).await?;
@@ -236,7 +272,9 @@ impl<'a> Runner<'a> {
         Some(zone.to_owned())
     }
 
-    /// Warns of each removed job that is paused. An edit changes the default name of a line, and the pause stays with the old name.
+    /// Warns of each removed job that an operator has paused.
+    ///
+    /// A job's default name depends on its line, so an edit removes the job and adds one with a new name. The new job is not paused.
     pub(super) async fn warn_of_pauses(&self, removed: Vec<Rc<Job>>) {
         for job in removed {
             let name = &job.name;
@@ -262,12 +300,14 @@ impl<'a> Runner<'a> {
                 Err(error) => error,
             };
             if error.is_transient() {
+                // This logs the outage, unless another job has done so.
                 self.outage.begin(&job.name, &error);
             } else if error.kind() != ErrorKind::Overloaded {
                 return None;
             }
+            // The store is down or overloaded, so we try again after a pause.
             clock::sleep(PROBE_INTERVAL).await;
-            // During an outage, `probe_outage` asks the store for all jobs together.
+            // During an outage we do not ask ourselves. `probe_outage` asks the store for all jobs together, and ends the outage.
             while self.outage.is_under_way() {
                 while_down(&error.to_string());
                 clock::sleep(PROBE_INTERVAL).await;
@@ -276,37 +316,40 @@ impl<'a> Runner<'a> {
     }
 
     /// Waits until a slot is due and --parallel allows one more run.
-    async fn due_with_room<'p>(
+    async fn wait_for_slot_and_permit<'p>(
         &self,
         name: &str,
         scheduler: &mut Scheduler<'p>,
         report: impl Fn(Notice),
     ) -> tenure::Result<(Slot<'p>, SemaphorePermit<'_>)> {
         loop {
+            // This waits until a slot is due, and nobody holds the job's lock.
             let mut slot = scheduler.due_and_free(&report).await?;
-            if let Some(permit) = self.room.try_acquire() {
+            if let Some(permit) = self.parallel_limit.try_acquire() {
                 return Ok((slot, permit));
             }
             let permit = tokio::select! {
-                permit = self.room.acquire(name) => permit,
+                permit = self.parallel_limit.acquire(name) => permit,
                 // This records the slots that are missed while we wait.
                 never = scheduler.watch(Duration::ZERO, GapReason::NoRoom, &report) => match never {},
             };
-            // The slot that we have waited for may be too late now, while a later one is not.
+            // A later slot may have become due during the wait. If so, this moves `slot` on to the latest one.
             slot.catch_up(clock::wall())?;
-            // Another machine has often taken the slot meanwhile, and a request costs less than a process.
+            // Another machine has often run the slot meanwhile. We ask the store first, because that costs less than starting a run.
+            // `check` returns the reason to skip the slot, if there is one.
             let retry_for = Duration::ZERO;
             let ignore_warning = |_warning: String| ();
             match slot.check(retry_for, ignore_warning).await {
                 Ok(None) => return Ok((slot, permit)),
-                // There is a reason to skip the slot, or the store has failed.
+                // We skip the slot, or the store has failed. In both cases we give the permit back, and wait for a due slot again.
                 Ok(Some(_)) | Err(_) => scheduler.ended(&slot),
             }
         }
     }
 
-    /// Starts a `tenure run` for the slot, and waits for its end. The permit of --parallel is held for so long.
-    async fn attempt(&self, order: Order, _permit: SemaphorePermit<'_>) -> Outcome {
+    /// Starts a `tenure run` for the slot in the `order`, waits for its end, and returns the outcome. It holds the permit of --parallel
+    /// until then.
+    async fn run_attempt(&self, order: Order, _permit: SemaphorePermit<'_>) -> Outcome {
         let name = &order.job.name;
         self.running.borrow_mut().insert(name.clone());
         let ended = process::run(&order, self.store, self.log, self.signals.subscribe()).await;
@@ -320,6 +363,7 @@ impl<'a> Runner<'a> {
             }
         };
         self.log_if_killed(name, status);
+        // `began` is the attempt that the run has announced to us. It is `None` if the run has ended without making an attempt.
         match began {
             Some(_) if status.success() => Outcome::Succeeded,
             Some(began) => {
@@ -328,9 +372,10 @@ impl<'a> Runner<'a> {
             }
             None if status.success() => Outcome::Skipped,
             None => {
+                // A run exits with the code for wrong usage if the time that we gave it is no slot of the schedule.
                 let has_refused_our_slot = status.code() == Some(i32::from(USAGE));
                 if has_refused_our_slot {
-                    // The run is a new process, so it may have computed the slots with newer zone data than ours.
+                    // The run is a new process, so it may have computed the slots with newer time zone data than ours.
                     reload_zones();
                 }
                 let has_store_failed = status.code() == Some(i32::from(STORE));
@@ -341,7 +386,7 @@ impl<'a> Runner<'a> {
         }
     }
 
-    /// `tenure run` reports its own failures, but it cannot report that it was killed.
+    /// Logs that a signal has killed the run. `tenure run` reports its own failures, but it cannot report that.
     fn log_if_killed(&self, name: &str, status: ExitStatus) {
         let Some(number) = status.signal() else { return };
         let Ok(signal) = Signal::try_from(number) else { return };
@@ -352,14 +397,17 @@ impl<'a> Runner<'a> {
         }
     }
 
-    /// Alerts come from the job's history. But there is none if the job was forgotten during the run, or the store has lost it.
+    /// Raises an alert for a failed attempt if the store no longer has the job.
+    ///
+    /// Usually the alert comes from the job's history in the store. But that is gone if somebody ran `tenure jobs forget` during the run, or
+    /// if the store has lost its data.
     async fn alert_if_unrecorded(&self, job: &Rc<Job>, began: Began, status: ExitStatus) {
         let answer = clock::timeout(LOOKUP_LIMIT, self.client.job(job.name.as_str()).info()).await;
         let Some(Ok(stored)) = answer else { return };
         if stored.is_none() {
             let Began { slot, attempt, attempts, .. } = began;
             let cause = Ending::from(status).to_string();
-            self.alerts.unrecorded(job.clone(), FailedAttempt { slot, attempt, attempts, cause });
+            self.alerts.raise_unrecorded(job.clone(), FailedAttempt { slot, attempt, attempts, cause });
         }
     }
 
@@ -367,9 +415,12 @@ impl<'a> Runner<'a> {
     fn report_notice(&self, job: &Rc<Job>, notice: Notice) {
         let name = &job.name;
         match notice {
-            Notice::Outage(error) => self.alerts.outage(job.clone(), &error),
-            Notice::Recovered => self.alerts.recovered(name),
+            // The store has been failing for long enough to need an alert.
+            Notice::Outage(error) => self.alerts.raise_outage(job.clone(), &error),
+            Notice::Recovered => self.alerts.forget_outage(name),
+            // The store had another schedule for this job.
             Notice::OtherSchedule(message) => self.log.say("other-schedule", Some(name), &message),
+            // The scheduler has just begun to wait for an error to pass. An outage is logged only once for all jobs.
             Notice::Waits(error) if error.is_transient() => self.outage.begin(name, &error),
             Notice::Waits(error) => self.log.say("waiting", Some(name), &format!("{name} waits: {error}")),
         }
@@ -414,7 +465,7 @@ impl Timing {
     }
 
     /// The job of `line`, unless the line was removed or has another timing.
-    fn unchanged(&self, line: &Wanted) -> Option<Rc<Job>> {
+    fn job_if_unchanged(&self, line: &LatestLine) -> Option<Rc<Job>> {
         line.clone().filter(|job| Self::of(job) == *self)
     }
 }
@@ -441,15 +492,15 @@ impl Outcome {
 /// Sends each edit of the line to the alerts, and returns when the line is removed or gets another timing.
 ///
 /// So the alerts get a corrected hook at once, also while a run hangs.
-async fn pass_edits_on(
-    wanted: &mut watch::Receiver<Wanted>,
+async fn forward_edits_until_timing_changes(
+    latest_line: &mut watch::Receiver<LatestLine>,
     timing: &Timing,
     line_for_alerts: &watch::Sender<Rc<Job>>,
 ) {
     loop {
-        let Some(job) = timing.unchanged(&wanted.borrow_and_update()) else { return };
+        let Some(job) = timing.job_if_unchanged(&latest_line.borrow_and_update()) else { return };
         line_for_alerts.send_replace(job);
-        let Ok(()) = wanted.changed().await else { return };
+        let Ok(()) = latest_line.changed().await else { return };
     }
 }
 

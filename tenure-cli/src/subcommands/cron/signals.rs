@@ -37,6 +37,7 @@ pub(super) struct Signals {
 }
 
 impl Signals {
+    /// Catches these signals from now on, and unblocks them.
     pub(super) fn listen(&mut self, signals: &[Signal]) -> Result<()> {
         let cannot_listen = |error: io::Error| Failure::system("cannot listen for signals", error);
         for &signal in signals {
@@ -54,7 +55,8 @@ impl Signals {
             match poll_fn(|context| self.poll_any(context)).await {
                 signal if RELOAD.contains(&signal) => return Received::Reload,
                 signal if STOP.contains(&signal) => return Received::Stop(signal),
-                // XFSZ says that a file is too large. That file may be our log, and then a message would cause the next signal.
+                // We do not log XFSZ, which says that a file is too large. That file may be our log, and a message would then cause the
+                // next XFSZ.
                 Signal::SIGXFSZ => {}
                 signal => {
                     let message = format!("ignored {signal}. Send HUP to reload the file, or TERM to stop");

@@ -25,7 +25,10 @@ pub(super) fn whole(command: &str) -> String {
 }
 
 /// The programs, scripts, tasks and names of long options in the command.
+///
+/// All other words are replaced by [`HIDDEN`].
 pub(super) fn without_secrets(command: &str) -> String {
+    // If a quote is left open, there are no words, and we show nothing of the command.
     let words = shlex::split(command).unwrap_or_default();
     let main_program = name::program(command);
     let mut label = Label {
@@ -57,37 +60,42 @@ struct Label<'a> {
 }
 
 impl<'a> Label<'a> {
-    /// Shows the next word of the command, or hides it.
+    /// Shows the next word of the command or hides it, and then notes what the word says about the one after it.
+    ///
+    /// A task runner is a program such as `rake`, whose first argument names a task. `written` still has the shell's brackets and semicolons.
     fn add(&mut self, written: &'a str) {
         let word = written.trim_matches(['(', ')', ';']);
         let file = file_name(word);
-        let has_begun = !self.shown.is_empty();
+        let has_shown_a_word = !self.shown.is_empty();
         let is_main_program = self.main_program == Some(file);
         let is_script = is_script(word);
-        // A task runner only counts where a program stands. Elsewhere, a word such as `wp` or `git` may be a user, whose password follows.
-        let is_program = self.expects_program || self.expects_task || is_script || is_main_program;
-        let is_runner = is_program && TASK_RUNNERS.split(' ').any(|runner| runner == file);
+        // We only take a word for a task runner where a program stands. Elsewhere, `wp` or `git` may be a user's name, and we would show the
+        // password after it as a task.
+        let stands_as_program = self.expects_program || self.expects_task || is_script || is_main_program;
+        let is_task_runner = stands_as_program && TASK_RUNNERS.split(' ').any(|runner| runner == file);
         // In `python -m NAME`, the name counts as a task.
         let is_module_option = word == "-m" && self.previous_file.starts_with("python");
         let is_task = self.expects_task && is_name(word);
-        // The word after an option may be its value, whatever it looks like.
-        let may_be_value = has_begun && self.previous_file.starts_with('-');
-        let is_harmless_file = (is_runner || is_script) && !may_be_value;
+        // The word after an option may be its value, whatever it looks like. Options before the first shown word do not count.
+        let may_be_option_value = has_shown_a_word && self.previous_file.starts_with('-');
+        let is_harmless_file = (is_task_runner || is_script) && !may_be_option_value;
 
+        // We show a task as it is, and a program or script without its folders. Other words before the first shown one are left out.
         if is_module_option || is_task {
             self.shown.push(word);
         } else if is_main_program || is_harmless_file {
             self.shown.push(file);
-        } else if has_begun {
+        } else if has_shown_a_word {
             self.add_argument(word);
         }
 
+        // The rest of this function sets the expectations for the next word.
         let ends_command = written.ends_with(';');
         let precedes_program = BEFORE_PROGRAM.iter().any(|start| file.starts_with(start));
         // A task may start a further program or task, as in `bundle exec rake` and `npm run build`.
         self.expects_program = ends_command || precedes_program || self.expects_task;
         let starts_further_task = self.expects_task && ["run", "exec"].contains(&word);
-        self.expects_task = (is_runner && !may_be_value) || is_module_option || starts_further_task;
+        self.expects_task = (is_task_runner && !may_be_option_value) || is_module_option || starts_further_task;
         self.previous_file = file;
     }
 

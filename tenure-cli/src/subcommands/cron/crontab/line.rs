@@ -10,7 +10,7 @@ const INPUT_READERS: [&str; 12] =
 
 pub(super) enum Line<'a> {
     /// An empty line, or a comment that is not for us.
-    Nothing,
+    Ignored,
     /// The text after `# tenure:`.
     Options(&'a str),
     Variable {
@@ -24,16 +24,17 @@ pub(super) enum Line<'a> {
     },
 }
 
+/// Finds out whether the line is a comment, a variable or a job, and splits it into its parts.
 pub(super) fn read(line: &str) -> Result<Line<'_>, String> {
     let line = line.trim_start();
     if let Some(comment) = line.strip_prefix('#') {
         return match comment.split_once(':') {
             Some((word, options)) if word.trim().eq_ignore_ascii_case("tenure") => Ok(Line::Options(options)),
-            _ => Ok(Line::Nothing),
+            _ => Ok(Line::Ignored),
         };
     }
     if line.is_empty() {
-        return Ok(Line::Nothing);
+        return Ok(Line::Ignored);
     }
     if let Some((left, right)) = line.split_once('=')
         && let Some(name) = variable_name(left)
@@ -46,7 +47,7 @@ pub(super) fn read(line: &str) -> Result<Line<'_>, String> {
         return Ok(Line::Variable { name, value });
     }
     let (when, rest) = line.split_at(schedule_length(line));
-    // The message quotes nothing, because such a line may hold a password.
+    // The line does not begin with a schedule. The message does not quote it, because such a line may hold a password.
     if when.is_empty() {
         return Err("this is neither a variable nor a job. Write NAME=VALUE, or five fields and a command".to_owned());
     }
@@ -63,7 +64,9 @@ fn variable_name(text: &str) -> Option<&str> {
     Some(name)
 }
 
-/// Whether a comment was probably meant as `# tenure: NAME OPTIONS`. To read it so would rename a job that is in use.
+/// Whether an ordinary comment was probably meant as `# tenure: NAME OPTIONS`, and is misspelt.
+///
+/// The caller only warns of it. To accept the comment would rename a job that may be in use.
 pub(super) fn resembles_options(line: &str) -> bool {
     let comment = line.trim_start_matches(BYTE_ORDER_MARK).trim_start();
     let text = comment.trim_start_matches('#').trim_start().to_lowercase();
@@ -72,7 +75,8 @@ pub(super) fn resembles_options(line: &str) -> bool {
     // This is true of `tenure` itself, and of misspellings such as `tenur` and `tenrue`.
     let resembles_tenure =
         first_word.starts_with("te") && first_word.len() >= 5 && first_word.chars().all(|c| "tenure".contains(c));
-    // A sentence about tenure has several words, and no option at its beginning.
+    // The comment might also be a sentence about tenure. So the rest must be a name alone, or have an option as its first or
+    // second word.
     let words: Vec<&str> = rest.split_whitespace().filter(|word| word.contains(char::is_alphanumeric)).collect();
     let is_only_name = words.len() == 1;
     let has_early_option = words.iter().take(2).any(|word| word.starts_with('-'));
@@ -92,6 +96,7 @@ fn unquoted(text: &str) -> Option<&str> {
 
 /// Where the schedule ends, in bytes; 0 if the line does not begin with a schedule.
 fn schedule_length(line: &str) -> usize {
+    // AWS writes its schedules as `cron(…)` and `rate(…)`. They end after the closing bracket.
     if line.starts_with("cron(") || line.starts_with("rate(") {
         return line.find(')').map_or(0, |bracket| bracket + 1);
     }
@@ -101,6 +106,7 @@ fn schedule_length(line: &str) -> usize {
         if !belongs_to_schedule(first_word, index, word) {
             break;
         }
+        // We cut the word off, together with the spaces before it.
         rest = &rest.trim_start()[word.len()..];
     }
     line.len() - rest.len()
@@ -109,7 +115,7 @@ fn schedule_length(line: &str) -> usize {
 /// Whether the `word` at this `index` of a line is a part of the schedule, if all words before it are.
 fn belongs_to_schedule(first_word: &str, index: usize, word: &str) -> bool {
     if index == 0 {
-        // The first field has no names, as months and weekdays have. Jenkins's `H` counts as a field.
+        // Only months and weekdays have names, so the first field begins with no letter. The exception is `H`, which Jenkins uses in fields.
         let begins_with_name = word.starts_with(|c: char| c.is_alphabetic() && c != 'H');
         return word.starts_with('@') || (is_field(word) && !begins_with_name);
     }
@@ -123,8 +129,8 @@ fn belongs_to_schedule(first_word: &str, index: usize, word: &str) -> bool {
     }
     match index {
         1..5 => is_field(word),
-        // A schedule with seconds or a year has six or seven fields. If we stopped at five, its last field would run as the command,
-        // and the others would be misread.
+        // A schedule with seconds or a year has six or seven fields. If we stopped at five, its last field would run as the command.
+        // `is_last_field` accepts a word that could be a weekday or a year.
         5..7 => Schedule::is_last_field(word),
         _ => false,
     }
@@ -141,6 +147,7 @@ fn is_field(word: &str) -> bool {
     // `/5` is a step, and `/bin/true` is a path.
     let is_path = word.strip_prefix('/').is_some_and(|rest| !rest.starts_with(|c: char| c.is_ascii_digit()));
     let is_option = word.starts_with('-');
+    // The set is generous, so that a wrong field gets the library's error and does not become a part of the command.
     let has_characters_of_field = word.chars().all(|c| c.is_alphanumeric() || "*?,-/#+~()–".contains(c));
     has_characters_of_field && !is_path && !is_option
 }
@@ -179,20 +186,21 @@ pub(super) fn command_and_input(rest: &str) -> (String, Option<String>) {
     (command, Some(input))
 }
 
-/// Whether the `%` after this command was probably meant as a percent sign.
+/// Whether the `%` that has cut the line into `command` and `input` was probably meant as a percent sign.
 pub(super) fn is_cut_by_mistake(command: &str, input: &str) -> bool {
     // A shell cannot split the command if the cut has left a quote open.
     let Some(words) = shlex::split(command) else { return true };
-    // If a further word changes nothing, the cut is in a comment of the shell, where it does no harm.
+    // A cut within a shell comment does no harm. We notice that case by adding a word, which a comment would swallow.
     let with_further_word = shlex::split(&format!("{command} word"));
     if with_further_word == Some(words) {
         return false;
     }
     let has_open_bracket = command.matches(['(', '{']).count() > command.matches([')', '}']).count();
     let has_open_backtick = command.matches('`').count() % 2 == 1;
-    // The cut is in a URL, an assignment, an option, or a format such as `date +%F`.
+    // The cut may be in the middle of a URL, an assignment, an option, or a format such as `date +%F`.
     let last_word = command.rsplit(char::is_whitespace).next().unwrap_or_default();
     let is_in_value = last_word.contains("://") || last_word.contains('=') || last_word.starts_with(['-', '+']);
+    // Input is only plausible for the few programs to which people give it in this way.
     let reads_input = super::name::program(command).is_some_and(|program| INPUT_READERS.contains(&program.as_str()));
     input.is_empty() || has_open_bracket || has_open_backtick || is_in_value || !reads_input
 }
@@ -201,7 +209,7 @@ pub(super) fn is_cut_by_mistake(command: &str, input: &str) -> bool {
 pub(super) fn takes_lock(command: &str, name: &str) -> bool {
     let words: Vec<_> = command.split_whitespace().map(|word| word.trim_matches(['"', '\'', '(', ';'])).collect();
     let is_tenure = |word: &&str| word.rsplit('/').next() == Some("tenure");
-    // The first part stands before any `tenure`.
+    // We split the words at each `tenure`, and skip the words before the first one.
     let mut after_each_tenure = words.split(is_tenure).skip(1);
     after_each_tenure.any(|arguments| names_lock(arguments, name))
 }
@@ -210,6 +218,7 @@ pub(super) fn takes_lock(command: &str, name: &str) -> bool {
 fn names_lock(arguments: &[&str], name: &str) -> bool {
     let mut is_after_subcommand = false;
     for &word in arguments {
+        // After these words come the command that tenure runs, or the next command of the shell.
         let begins_other_command = ["--", "-c", "&&", "||", "|"].contains(&word);
         if begins_other_command {
             return false;

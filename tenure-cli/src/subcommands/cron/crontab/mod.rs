@@ -46,10 +46,13 @@ impl Crontab {
 /// Takes a message as an event and as text.
 pub(super) type Report<'a> = &'a dyn Fn(&Value, &str);
 
-/// Reads the file, and reports its warnings. If it has several errors, it reports those too.
+/// Reads the crontab into jobs, and passes each warning to `report`. It fails if the file has any error.
+///
+/// `root` is clap's definition of the whole command, with which the options in a comment `# tenure: NAME OPTIONS` are parsed.
 pub(super) fn read(cron: &Cron, root: &clap::Command, report: Report<'_>) -> Result<Crontab> {
     let file = cron.file().display();
-    let bytes = content(&folder::join(cron.file())).map_err(|why| Failure::usage(format!("{file}: {why}")))?;
+    // `folder::join` resolves a relative path from our working directory, which may be a link that has moved since our start.
+    let bytes = read_file(&folder::join(cron.file())).map_err(|why| Failure::usage(format!("{file}: {why}")))?;
     let mut parser = Parser::new(cron, given_app(cron)?, root);
     let errors = parse(&bytes, &mut parser);
 
@@ -65,17 +68,21 @@ pub(super) fn read(cron: &Cron, root: &clap::Command, report: Report<'_>) -> Res
     }
     fail_if_any(&errors, &parser.file, report)?;
 
+    // A job without a name in a comment gets a default name, which begins with the application's name or else with the file's name.
+    // The warning below is for a name that begins with a file name that many applications have, such as "crontab".
     let has_default_names = parser.jobs.iter().any(|job| job.options.name.is_none());
     if parser.jobs.is_empty() {
         warn(None, "the file has no jobs");
-    } else if has_default_names && parser.namer.is_common() {
+    } else if has_default_names && parser.namer.has_common_prefix() {
         let text = "set --app or TENURE_APP, so that the names of these jobs cannot collide with those of another \
                     application on this store. This renames the jobs that have no name in a comment";
         warn(None, text);
     }
+    // All jobs share one list of the file's variables, which is only complete now. Each job knows how many of them stand above it.
     let all_variables: Arc<[Variable]> = Arc::from(parser.variables);
     for job in &mut parser.jobs {
         job.variables.all = all_variables.clone();
+        // These two options of `tenure cron` apply to all jobs.
         job.options.inherit(cron.keep_output, cron.on_failure.as_deref());
     }
     Ok(Crontab { jobs: parser.jobs, store: parser.store })
@@ -94,11 +101,11 @@ fn given_app(cron: &Cron) -> Result<Option<String>> {
     Ok(Some(app))
 }
 
-/// Gives each line of the file to the parser, and returns the errors.
+/// Gives each line of the file to the parser, and then checks for jobs that have the same default name. Returns the errors.
 fn parse(bytes: &[u8], parser: &mut Parser) -> Vec<String> {
     // Old Macs end a line with a carriage return alone.
     let line_end = if bytes.contains(&b'\n') { b'\n' } else { b'\r' };
-    // After a further empty line, the parser also warns of a `# tenure:` in the last line, which has no job below it.
+    // The parser only warns of a `# tenure:` without a job when it sees the next line. So we add an empty line after the last one.
     let empty_line: &[u8] = b"";
     let mut errors = Vec::new();
     for line in bytes.split(|byte| *byte == line_end).chain([empty_line]) {
@@ -109,10 +116,12 @@ fn parse(bytes: &[u8], parser: &mut Parser) -> Vec<String> {
             break;
         }
     }
-    // Equal lines are numbered, but a line with an error is not counted. So the advice about them would name the wrong jobs.
+    // Jobs with the same default name get a number behind it, and the messages below quote those numbered names. A line with an error has
+    // got no number, so after any error they could quote the wrong names.
     if !errors.is_empty() {
         return errors;
     }
+    // Each repeat is a group of jobs with the same default name. Exact copies only get a warning.
     for repeat in parser.names.repeats(&parser.jobs) {
         if !repeat.is_error {
             parser.warnings.push(Warning { line: repeat.line, text: repeat.message });
@@ -139,7 +148,7 @@ fn fail_if_any(errors: &[String], file: &str, report: Report<'_>) -> Result<()> 
     }
 }
 
-fn content(path: &Path) -> Result<Vec<u8>, String> {
+fn read_file(path: &Path) -> Result<Vec<u8>, String> {
     let cannot_read = |error: io::Error| format!("cannot read the crontab: {error}");
     let file = File::open(path).map_err(cannot_read)?;
     let mut bytes = Vec::new();

@@ -68,17 +68,17 @@ impl Namer {
     }
 
     pub(super) fn of_file(stem: &str) -> Self {
-        Self { app: plain(stem).unwrap_or_else(|| "crontab".to_owned()), variables: Some(SipHasher13::new()) }
+        Self { app: safe_beginning(stem).unwrap_or_else(|| "crontab".to_owned()), variables: Some(SipHasher13::new()) }
     }
 
-    /// Whether many applications would get the same first part.
-    pub(super) fn is_common(&self) -> bool {
+    /// Whether the names begin with a file name that many applications have, because no application was named.
+    pub(super) fn has_common_prefix(&self) -> bool {
         self.variables.is_some() && ["crontab", "cron", "cronjobs", "jobs", "root"].contains(&self.app.as_str())
     }
 
     pub(super) fn add_variable(&mut self, name: &str, value: &str) {
-        // These variables do not change what a command does. If two machines have different zones, their jobs must get the same
-        // name, so that they notice the difference and do not both run.
+        // We leave out the variables that do not change what a command does. For example, two machines with different values of CRON_TZ must
+        // give a job the same name, so that they notice the difference and do not both run it.
         if let Some(hasher) = &mut self.variables
             && !["CRON_TZ", "MAILTO", "MAILFROM", "TENURE_STORE"].contains(&name)
         {
@@ -86,8 +86,11 @@ impl Namer {
         }
     }
 
-    /// `when` and `rest` are the two parts of the line, and `command` is the rest without its input.
+    /// The default name of a job: the application, the program, and a hash of the job's line.
+    ///
+    /// `when` is the line's schedule, `rest` is all that follows it, and `command` is `rest` without the input after a `%`.
     pub(super) fn name(&self, when: &str, rest: &str, command: &str) -> String {
+        // We go on from a copy of the variables' hash. If the application has a name, we begin with an empty hash.
         let mut hasher = self.variables.unwrap_or_default();
         hasher.write(when.to_lowercase().as_bytes());
         for word in rest.split_whitespace() {
@@ -99,39 +102,46 @@ impl Namer {
     }
 }
 
-/// The program or the script that a command runs. Other arguments may be secrets, and must not reach the store.
+/// The name of the program or the script that a command runs; `None` if we cannot tell.
+///
+/// The name becomes a part of the job's name in the store, so it must never be an argument, which may be a secret.
 pub(super) fn program(command: &str) -> Option<String> {
     let words = shlex::split(command)?;
+    // A command may have several parts, as in `cd /srv && ./backup.sh`. The main part is the first that does not only prepare another.
     let ends_part = |word: &String| word == "&&" || word == "||" || word.ends_with(';');
     let mut parts = words.split_inclusive(ends_part).map(program_and_arguments);
     let main_part = parts.find(|part| part.first().is_some_and(|program| !PRELUDES.contains(program)))?;
 
-    // Of `python3 /srv/report.py --daily`, these are `python3` and `report.py`.
+    // Of `python3 /srv/report.py --daily`, the files are `python3` and `report.py`. We choose the first file that is no runner such as
+    // `python3`. If all are runners, we choose the last.
     let before_options = main_part.iter().take_while(|word| !word.starts_with('-'));
     let files: Vec<&str> = before_options.map(|word| file_name(word)).collect();
     let first_after_runners = files.iter().find(|file| !is_runner(file));
     let file = first_after_runners.or(files.last())?;
-    plain(file)
+    safe_beginning(file)
 }
 
 /// The words of one command in a list such as `a && b`, without its wrappers, assignments and redirections.
 fn program_and_arguments(part: &[String]) -> Vec<&str> {
     let trimmed: Vec<&str> = part.iter().map(|word| word.trim_matches(['(', ')', ';'])).collect();
     let mut words = trimmed.as_slice();
-    while let Some(inner) = wrapped(words) {
+    while let Some(inner) = wrapped_command(words) {
         words = inner;
     }
     words.iter().copied().filter(|word| !word.is_empty() && !word.contains(['=', '>'])).collect()
 }
 
-/// The command that a wrapper starts. `None` at any word that we do not know, because we could take an argument for the program.
-fn wrapped<'a, 'w>(words: &'a [&'w str]) -> Option<&'a [&'w str]> {
+/// If the words begin with one of the [`WRAPPERS`], as in `nice -n 10 backup`, this returns the command that the wrapper starts.
+///
+/// It returns `None` for any other program. It also gives up at any word that we do not know, because we could otherwise take an argument,
+/// which may be a secret, for the program.
+fn wrapped_command<'a, 'w>(words: &'a [&'w str]) -> Option<&'a [&'w str]> {
     // Assignments such as `LANG=C` may stand before the program.
     let program_index = words.iter().position(|word| !word.contains('='))?;
     let program = file_name(words[program_index]);
     let wrapper = WRAPPERS.iter().find(|wrapper| wrapper.name == program)?;
     let operands = wrapper.skip_options(&words[program_index + 1..])?;
-    // Two wrappers have an operand of their own before the command.
+    // `timeout` has a time before the command, and `flock` has a file.
     let command = match (wrapper.name, operands) {
         ("timeout", [time, command @ ..]) if is_number(time) => command,
         ("flock", [file, command @ ..]) if is_plain_path(file) => command,
@@ -163,7 +173,7 @@ fn is_number(word: &str) -> bool {
 }
 
 /// The first characters of a word, as far as they need no quotes in a shell or a URL.
-fn plain(word: &str) -> Option<String> {
+fn safe_beginning(word: &str) -> Option<String> {
     let chars = word.chars().skip_while(|c| !c.is_ascii_alphanumeric());
     let plain: String = chars.take_while(|c| c.is_ascii_alphanumeric() || "._-".contains(*c)).take(40).collect();
     if plain.is_empty() { None } else { Some(plain) }

@@ -58,9 +58,11 @@ pub(super) struct Reader {
 }
 
 impl Reader {
+    /// `root` is clap's definition of the whole command, from which we take that of `tenure run`.
     pub(super) fn new(root: &Command) -> Self {
         let run = root.find_subcommand("run").expect("the subcommand exists").clone();
-        // A comment need not name its job. The indices keep the name before the command.
+        // A comment need not name its job, so we make the name optional. `mut_arg` moves an argument to the end, so we give both positional
+        // arguments an index, which keeps the name before the command.
         let run = run
             .disable_help_flag(true)
             .mut_arg("name", |name| name.required(false).index(1))
@@ -68,12 +70,13 @@ impl Reader {
         Self { run }
     }
 
-    /// `comment` is the text after `# tenure:`.
+    /// Parses and checks a job's name and options. `comment` is the text after `# tenure:`.
     pub(super) fn read(&mut self, comment: &str) -> Result<Options, String> {
         let mut words = shlex::split(comment).ok_or("a quote in the options is not closed. Close it")?;
         let matches = self.parse(&words)?;
         check(&matches)?;
-        // `tenure cron` runs the hook itself, and gives each run its zone.
+        // The words are passed on to each `tenure run`. We take two options out, because `tenure cron` runs the command of --on-failure (the
+        // hook) itself, and passes a --tz of its own.
         remove_option(&mut words, "--on-failure");
         remove_option(&mut words, "--tz");
         let on_failure = value::<OsString>(&matches, "on_failure").map(|hook| hook.to_string_lossy().into_owned());
@@ -97,7 +100,7 @@ impl Reader {
                 return Err(format!("the line below gives the schedule and the command. Leave out {option}"));
             }
         }
-        // The options of a job need a schedule and a command, so we add placeholders for both.
+        // `tenure run` needs a command, and accepts the options of a job only with a schedule. So we add placeholders for both.
         let mut arguments = vec!["run", "--every=1s"];
         arguments.extend(words.iter().map(String::as_str));
         arguments.extend(["--", "true"]);
@@ -121,9 +124,11 @@ fn check(matches: &ArgMatches) -> Result<(), String> {
                    the wait, give --late";
         return Err(why.to_owned());
     }
+    // With `# tenure: name=backup`, the job would get the name "name=backup".
     if value::<String>(matches, "name").is_some_and(|name| name.starts_with("name=")) {
         return Err("the job's name stands alone. Leave out `name=`".to_owned());
     }
+    // `tenure run` would refuse this too, but only when the job is due.
     if let Some(grace) = value::<Duration>(matches, "grace")
         && let Some(ttl) = value::<Duration>(matches, "ttl")
         && grace > ttl / 2

@@ -1,4 +1,7 @@
 //! Turns the lines of a crontab into jobs, one line after another, and warns of common mistakes.
+//!
+//! A comment `# tenure: NAME OPTIONS` directly above a job gives the job its name and options. It may go on over several such lines. A job
+//! without a name gets a default name from the `Namer`, which begins with the name of the application, or else with that of the file.
 
 use std::collections::HashMap;
 use std::env;
@@ -57,7 +60,7 @@ pub(super) struct Parser {
     /// The comment that ends directly above the next line.
     comment: Option<Comment>,
     /// Whether the line above the next one looks like a misspelt `# tenure:`.
-    is_below_misspelling: bool,
+    previous_line_resembles_options: bool,
     options_reader: options::Reader,
     pub(super) namer: Namer,
     /// Whether --app or the environment has named the application.
@@ -68,6 +71,7 @@ pub(super) struct Parser {
 }
 
 impl Parser {
+    /// `app` is the application's name from --app or the environment, and `root` is clap's definition of the whole command.
     pub(super) fn new(cron: &Cron, app: Option<String>, root: &clap::Command) -> Self {
         let namer = match &app {
             Some(app) => Namer::of_app(app),
@@ -85,40 +89,43 @@ impl Parser {
             zone: cron.tz.clone(),
             machine_zone: Schedule::machine_zone().map_err(|error| error.to_string()),
             comment: None,
-            is_below_misspelling: false,
+            previous_line_resembles_options: false,
             options_reader: options::Reader::new(root),
             namer,
             has_app: app.is_some(),
             names: Names::default(),
+            // This client only lets the library check a job's options, so it needs no real store.
             client: Client::new(tenure::store::Memory::new()),
         }
     }
 
+    /// Reads the next line of the file, and adds its job, its variable or its options to the parser's state.
     pub(super) fn read_line(&mut self, bytes: &[u8]) -> Result<(), String> {
         self.line_number += 1;
         let comment_above = self.comment.take();
         let text = String::from_utf8_lossy(bytes);
         let line = line::read(text.trim_start_matches(line::BYTE_ORDER_MARK).trim_end_matches('\r'))?;
-        let is_ignored = matches!(line, Line::Nothing);
-        // A comment with options belongs to the job below it, and may go on in further comments.
-        let takes_comment = matches!(line, Line::Options(_) | Line::Job { .. });
+        let is_ignored = matches!(line, Line::Ignored);
+        // A `# tenure:` comment must be followed by a job, or by a further line of that comment.
+        let may_follow_comment = matches!(line, Line::Options(_) | Line::Job { .. });
 
-        if self.is_below_misspelling && takes_comment {
+        // The previous line was an ordinary comment, but it looks like a misspelt `# tenure:` and stands where one would.
+        if self.previous_line_resembles_options && may_follow_comment {
             self.warn_of_line_above(
                 "this comment is ignored. If it has a job's name or options, begin it with `# tenure:`",
             );
         }
-        self.is_below_misspelling = is_ignored && line::resembles_options(&text);
+        self.previous_line_resembles_options = is_ignored && line::resembles_options(&text);
         if !is_ignored {
             check_encoding_and_length(bytes, comment_above.as_ref())?;
         }
-        // If a job is commented out, its name must not pass to the next one.
-        if comment_above.is_some() && !takes_comment {
+        // We have taken `comment_above` out, so this drops it. If a job is commented out, its name must not pass to the next job.
+        if comment_above.is_some() && !may_follow_comment {
             self.warn_of_line_above("no job stands directly below this comment, so it is ignored");
         }
 
         match line {
-            Line::Nothing => Ok(()),
+            Line::Ignored => Ok(()),
             Line::Options(further_words) => {
                 let earlier_words = comment_above.map(|comment| comment.words).unwrap_or_default();
                 let words = format!("{earlier_words}\n{further_words}");
@@ -164,9 +171,12 @@ impl Parser {
         Ok(())
     }
 
-    /// Checks a variable, and acts on it if it has a meaning for us.
+    /// Checks a variable whose value is not empty, and warns if it will not work as under cron.
+    ///
+    /// TENURE_APP also sets the beginning of further default names, and TENURE_STORE sets `self.store`.
     fn interpret_variable(&mut self, name: &str, value: &str) -> Result<(), String> {
         match name {
+            // A zone is one word. So many words mean that a job stands on the same line, as in `CRON_TZ=UTC 0 3 * * * cmd`.
             "CRON_TZ" | "TZ" if value.split_whitespace().count() > 2 => {
                 return Err(format!("{name} needs a line of its own. Move the job to the next line"));
             }
@@ -185,6 +195,7 @@ impl Parser {
             "PATH" if value.contains(['$', '~']) => {
                 self.warn("$ and ~ are not expanded in a crontab. Write PATH in full")
             }
+            // A name from --app or from our environment wins over the one in the file.
             "TENURE_APP" if !self.has_app => self.namer = Namer::of_app(&parse_app(value)?),
             "TENURE_STORE" => match &self.store {
                 None => self.store = Some(StoreVariable { url: value.to_owned(), line: self.line_number }),
@@ -207,13 +218,17 @@ impl Parser {
         self.value("CRON_TZ").is_none() && !is_default_zone
     }
 
-    /// `when` is the line's schedule, and `rest` is all that follows it. A line that can never run only gets a warning.
+    /// Checks a job's line, names the job, and adds it to `self.jobs`. A job that can never run only gets a warning, and is left out.
+    ///
+    /// `when` is the line's schedule, `rest` is all that follows it, and `options` are from the comment above the line.
     fn add_job(&mut self, when: String, rest: &str, options: Options) -> Result<(), String> {
         if when.eq_ignore_ascii_case("@reboot") {
             self.warn("@reboot is not run. Start the command as a service, or by `tenure lead` if only one machine may run it");
             return Ok(());
         }
+        // The comment's --tz wins over CRON_TZ, and that wins over the --tz of `tenure cron`.
         let given_zone = options.zone.as_deref().or(self.value("CRON_TZ")).or(self.zone.as_deref());
+        // The job has this machine's zone if no zone is given, or if the given one is "localtime".
         let is_machine_zone = given_zone.is_none_or(|zone| zone.eq_ignore_ascii_case("localtime"));
         let zone = match given_zone {
             Some(zone) => zone.to_owned(),
@@ -229,6 +244,7 @@ impl Parser {
         };
         self.warn_of_schedule(&when, &schedule);
 
+        // As in cron, the first `%` ends the command, and the text after it is the command's stdin.
         let (command, input) = line::command_and_input(rest);
         self.check_command(&command)?;
         if input.as_ref().is_some_and(|input| line::is_cut_by_mistake(&command, input)) {
@@ -242,6 +258,7 @@ impl Parser {
             }
             None => self.namer.name(&when, rest, &command),
         };
+        // A job runs under the lock of its own name. So its command must not be a `tenure run` for that name.
         if line::takes_lock(&command, &name) {
             self.warn(format!(
                 "the command asks tenure for {name:?}, which this job holds already, so it would never run. Write only the command behind `--`"
@@ -252,6 +269,7 @@ impl Parser {
             name,
             file: self.file.clone(),
             line: self.line_number,
+            // The label is the text of the command that is stored, and that all readers of the store can see.
             label: if self.keep_commands { label::whole(&command) } else { label::without_secrets(&command) },
             when,
             zone,
@@ -260,11 +278,12 @@ impl Parser {
             options,
             command,
             input: input.unwrap_or_default(),
+            // The list of all variables is filled in after the last line of the file.
             variables: Variables { all: Arc::default(), count_above: self.variables.len() },
         };
         self.check_with_library(&job).map_err(|error| error.to_string())?;
-        // A default name gets a number if an earlier line has it too.
-        job.name = self.names.take(job.name, self.jobs.len());
+        // This registers the name. If an earlier job has the same default name, we get it back with a number behind it.
+        job.name = self.names.register(job.name, self.jobs.len());
         self.jobs.push(job);
         Ok(())
     }
@@ -273,7 +292,7 @@ impl Parser {
         for warning in schedule.warnings() {
             self.warn(warning);
         }
-        // The library writes a range such as 22-2 as a list, so its text then has more commas than the user's.
+        // The library turns a backward range such as 22-2 into a list of its values. So its text of the schedule then has more commas.
         let has_backward_range = schedule.to_string().matches(',').count() > when.matches(',').count();
         if has_backward_range {
             self.warn(format!(
@@ -304,7 +323,8 @@ impl Parser {
         if first.starts_with('-') {
             return Err(format!("flags of other crons, such as {}, are not supported. Leave it out", excerpt(first)));
         }
-        // In a system crontab, the first word is a user, and the command follows. But some users have the name of a program, such as
+        // In a system crontab, a user's name stands before the command. That is only possible if a second word follows that is no option.
+        // And some users have the name of a program, such as `mail` and `node`, so the word must not be a program too.
         // `mail` and `node`.
         let may_have_user_column = words.next().is_some_and(|second| !second.starts_with('-'));
         if may_have_user_column && is_user(first) && !self.is_program(first) {

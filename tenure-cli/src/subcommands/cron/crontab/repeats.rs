@@ -26,16 +26,17 @@ impl Names {
         self.jobs.get(name).map(|jobs| jobs[0])
     }
 
-    /// Gives the job at `index` the name, with a number behind it if another job has it.
+    /// Records that the job at `index` asks for this name, and returns the name that it gets. That has a number behind it if an earlier job
+    /// has asked for the same name.
     ///
     /// Earlier versions have stored these names, so this rule can never change.
-    pub(super) fn take(&mut self, name: String, index: usize) -> String {
+    pub(super) fn register(&mut self, name: String, index: usize) -> String {
         let jobs = self.jobs.entry(name.clone()).or_default();
         jobs.push(index);
         match jobs.len() {
             1 => name,
             // Another job may have the numbered name too.
-            number => self.take(format!("{name}-{number}"), index),
+            number => self.register(format!("{name}-{number}"), index),
         }
     }
 
@@ -46,7 +47,7 @@ impl Names {
         let mut repeats = Vec::new();
         for indices in groups {
             let group: Vec<&Job> = indices.iter().map(|index| &jobs[*index]).collect();
-            repeats.push(repeat(&group));
+            repeats.push(describe_repeat(&group));
         }
         repeats
     }
@@ -55,9 +56,11 @@ impl Names {
 /// The message for two or more jobs that have asked for the same name.
 ///
 /// It proposes the comments for all of them together. If only some lines got a comment, the numbers of the others would change.
-fn repeat(jobs: &[&Job]) -> Repeat {
+fn describe_repeat(jobs: &[&Job]) -> Repeat {
+    // A job without a name of its own has a default name. Its user can keep that name by writing it in a comment above the line.
     let unnamed = jobs.iter().filter(|job| job.options.name.is_none());
     let comments = unnamed.map(|job| proposed_comment(job)).collect::<Vec<_>>().join(", ");
+    // Among exact copies, it does not matter which job gets which name, so they only get a warning.
     let is_error = jobs.iter().any(|job| !is_copy(job, jobs[0]));
     let first = jobs[0].line;
     let message = if is_error {
