@@ -1,6 +1,6 @@
 //! Checks how far a server's clock is from this machine's.
 //!
-//! A server reads its clock between our request and its answer. We assume the middle, so the error is half the round trip.
+//! A server reads its clock between our request and its answer. We assume the middle, so the uncertainty is half the round trip.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -23,24 +23,24 @@ struct Reading {
     /// How far the server's clock is ahead.
     offset: i64,
     /// The true offset is at most this much higher or lower.
-    error: i64,
+    uncertainty: i64,
 }
 
-/// Checks nothing if this user may not ask for the time.
+/// Compares the clocks several times, and judges the most exact comparison. It checks nothing if this user may not ask for the time.
 pub(super) async fn check(session: &Session, findings: &mut Findings) -> Result<(), Error> {
     let mut readings = Vec::new();
     for _ in 0..TRIES {
         let Some(reading) = read(session).await? else { return Ok(()) };
         readings.push(reading);
     }
-    let most_exact = readings.into_iter().min_by_key(|reading| (reading.error, reading.offset));
+    let most_exact = readings.into_iter().min_by_key(|reading| (reading.uncertainty, reading.offset));
     if let Some(reading) = most_exact {
         judge(reading, findings);
     }
     Ok(())
 }
 
-/// `None` if the server does not tell its time.
+/// Compares the server's clock with ours once. Returns `None` if the server does not tell its time.
 async fn read(session: &Session) -> Result<Option<Reading>, Error> {
     let wall_time_at_start = clock::wall();
     let start = clock::now();
@@ -51,15 +51,16 @@ async fn read(session: &Session) -> Result<Option<Reading>, Error> {
     let theirs = number(seconds) * 1_000_000 + number(micros);
     let ours_at_start = wall_time_at_start.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as i64;
     let ours = ours_at_start + half_round_trip;
-    // The times are rounded down to microseconds, which adds one to the error.
-    Ok(Some(Reading { offset: theirs - ours, error: half_round_trip + 1 }))
+    // The times are rounded down to microseconds, which adds one microsecond to the uncertainty.
+    Ok(Some(Reading { offset: theirs - ours, uncertainty: half_round_trip + 1 }))
 }
 
-fn judge(Reading { offset, error }: Reading, findings: &mut Findings) {
+/// Adds a finding whose level depends on how far the clocks certainly differ.
+fn judge(Reading { offset, uncertainty }: Reading, findings: &mut Findings) {
     let text = |micros: i64| duration::text(Duration::from_micros(micros.unsigned_abs()));
     let side = if offset < 0 { "behind" } else { "ahead of" };
-    let found = format!("{} {side} this machine's clock, ± {}", text(offset), text(error));
-    let least_difference = offset.abs() - error;
+    let found = format!("{} {side} this machine's clock, ± {}", text(offset), text(uncertainty));
+    let least_difference = offset.abs() - uncertainty;
     if least_difference <= NOTE {
         findings.ok("clock", found);
         return;
@@ -77,7 +78,7 @@ mod tests {
 
     #[test]
     fn a_difference_that_may_be_the_networks_is_ignored() {
-        for (offset, error, expected) in [
+        for (offset, uncertainty, expected) in [
             (0, 100, Level::Ok),
             (-100_000, 1, Level::Ok),
             (200_000, 150_000, Level::Ok),
@@ -87,8 +88,8 @@ mod tests {
             (-502_000, 1_000, Level::Warning),
         ] {
             let mut findings = Findings::default();
-            judge(Reading { offset, error }, &mut findings);
-            assert_eq!(findings.worst(), expected, "{offset} ± {error}");
+            judge(Reading { offset, uncertainty }, &mut findings);
+            assert_eq!(findings.worst(), expected, "{offset} ± {uncertainty}");
         }
     }
 }

@@ -1,11 +1,15 @@
 //! Checks a Redis Cluster: whether all slots are served, and whether each master has a replica.
+//!
+//! A slot is one of the 16384 groups of keys that the masters share among them. The seeds are the nodes in the store's URL.
 
 use tenure::internals::{RedisValue, Server, Session};
 
 use super::finding::Findings;
 use crate::shared::store::op_timeout;
 
-/// Asks the first node that answers. Returns the masters, or that node if it does not tell them.
+/// Checks the cluster as the first seed that answers describes it, and returns the masters for further checks.
+///
+/// If that seed does not describe its cluster, it returns only the seed. If no seed answers, it returns nothing.
 pub(super) async fn check(seeds: &[Server], findings: &mut Findings) -> Vec<Server> {
     let Some((seed, session)) = connect(seeds, findings).await else { return Vec::new() };
     let answers = session.ask_many(&[&["CLUSTER", "INFO"], &["CLUSTER", "NODES"]]).await.unwrap_or_default();
@@ -30,6 +34,7 @@ pub(super) async fn check(seeds: &[Server], findings: &mut Findings) -> Vec<Serv
 async fn connect<'a>(seeds: &'a [Server], findings: &mut Findings) -> Option<(&'a Server, Session)> {
     let mut first = None;
     for seed in seeds {
+        // `op_timeout::connect` tries a silent server again for the user's --op-timeout.
         match op_timeout::connect(|| seed.connect()).await {
             Ok(session) if first.is_none() => first = Some((seed, session)),
             Ok(_) => {}
@@ -95,7 +100,9 @@ impl<'a> Node<'a> {
     }
 }
 
-/// `answer` is that of the `seed` to `CLUSTER NODES`. Returns the masters with slots.
+/// Warns of nodes that are down, and of masters without a replica. Returns the masters that are up and have slots.
+///
+/// `answer` is the answer of the `seed` to `CLUSTER NODES`.
 fn check_nodes(seed: &Server, answer: &str, findings: &mut Findings) -> Vec<Server> {
     let (down, up): (Vec<Node>, Vec<Node>) = answer.lines().filter_map(Node::parse).partition(Node::is_down);
     for node in down {
@@ -113,7 +120,8 @@ fn check_nodes(seed: &Server, answer: &str, findings: &mut Findings) -> Vec<Serv
             without_replica.push(master.address());
         }
         if let Ok(port) = port.parse() {
-            // A node that does not know its own address leaves the host empty.
+            // `at` gives a server with the seed's login at another address. The host is only empty if the seed describes itself and does
+            // not know its own address.
             let server = if host.is_empty() { seed.clone() } else { seed.at(host, port) };
             masters.push(server);
         }

@@ -31,6 +31,7 @@ pub(super) fn check_for_jobs(facts: &Facts, findings: &mut Findings) {
     }
 }
 
+/// Checks whether the server may delete the keys of locks when its memory is full.
 fn check_eviction(facts: &Facts, findings: &mut Findings) {
     let policy = facts.info("maxmemory_policy").unwrap_or_default();
     let why = "The record of a lock has an expiry, so volatile-* evicts it just as allkeys-* does. Then somebody else gets the \
@@ -69,6 +70,7 @@ fn check_memory(facts: &Facts, findings: &mut Findings) {
 
 fn check_persistence(facts: &Facts, role: Role, findings: &mut Findings) {
     let fsync = facts.config("appendfsync");
+    // The log is the append-only file, to which Redis writes each command.
     let has_log = facts.info("aof_enabled") == Some("1");
     let has_snapshots = facts.config("save").is_some_and(|save| !save.is_empty());
     let found = if has_log {
@@ -95,6 +97,7 @@ fn check_persistence(facts: &Facts, role: Role, findings: &mut Findings) {
     } else if has_log {
         let never_syncs = fsync == Some("no");
         let level = if never_syncs { Level::Warning } else { Level::Note };
+        // With `appendfsync no`, Linux writes the log to disk after about 30 seconds. With `everysec`, Redis may be up to 2 seconds behind.
         let seconds = if never_syncs { 30 } else { 2 };
         let why = format!(
             "If the machine crashes, the grants of the last {seconds} seconds are lost, and others get those locks."
@@ -108,7 +111,9 @@ fn check_persistence(facts: &Facts, role: Role, findings: &mut Findings) {
     }
 }
 
-/// `wanted` is the option `replicas` of the URL.
+/// Checks the number of the server's replicas, their lag, and whether the server needs them to accept writes.
+///
+/// `wanted` is the option `replicas` of the URL, which says how many replicas must acknowledge each grant.
 fn check_replicas(facts: &Facts, role: Role, wanted: u64, findings: &mut Findings) {
     let count = facts.number("connected_slaves");
     if wanted > count {
@@ -120,6 +125,7 @@ fn check_replicas(facts: &Facts, role: Role, wanted: u64, findings: &mut Finding
         let description = facts.info(&format!("slave{number}")).unwrap_or_default();
         check_replica_lag(description, findings);
     }
+    // This is `None` if the server does not let us read its configuration.
     let min_replicas = facts.config("min-replicas-to-write").and_then(|text| text.parse::<u64>().ok());
     if count == 0 {
         check_without_replica(role, min_replicas.unwrap_or(0), findings);
@@ -135,6 +141,7 @@ fn check_replicas(facts: &Facts, role: Role, wanted: u64, findings: &mut Finding
     }
 }
 
+/// Judges a server that has no connected replica. `min_replicas` is its setting min-replicas-to-write.
 fn check_without_replica(role: Role, min_replicas: u64, findings: &mut Findings) {
     if min_replicas > 0 {
         let why = "The server refuses all writes, so no lock can be taken, renewed or released.";
@@ -148,7 +155,7 @@ fn check_without_replica(role: Role, min_replicas: u64, findings: &mut Findings)
     }
 }
 
-/// `description` is from `INFO`: `ip=…,port=…,state=online,offset=…,lag=0`.
+/// Warns if a replica is not online or lags. `description` is its line in `INFO`: `ip=…,port=…,state=online,offset=…,lag=0`.
 fn check_replica_lag(description: &str, findings: &mut Findings) {
     let field = |name: &str| {
         let prefix = format!("{name}=");

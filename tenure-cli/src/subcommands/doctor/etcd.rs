@@ -7,21 +7,24 @@ use super::server;
 
 use crate::shared::store::op_timeout;
 
-/// Returns whether the cluster answers.
+/// Adds the findings about the cluster, and returns whether it answers.
 pub(super) async fn check(url: &str, findings: &mut Findings) -> bool {
     if url.ends_with("#insecure") {
         server::warn_of_insecure_tls(findings);
     }
     let waits_for_all_members = true;
+    // `op_timeout::connect` tries a silent server again for the user's --op-timeout.
     let health = match op_timeout::connect(|| EtcdHealth::of(url, waits_for_all_members)).await {
         Ok(health) => health,
         Err(error) => {
+            // A permanent error, such as a wrong password, does not mean that the cluster is down.
             let is_up = !error.is_transient();
             findings.error("open", op_timeout::with_advice(error, op_timeout::ADVICE), server::CANNOT_OPEN, &[]);
             return is_up;
         }
     };
     findings.ok("open", "it answers");
+    // There is one failure for each address in the URL that we could not ask.
     for failure in health.failures {
         let why = "Clients cannot turn to this address if the others fail, and nobody has checked that it is of the same cluster.";
         findings.warning("member", failure.to_string(), why, &["repair the member, or remove it from the URL"]);

@@ -33,7 +33,9 @@ const FUSE: u64 = 0x6573_5546;
 /// The bit of a file's mode that lets every user write.
 const WRITABLE_BY_ALL: u32 = 0o002;
 
-/// Checks the file without opening it as a database. `is_default` says that nobody has chosen the path.
+/// Checks the file and its folder without opening the file as a database.
+///
+/// `is_default` says that nobody has chosen the path. Only then does the first `tenure run` create a missing folder.
 pub(super) fn check(path: &Path, is_default: bool, findings: &mut Findings) {
     let folder = path.parent().unwrap_or(Path::new("/"));
     let shown = folder.display();
@@ -42,10 +44,15 @@ pub(super) fn check(path: &Path, is_default: bool, findings: &mut Findings) {
         check_folder(folder, findings);
         check_file_system(folder, findings);
     } else if access(folder, Access::EXISTS) == Err(Errno::ACCESS) {
-        // We can still see the folder that we cannot enter, but nothing in it.
-        let closed = folder.ancestors().find(|above| above.exists()).unwrap_or(folder);
-        let found = format!("this user cannot enter {}", closed.display());
-        findings.error("folder", found, "The file cannot be reached.", &[&give_rights(closed, "x")]);
+        // We may not enter one of the folders on the way. We can see that folder but nothing in it, so it is the deepest that seems to exist.
+        let forbidden_folder = folder.ancestors().find(|above| above.exists()).unwrap_or(folder);
+        let found = format!("this user cannot enter {}", forbidden_folder.display());
+        findings.error(
+            "folder",
+            found,
+            "The file cannot be reached.",
+            &[&command_to_give_rights(forbidden_folder, "x")],
+        );
         return;
     } else if !will_be_created {
         let why = "The file cannot be created.";
@@ -70,14 +77,14 @@ fn check_folder(folder: &Path, findings: &mut Findings) {
         }
         Err(_) => {
             let why = "No lock can be taken: SQLite must create files beside the database.";
-            let fix = give_rights(folder, "rwx");
+            let fix = command_to_give_rights(folder, "rwx");
             findings.error("folder", format!("this user cannot write to {shown}"), why, &[&fix]);
         }
     }
 }
 
-/// The command that gives this user those rights.
-fn give_rights(path: &Path, rights: &str) -> String {
+/// The shell command that would give our user those rights to the path. If another user owns the path, it needs a common group.
+fn command_to_give_rights(path: &Path, rights: &str) -> String {
     let shown = path.display();
     match path.metadata().map(|found| found.uid()) {
         Ok(owner) if owner != rustix::process::getuid().as_raw() => {
@@ -87,19 +94,21 @@ fn give_rights(path: &Path, rights: &str) -> String {
     }
 }
 
+/// Checks that our user may read and write the file, and that not every user may write it.
 fn check_mode(path: &Path, findings: &mut Findings) {
+    // These are the nine permission bits. They are 0 if we cannot read them.
     let mode = path.metadata().map_or(0, |metadata| metadata.permissions().mode() & 0o777);
     let found = format!("mode {mode:03o}");
     let shown = path.display();
     let lacks_rights = match access(path, Access::READ_OK | Access::WRITE_OK) {
         Ok(()) => false,
-        // The check of the folder has reported a read-only file system.
+        // The file system is read-only. That is no lack of rights, and the check of the folder has reported it.
         Err(Errno::ROFS) => false,
         Err(_) => true,
     };
     if lacks_rights {
         let why = "No lock can be taken or listed: even reading writes to the index of the log.";
-        let fix = give_rights(path, "rw");
+        let fix = command_to_give_rights(path, "rw");
         findings.error("mode", format!("{found}: this user cannot read and write it"), why, &[&fix]);
     } else if mode & WRITABLE_BY_ALL != 0 {
         let why = "Every user of the machine can break locks or damage the file.";
@@ -110,6 +119,7 @@ fn check_mode(path: &Path, findings: &mut Findings) {
     }
 }
 
+/// Checks in the file's header whether the database uses a write-ahead log.
 fn check_log(path: &Path, findings: &mut Findings) {
     let Ok(mut file) = File::open(path) else { return };
     let mut head = [0; 20];
@@ -124,10 +134,12 @@ fn check_log(path: &Path, findings: &mut Findings) {
     }
 }
 
+/// Warns if the folder is on a network file system, or its disk is nearly full.
 fn check_file_system(folder: &Path, findings: &mut Findings) {
     #[cfg(target_os = "linux")]
     if let Ok(stat) = rustix::fs::statfs(folder) {
-        // The magic has 32 bits. On some architectures its type is signed, so the conversion may set the upper bits.
+        // `f_type` is the magic number that names the kind of file system. It has 32 bits, but on some architectures its type is signed, so
+        // the conversion may set the upper bits.
         check_magic(stat.f_type as u64 & 0xFFFF_FFFF, findings);
     }
     #[cfg(target_os = "macos")]
@@ -140,7 +152,7 @@ fn check_file_system(folder: &Path, findings: &mut Findings) {
         }
     }
     let Ok(stat) = statvfs(folder) else { return };
-    // These are the number of free blocks, and the size of a block.
+    // `f_bavail` is the number of free blocks, and `f_frsize` is the size of a block.
     let free_bytes = stat.f_bavail.saturating_mul(stat.f_frsize);
     if free_bytes < MIN_SPACE {
         let why = "If the disk is full, locks can neither be taken nor renewed.";

@@ -43,6 +43,7 @@ impl Finding {
             Level::Error => paint(RED, "error  "),
         };
         let mut text = format!("  {level}  {}: {}\n", self.check, printable(&self.found));
+        // `printable` escapes control characters, because a server may have supplied a part of these texts.
         text += &wrapped(&printable(&self.why));
         for line in &self.fix {
             text += &format!("{INDENT}{} {}\n", paint(DIM, "→"), printable(line));
@@ -106,7 +107,7 @@ impl Findings {
         self.all.iter().map(|finding| finding.level).max().unwrap_or(Level::Ok)
     }
 
-    /// Prints a JSON line for each finding, or text with a paragraph for each place.
+    /// Prints a JSON line for each finding, or else text with a heading for each place, such as a server or a file.
     pub(super) fn print(&self, out: Output) -> Result<()> {
         if out.json {
             for finding in &self.all {
@@ -145,6 +146,7 @@ const WIDTH: usize = 100;
 fn wrapped(text: &str) -> String {
     let mut lines = Vec::<String>::new();
     for word in text.split_whitespace() {
+        // A word goes on the last line if it fits there, and otherwise begins a new line.
         let has_room = |line: &str| line.chars().count() + " ".len() + word.chars().count() <= WIDTH;
         match lines.last_mut() {
             Some(line) if has_room(line) => *line += &format!(" {word}"),

@@ -1,4 +1,8 @@
 //! Checks a quorum or a ring as a whole: its size, its members, and whether it can grant locks.
+//!
+//! Both are stores of several nodes, and the type `Quorum` serves for both. In a quorum, enough nodes must vote for each grant. In a ring,
+//! each node has a part of the locks. The members are the nodes in the list that the nodes themselves store, which may differ from the URL.
+//! `longest_ttl` is the longest time for which a lock may be granted. A node that may have lost its data has no vote for that long.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,8 +16,10 @@ use super::finding::{Finding, Findings, Level};
 use crate::shared::duration;
 use crate::shared::store::op_timeout;
 
+/// The ttl of a lock whose user has chosen none.
 const DEFAULT_TTL: Duration = Duration::from_secs(30);
 
+/// `nodes` are the nodes in the URL, and `servers` are the Redis servers among them, which have had their own checks.
 pub(super) async fn check_quorum(
     url: &str,
     nodes: &[Node],
@@ -21,15 +27,16 @@ pub(super) async fn check_quorum(
     servers: &[CheckedServer],
     findings: &mut Findings,
 ) {
+    // `op_timeout::connect` tries a silent server again for the user's --op-timeout. Most checks also work if this fails.
     let quorum = op_timeout::connect(|| Quorum::connect(url)).await;
-    // The number of nodes that must agree.
-    let votes = match &quorum {
+    // The URL may ask for more votes than a majority. Without a connection, we assume a majority.
+    let votes_needed = match &quorum {
         Ok(quorum) => quorum.votes(),
         Err(_) => majority_of(nodes.len()),
     };
-    check_size(nodes.len(), votes, findings);
-    let why = "This server has several votes, and the quorum depends on it.";
-    check_distinct(Level::Error, why, nodes.len(), servers, findings);
+    check_size(nodes.len(), votes_needed, findings);
+    let why_duplicates_matter = "This server has several votes, and the quorum depends on it.";
+    check_for_duplicates(Level::Error, why_duplicates_matter, nodes.len(), servers, findings);
     let found = format!("longest_ttl is {}", duration::text(longest_ttl));
     if longest_ttl >= DEFAULT_TTL {
         findings.ok("longest-ttl", found);
@@ -42,7 +49,7 @@ pub(super) async fn check_quorum(
     }
     match quorum {
         Ok(quorum) => {
-            check_votes(&quorum.status().await, votes, longest_ttl, findings);
+            check_votes(&quorum.status().await, votes_needed, longest_ttl, findings);
             check_members(quorum.members().await, nodes, findings);
         }
         Err(error) => {
@@ -53,8 +60,8 @@ pub(super) async fn check_quorum(
 }
 
 pub(super) async fn check_ring(url: &str, nodes: &[Node], servers: &[CheckedServer], findings: &mut Findings) {
-    let why = "The locks are spread over names, but not over servers.";
-    check_distinct(Level::Warning, why, nodes.len(), servers, findings);
+    let why_duplicates_matter = "The locks are spread over names, but not over servers.";
+    check_for_duplicates(Level::Warning, why_duplicates_matter, nodes.len(), servers, findings);
     match op_timeout::connect(|| Quorum::connect(url)).await {
         Ok(ring) => {
             findings.ok("size", format!("{} nodes, each with a part of the locks", nodes.len()));
@@ -69,7 +76,7 @@ pub(super) async fn check_ring(url: &str, nodes: &[Node], servers: &[CheckedServ
 
 /// Warns if a server that is used alone belongs to a quorum.
 pub(super) async fn check_single(session: &Session, server: &Server, findings: &mut Findings) {
-    // A quorum leaves this marker on each of its nodes.
+    // A quorum writes this key on each of its nodes.
     let marker = format!("{}:quorum", server.prefix());
     let Ok(answer) = session.ask(&["MGET", &marker]).await else { return };
     let has_marker = matches!(answer.items(), [RedisValue::Text(_)]);
@@ -105,22 +112,25 @@ fn majority_of(nodes: usize) -> usize {
     nodes / 2 + 1
 }
 
-fn check_size(nodes: usize, votes: usize, findings: &mut Findings) {
-    let found = format!("{nodes} nodes; {votes} must agree, so {} may be down", nodes - votes);
+/// Judges the number of nodes, by how many of them may be down.
+fn check_size(nodes: usize, votes_needed: usize, findings: &mut Findings) {
+    let found = format!("{nodes} nodes; {votes_needed} must agree, so {} may be down", nodes - votes_needed);
     let fix = ["use three nodes, or five"];
     if nodes == 1 || nodes == 2 {
         findings.warning("size", found, "If any node is down, no lock can be taken.", &fix);
-    } else if votes == nodes {
+    } else if votes_needed == nodes {
         findings.warning("size", found, "If any node is down, no lock can be taken.", &["give fewer votes"]);
-    } else if nodes.is_multiple_of(2) && votes == majority_of(nodes) {
+    } else if nodes.is_multiple_of(2) && votes_needed == majority_of(nodes) {
         findings.note("size", found, "With one node less, just as many may be down, and locks are faster.", &fix);
     } else {
         findings.ok("size", found);
     }
 }
 
-/// Checks whether two names are the same server. If they are, the finding has this `level` and says `why`.
-fn check_distinct(level: Level, why: &str, nodes: usize, servers: &[CheckedServer], findings: &mut Findings) {
+/// Checks whether two nodes are the same server under different names. If they are, the finding has this `level` and says `why`.
+///
+/// `nodes` is the number of all nodes. A server's `run_id` identifies its process, and is `None` if the server has not told us.
+fn check_for_duplicates(level: Level, why: &str, nodes: usize, servers: &[CheckedServer], findings: &mut Findings) {
     let identified: Vec<&CheckedServer> = servers.iter().filter(|server| server.run_id.is_some()).collect();
     let mut has_duplicate = false;
     for (index, server) in identified.iter().enumerate() {
@@ -137,13 +147,15 @@ fn check_distinct(level: Level, why: &str, nodes: usize, servers: &[CheckedServe
     }
 }
 
-/// Checks that at least `votes` of the `nodes` can vote now.
-fn check_votes(nodes: &[NodeStatus], votes: usize, longest_ttl: Duration, findings: &mut Findings) {
+/// Checks that at least `votes_needed` of the `nodes` can vote now.
+fn check_votes(nodes: &[NodeStatus], votes_needed: usize, longest_ttl: Duration, findings: &mut Findings) {
     let names_of = |is_chosen: fn(&NodeStatus) -> bool| -> Vec<&str> {
         nodes.iter().filter(|node| is_chosen(node)).map(|node| node.name.as_str()).collect()
     };
     let voting = names_of(|node| node.up && node.votes);
+    // A node that is up has no vote only for some time after its start.
     let just_started = names_of(|node| node.up && !node.votes);
+    // A silent node has not answered in time, so it may only be slow.
     let down = names_of(|node| !node.up && !is_silent(node));
     let silent = names_of(is_silent);
     let mut found = format!("{} of {} members vote", voting.len(), nodes.len());
@@ -170,7 +182,7 @@ fn check_votes(nodes: &[NodeStatus], votes: usize, longest_ttl: Duration, findin
     }
     if voting.len() == nodes.len() {
         findings.ok("votes", found);
-    } else if voting.len() >= votes {
+    } else if voting.len() >= votes_needed {
         findings.note("votes", found, "Locks work, but fewer other nodes may go down.", &fix);
     } else {
         findings.error("votes", found, "That is too few, so no lock can be taken or renewed now.", &fix);
@@ -179,8 +191,10 @@ fn check_votes(nodes: &[NodeStatus], votes: usize, longest_ttl: Duration, findin
 
 /// Compares the `stored` members with the `nodes` of the URL.
 fn check_members(stored: tenure::Result<Members>, nodes: &[Node], findings: &mut Findings) {
+    // While a change is in progress or interrupted, `members` is still the old list, and `becoming` is the new one.
     let Members { members, becoming, .. } = match stored {
         Ok(members) => members,
+        // The members or the options in our URL contradict the stored ones.
         Err(error) if error.kind() == ErrorKind::Invalid => {
             let why =
                 "Two clients with different nodes or options could both get the same lock, so this URL is refused.";

@@ -19,7 +19,7 @@ const START_CURSOR: &str = "0";
 const PTTL_NO_KEY: i64 = -2;
 const PTTL_NO_EXPIRY: i64 = -1;
 
-/// Looks at about `limit` keys. Returns whether it saw the note of a job.
+/// Scans about `limit` keys of the server, and reports what is wrong with them. Returns whether it saw the stored state of a job.
 pub(super) async fn check(
     session: &Session,
     server: &Server,
@@ -27,13 +27,16 @@ pub(super) async fn check(
     findings: &mut Findings,
 ) -> Result<bool, Error> {
     let page_size = limit.clamp(1, PAGE);
+    // The state of a job is stored as a note, which is a value that never expires. Its key looks like `tenure:note:{name}`.
     let note_prefix = format!("{}:note:{{", server.prefix());
     let mut has_notes = false;
-    let mut names = Names::default();
+    // This looks for signs of clients that give the same locks other keys, because they have another value of the URL option `names`.
+    let mut other_clients = Names::default();
     let mut tally = Tally::default();
     let mut cursor = START_CURSOR.to_owned();
     let mut scanned = 0;
-    let scope = loop {
+    // The loop ends with a remark for the findings, which is empty if we have scanned all keys.
+    let scope_remark = loop {
         let page = session.ask(&["SCAN", &cursor, "COUNT", &page_size.to_string()]).await?;
         if let RedisValue::Refused(_) = page {
             let why = "Locks do not need it. `tenure ls`, `tenure jobs`, the exporter and a change of members do.";
@@ -47,15 +50,17 @@ pub(super) async fn check(
         let (lock_keys, other_keys): (Vec<String>, Vec<String>) =
             keys.iter().map(RedisValue::text).partition(|key| server.is_lock(key.as_bytes()));
         has_notes |= other_keys.iter().any(|key| key.starts_with(&note_prefix));
-        names.look(session, server, &lock_keys, &other_keys).await?;
+        other_clients.look(session, server, &lock_keys, &other_keys).await?;
 
         let answers = ask_expiries_and_types(session, &lock_keys).await?;
         if answers.iter().any(|answer| matches!(answer, RedisValue::Refused(_))) {
-            // Locks need the same permissions, so their check reports what is missing.
+            // We may not call PTTL or TYPE. Locks need those commands too, so the check of the permissions reports that.
             return Ok(has_notes);
         }
         for (key, pair) in lock_keys.into_iter().zip(answers.chunks_exact(2)) {
-            tally.add(session, key, &pair[0], &pair[1].text()).await?;
+            let pttl = &pair[0];
+            let value_type = pair[1].text();
+            tally.add(session, key, pttl, &value_type).await?;
         }
 
         scanned += page_size;
@@ -66,8 +71,8 @@ pub(super) async fn check(
             break format!(", among the first {scanned} keys of the server");
         }
     };
-    tally.report(&scope, server.prefix(), findings);
-    names.report(findings);
+    tally.report(&scope_remark, server.prefix(), findings);
+    other_clients.report(findings);
     Ok(has_notes)
 }
 
@@ -90,6 +95,8 @@ struct Tally {
 }
 
 impl Tally {
+    /// Counts the key as a lock, as a lock without an expiry, or as the value of another program. It has the server's answers to PTTL and
+    /// TYPE, and reads the value if that is a hash.
     async fn add(&mut self, session: &Session, key: String, pttl: &RedisValue, value_type: &str) -> Result<(), Error> {
         let has_expired_since_scan = matches!(pttl, RedisValue::Number(PTTL_NO_KEY)) || value_type == "none";
         if has_expired_since_scan {
@@ -98,7 +105,7 @@ impl Tally {
         match value_type {
             "string" if matches!(pttl, RedisValue::Number(PTTL_NO_EXPIRY)) => self.without_expiry.push(key),
             "string" => self.locks += 1,
-            // Earlier versions store some locks as a hash, with the head of the record in the field `h`.
+            // Earlier versions of tenure store some locks as a hash. Its field `h` shows whether a hash is such a lock.
             "hash" => {
                 let head = session.ask(&["HGET", &key, "h"]).await?;
                 if is_record(&head) {
@@ -112,22 +119,23 @@ impl Tally {
         Ok(())
     }
 
-    /// `scope` is the text that says so if only a part of the keys was scanned.
-    fn report(self, scope: &str, prefix: &str, findings: &mut Findings) {
+    /// Adds the findings. `scope_remark` is empty if all keys were scanned, and otherwise says how many were.
+    fn report(self, scope_remark: &str, prefix: &str, findings: &mut Findings) {
         let Self { locks, without_expiry, foreign } = self;
         if without_expiry.is_empty() && foreign.is_empty() {
-            findings.ok("keys", format!("{}, each with an expiry{scope}", count(locks, "lock")));
+            findings.ok("keys", format!("{}, each with an expiry{scope_remark}", count(locks, "lock")));
         }
         if !without_expiry.is_empty() {
             let number = count(without_expiry.len(), "lock");
-            let found = format!("{number} without an expiry{scope}: {}", first_few(&without_expiry));
+            let found = format!("{number} without an expiry{scope_remark}: {}", first_few(&without_expiry));
             let why =
                 "Locks always have an expiry, so another program has set or changed them. They stay taken for ever.";
             let fix = ["redis-cli PEXPIRE KEY 86400000    one day, which is longer than anybody holds this lock"];
             findings.error("expiry", found, why, &fix);
         }
         if !foreign.is_empty() {
-            let found = format!("{} of another program{scope}: {}", count(foreign.len(), "value"), first_few(&foreign));
+            let found =
+                format!("{} of another program{scope_remark}: {}", count(foreign.len(), "value"), first_few(&foreign));
             let why = "They have the keys of locks, so these locks cannot be taken. Their values are never changed.";
             let fix = format!("remove them, or give all locks another prefix: ?prefix={prefix}-locks in every URL");
             findings.warning("foreign", found, why, &[&fix]);

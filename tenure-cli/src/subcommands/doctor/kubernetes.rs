@@ -1,4 +1,6 @@
 //! Checks a Kubernetes namespace: the account's rights on Leases, and the clocks of the API servers.
+//!
+//! This store keeps each lock in a Kubernetes object of the kind Lease.
 
 use std::time::Duration;
 
@@ -14,14 +16,15 @@ use crate::shared::{clock, duration};
 /// The time for all questions together.
 const LIMIT: Duration = Duration::from_secs(30);
 /// Replies have their time in whole seconds, so two clocks may be this much further apart than they seem.
-const UNSEEN: Duration = Duration::from_secs(2);
+const UNSEEN_DIFFERENCE: Duration = Duration::from_secs(2);
 
-/// Returns whether a server answers.
+/// Adds the findings about the namespace, and returns whether an API server answers.
 pub(super) async fn check(url: &str, findings: &mut Findings) -> bool {
     let store = match op_timeout::connect(|| kubernetes::open(url)).await {
         Ok(store) => store,
         Err(error) => {
             findings.error("open", error.to_string(), server::CANNOT_OPEN, &[]);
+            // A permanent error, such as a missing right, does not mean that the server is down.
             return !error.is_transient();
         }
     };
@@ -41,7 +44,8 @@ pub(super) async fn check(url: &str, findings: &mut Findings) -> bool {
     true
 }
 
-/// Takes a lock, and deletes its Lease. Otherwise a doctor that serves as a probe would fill the namespace.
+/// Takes and releases a lock, and then deletes its Lease. Otherwise a health check that runs the doctor again and again would fill the
+/// namespace.
 pub(super) async fn try_lock(url: &str, findings: &mut Findings) {
     let store = match op_timeout::connect(|| kubernetes::open(url)).await {
         Ok(store) => store,
@@ -50,6 +54,7 @@ pub(super) async fn try_lock(url: &str, findings: &mut Findings) {
             return;
         }
     };
+    // The lock's ttl is `trial::LIMIT`. The rights have been checked before, so a denial is an error.
     let keys = trial::check(&store, trial::LIMIT, Denial::IsError, findings).await;
     for key in keys {
         // We ignore the result. A missing right has its own finding, and after any other error the clients delete the Lease later.
@@ -57,6 +62,7 @@ pub(super) async fn try_lock(url: &str, findings: &mut Findings) {
     }
 }
 
+/// Adds a finding for each missing right. Kubernetes names a right by a verb, such as "list".
 fn check_rights(health: &KubernetesHealth, findings: &mut Findings) {
     let KubernetesHealth { namespace, missing_rights, .. } = health;
     if missing_rights.is_empty() {
@@ -82,7 +88,10 @@ fn check_rights(health: &KubernetesHealth, findings: &mut Findings) {
     }
 }
 
-/// `apart` is how far the clocks of the API servers seem to differ, and `skew` is how far the store's option lets them differ.
+/// Judges the difference between the clocks of the API servers.
+///
+/// `apart` is the largest difference that we saw on a number of new `connections`, each of which may reach another server. `skew` is the
+/// store's option that says how far the clocks may differ.
 fn check_clocks(apart: Duration, skew: Duration, connections: usize, findings: &mut Findings) {
     let allowed = format!("skew allows {}", duration::text(skew));
     if apart.is_zero() {
@@ -90,7 +99,7 @@ fn check_clocks(apart: Duration, skew: Duration, connections: usize, findings: &
         findings.ok("clock", found);
         return;
     }
-    let at_most_apart = apart + UNSEEN;
+    let at_most_apart = apart + UNSEEN_DIFFERENCE;
     let level = if apart > skew {
         Level::Error
     } else if at_most_apart > skew {
@@ -101,6 +110,7 @@ fn check_clocks(apart: Duration, skew: Duration, connections: usize, findings: &
     let found = format!("the clocks of the API servers are at least {:.1}s apart; {allowed}", apart.as_secs_f64());
     let why = "Locks expire by these clocks. If they differ by more than skew, a lock can have two holders.";
     let mut fix = vec!["synchronize the clocks of the control plane and of its proxies, for example with NTP"];
+    // We propose the next whole second above the possible difference.
     let raise_skew = format!("?skew={}s    in the URL of all clients, until then", at_most_apart.as_secs() + 1);
     if level != Level::Note {
         fix.push(&raise_skew);

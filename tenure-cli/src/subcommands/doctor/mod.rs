@@ -8,7 +8,11 @@
 //! | `group.rs`, `sentinel.rs`, `cluster.rs` | several servers as a whole |
 //! | `trial.rs` | whether a lock can be taken, on any store |
 //!
-//! It takes no lock but its own, and changes no setting.
+//! It takes no lock but its own, and changes no setting. Taking and releasing that lock is called the trial.
+//!
+//! A `Layout` says what kind of store a URL names, and which servers it has. A quorum and a ring consist of several nodes, each with a
+//! layout of its own. A `Role` says whether another server can stand in for a Redis server. Each finding is printed under a heading, and
+//! `Findings::at` sets the heading for all further findings.
 
 mod clocks;
 mod cluster;
@@ -51,7 +55,7 @@ struct Doctor<'a> {
     /// The Redis servers that have been checked so far.
     servers: Vec<CheckedServer>,
     /// Whether a server answered, or the store needs none.
-    is_up: bool,
+    has_reached_store: bool,
 }
 
 struct CheckedServer {
@@ -64,11 +68,14 @@ struct CheckedServer {
 /// Checks the store, prints the findings, and returns the exit code.
 pub(crate) async fn doctor(store: &Choice, options: &Options, out: Output) -> Result<u8> {
     let layout = Layout::of(store.url())?;
-    let mut doctor = Doctor { store, options, findings: Findings::default(), servers: Vec::new(), is_up: false };
-    doctor.check_choice();
-    doctor.check_store(&layout, None, Role::Single).await;
+    let mut doctor =
+        Doctor { store, options, findings: Findings::default(), servers: Vec::new(), has_reached_store: false };
+    doctor.check_choice_of_store();
+    // We begin with the whole store, which is no node of a quorum or ring.
+    let no_node = None;
+    doctor.check_store(&layout, no_node, Role::Single).await;
     doctor.findings.print(out)?;
-    if !doctor.is_up {
+    if !doctor.has_reached_store {
         return Ok(STORE);
     }
     match doctor.findings.worst() {
@@ -78,7 +85,8 @@ pub(crate) async fn doctor(store: &Choice, options: &Options, out: Output) -> Re
 }
 
 impl<'a> Doctor<'a> {
-    fn check_choice(&mut self) {
+    /// Warns if all users can read the store's password, and notes if no store was chosen.
+    fn check_choice_of_store(&mut self) {
         let findings = self.findings.at("the choice of the store");
         if let Some(path) = self.store.public_password() {
             let found = format!("every user can read the password in {path}");
@@ -121,7 +129,8 @@ impl<'a> Doctor<'a> {
         .boxed()
     }
 
-    /// Runs the checks for this kind of store.
+    /// Runs the checks for this kind of store, and sets `has_reached_store` if a server answers. Without a `node`, `layout` is that of the
+    /// whole store.
     async fn check_layout(&mut self, layout: &Layout, node: Option<&Node>, role: Role) {
         let url = self.url_of(node);
         let is_whole_store = node.is_none();
@@ -130,6 +139,7 @@ impl<'a> Doctor<'a> {
                 let Some(session) = self.check_server(server, role).await else { return };
                 server::check_permissions(server, &mut self.findings).await;
                 if is_whole_store {
+                    // This warns if the server also belongs to a quorum.
                     group::check_single(&session, server, &mut self.findings).await;
                 }
             }
@@ -143,6 +153,7 @@ impl<'a> Doctor<'a> {
                 let servers = self.check_nodes(nodes, Role::Single).await;
                 group::check_ring(url, nodes, &servers, self.findings.at("the ring")).await;
             }
+            // `master` is the master's name among the Sentinels. `data_server` has the login and the options for it, but not its address.
             Layout::Sentinels { sentinels, master, data: data_server } => {
                 let findings = self.findings.at(&format!("the Sentinels of {master}"));
                 let master_address = sentinel::check(sentinels, master, findings).await;
@@ -154,21 +165,22 @@ impl<'a> Doctor<'a> {
             Layout::Cluster(seeds) => self.check_cluster(seeds).await,
             Layout::Postgres(location) => {
                 let has_answered = postgres::check(url, self.findings.at(location)).await;
-                self.is_up |= has_answered;
+                self.has_reached_store |= has_answered;
             }
             #[cfg(feature = "etcd")]
-            Layout::Etcd if is_whole_store => self.is_up = etcd::check(url, self.findings.at("etcd")).await,
+            Layout::Etcd if is_whole_store => self.has_reached_store = etcd::check(url, self.findings.at("etcd")).await,
             #[cfg(feature = "etcd")]
             Layout::Etcd => {
+                // The URL names etcd as a node of a quorum or ring.
                 let why = "etcd is a quorum itself.";
                 self.findings.at("etcd").error("open", "it cannot be a node", why, &["use etcd:// as the store"]);
             }
             Layout::Kubernetes => {
                 let has_answered = kubernetes::check(url, self.findings.at("Kubernetes")).await;
-                self.is_up |= has_answered;
+                self.has_reached_store |= has_answered;
             }
             Layout::Memory => {
-                self.is_up = true;
+                self.has_reached_store = true;
                 let why = "Each process has a store of its own, so its locks exclude nobody.";
                 let found = "it is in the memory of one process";
                 self.findings.at("memory:").error("open", found, why, &["use sqlite:PATH or a Redis server"]);
@@ -180,15 +192,16 @@ impl<'a> Doctor<'a> {
         }
     }
 
-    /// Takes a lock in the whole store, or in a `node`.
+    /// Takes and releases a lock in the whole store, or in a `node`, and adds the findings.
     async fn try_lock(&mut self, layout: &Layout, node: Option<&Node>) {
         let url = self.url_of(node);
         if let Layout::Kubernetes = layout {
+            // This trial also deletes the object that its lock leaves behind.
             kubernetes::try_lock(url, &mut self.findings).await;
             return;
         }
         if let Layout::Cluster(_) = layout {
-            // The latest findings are about one of its masters.
+            // The heading is still that of the last master that was checked, but the trial is about the whole cluster.
             self.findings.at("the cluster");
         }
         let opened = match layout {
@@ -212,7 +225,8 @@ impl<'a> Doctor<'a> {
         }
     }
 
-    /// Checks one server. `None` if it does not answer.
+    /// Checks one Redis server under its own heading, and adds it to `self.servers`. Returns the connection, or `None` if the server does
+    /// not answer.
     async fn check_server(&mut self, server: &Server, role: Role) -> Option<Session> {
         self.findings.at(server.name());
         let mut checked = CheckedServer { name: server.name().to_owned(), run_id: None };
@@ -220,7 +234,7 @@ impl<'a> Doctor<'a> {
         self.servers.push(checked);
         match asked {
             Ok(session) => {
-                self.is_up = true;
+                self.has_reached_store = true;
                 Some(session)
             }
             Err(error) => {
@@ -230,30 +244,39 @@ impl<'a> Doctor<'a> {
         }
     }
 
-    /// Sets `run_id` as soon as the server has told it, so the caller has it even if a later question fails.
+    /// Connects to a Redis server, and runs all checks of a single server.
+    ///
+    /// It sets `run_id`, the id of the server's process, as soon as it knows it. So the caller has that id even if a later question fails.
     async fn ask_server(&mut self, server: &Server, role: Role, run_id: &mut Option<String>) -> Result<Session, Error> {
+        // `op_timeout::connect` tries a silent server again for the user's --op-timeout.
         let session = op_timeout::connect(|| server.connect()).await?;
         let facts = Facts::of(&session).await?;
         *run_id = facts.info("run_id").map(str::to_owned);
         let findings = &mut self.findings;
         server::check(&facts, role, findings);
-        durability::check(&facts, role, server.replicas(), findings);
+        let replicas_in_url = server.replicas();
+        durability::check(&facts, role, replicas_in_url, findings);
         clocks::check(&session, findings).await?;
         server::check_connection(server, &session, findings);
-        let has_jobs = keys::check(&session, server, self.options.keys, findings).await?;
+        // The scan of the keys also shows whether the server has the state of any job.
+        let max_keys = self.options.keys;
+        let has_jobs = keys::check(&session, server, max_keys, findings).await?;
         if has_jobs {
             durability::check_for_jobs(&facts, findings);
         }
         Ok(session)
     }
 
+    /// Checks a SQLite file, its tables, and whether it opens as a store.
     async fn check_file(&mut self, path: &Path, node: Option<&Node>) {
-        self.is_up = true;
+        // A file needs no server, so it always counts as reached.
+        self.has_reached_store = true;
         file::check(path, self.store.is_default(), self.findings.at(&path.display().to_string()));
         if !path.exists() {
             return;
         }
         let opened = self.open(node).await;
+        // We look at the tables, unless the file has failed to open for a reason that has nothing to do with them.
         let may_have_wrong_tables = match &opened {
             Ok(_) => true,
             Err(error) => schema::sqlite::may_explain(error),
@@ -291,7 +314,8 @@ impl<'a> Doctor<'a> {
 fn needs_trial(layout: &Layout, findings: &[Finding]) -> bool {
     // After an error, the trial would only repeat it.
     let has_error = findings.iter().any(|finding| finding.level == Level::Error);
-    // If other clients have another value of the option `names`, their doctor would report our lock as that of a wrong client.
+    // The finding "names" says that other clients use another form of keys than our URL does. Our trial would leave a key of our form,
+    // and their doctor would then report a wrongly configured client.
     let has_other_names = findings.iter().any(|finding| finding.check == "names");
     if has_error || has_other_names {
         return false;
@@ -299,8 +323,8 @@ fn needs_trial(layout: &Layout, findings: &[Finding]) -> bool {
     match layout {
         // If the file is missing, its own note says that no lock was tried.
         Layout::File(path) => path.exists(),
-        // Each node of the URL has had its trial, so only other members need one. In a new quorum, a lock would also store this
-        // URL's nodes as the members.
+        // Each node in the URL has had its own trial. So the whole store only needs one if its stored members are not those nodes. In a
+        // new quorum, a trial would even do harm, because it would store the nodes of our URL as the members.
         Layout::Quorum { .. } | Layout::Ring(_) => group::has_other_members(findings),
         _ => true,
     }
@@ -315,8 +339,10 @@ fn trial_ttl(layout: &Layout) -> Duration {
     }
 }
 
-/// On etcd, and on Redis with `names=plain`, a user may only have the rights to its own locks. Elsewhere the checks of the rights
-/// have passed, so a refusal is an error.
+/// Says what it means if this kind of store denies us the trial's lock.
+///
+/// On etcd, a user's rights may be limited to the names of its own locks. The same holds on Redis with the option `names=plain`, which
+/// makes a lock's name its key. Elsewhere the checks of the rights have passed, so a denial is an error.
 fn denial_in(layout: &Layout) -> Denial {
     let may_have_rights_by_name = match layout {
         Layout::Server(server) | Layout::Sentinels { data: server, .. } => server.has_plain_names(),

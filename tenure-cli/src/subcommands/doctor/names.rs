@@ -1,4 +1,7 @@
 //! Looks for clients that disagree with the URL on the option `names`. They use other keys, so both get the same lock.
+//!
+//! With `names=prefixed`, the key of a lock is `tenure:{name}`. With `names=plain`, the key is the lock's name alone. A clock is a Redis
+//! stream to which each grant adds an entry, with the client's value of `names`.
 
 use std::time::Duration;
 
@@ -23,29 +26,32 @@ pub(super) struct Names {
 }
 
 impl Names {
-    /// Looks at a page of keys: those of locks with our prefix, and the others.
+    /// Looks through one page of a scan for a sign of a client with the other value of `names`, and keeps the first sign in `self.found`.
+    ///
+    /// `prefixed_keys` are the keys that have the form of a prefixed lock, and `other_keys` are the rest.
     pub(super) async fn look(
         &mut self,
         session: &Session,
         server: &Server,
-        locks: &[String],
-        others: &[String],
+        prefixed_keys: &[String],
+        other_keys: &[String],
     ) -> Result<(), Error> {
         if self.found.is_some() {
             return Ok(());
         }
         let their_option = if server.has_plain_names() { "prefixed" } else { "plain" };
         let their_lock = if server.has_plain_names() {
-            // Our own locks have no prefix, so each lock with one is of such a client.
-            locks.first()
+            // Clients with our URL use no prefix, so each prefixed lock belongs to a client with the other value.
+            prefixed_keys.first()
         } else {
-            self.find_plain_lock(session, others).await?
+            self.find_plain_lock(session, other_keys).await?
         };
         if let Some(key) = their_lock {
             self.found = Some(format!("a client with names={their_option} uses the key {key}"));
             return Ok(());
         }
-        let has_taken_lock = has_recent_grant(session, server, others, their_option).await?;
+        // Such a client may hold no lock just now, but the clocks remember its grants.
+        let has_taken_lock = has_recent_grant(session, server, other_keys, their_option).await?;
         if has_taken_lock {
             self.found = Some(format!("a client with names={their_option} took a lock within the last day"));
         }
@@ -60,6 +66,7 @@ impl Names {
     ) -> Result<Option<&'a String>, Error> {
         // A key with a prefix looks like `tenure:{name}`.
         let has_prefix = |key: &String| key.contains(":{") && key.ends_with('}');
+        // We read at most `MAX_VALUES` values in the whole scan.
         let values_left = MAX_VALUES - self.values_read;
         let candidates: Vec<&String> = keys.iter().filter(|key| !has_prefix(key)).take(values_left).collect();
         self.values_read += candidates.len();
@@ -85,13 +92,14 @@ impl Names {
 
 /// Whether a clock among these keys has a recent grant to a client with this `option` as the value of `names`.
 ///
-/// A clock is a stream from which the fences come. Each grant adds an entry, whose id begins with the time in milliseconds.
+/// The id of a clock's entry begins with the time of the grant in milliseconds.
 async fn has_recent_grant(session: &Session, server: &Server, keys: &[String], option: &str) -> Result<bool, Error> {
     let clock_prefix = format!("{}:clock", server.prefix());
     let clocks: Vec<&String> = keys.iter().filter(|key| key.starts_with(&clock_prefix)).collect();
     for batch in clocks.chunks(CLOCKS_AT_ONCE) {
         let now = server_time(session).await?;
         let since = now.saturating_sub(RECENT).as_millis().to_string();
+        // This asks for all entries from that time to the newest, which is `+`.
         let commands = batch.iter().map(|clock| ["XRANGE", clock, &since, "+"]).collect();
         let answers = ask_each(session, commands).await?;
         let mut options = answers.iter().flat_map(RedisValue::items).filter_map(option_of_grant);

@@ -14,20 +14,24 @@ use crate::shared::store::op_timeout;
 /// The oldest version that works, as `server_version_num` gives it.
 const OLDEST: u32 = 120_000;
 
-/// Returns whether the server answers.
+/// Runs all checks of the database, and returns whether the server answers.
 pub(super) async fn check(url: &str, findings: &mut Findings) -> bool {
+    // `op_timeout::connect` tries a silent server again for the user's --op-timeout.
     let client = match op_timeout::connect(|| tenure::open(url)).await {
         Ok(client) => client,
         Err(error) => {
+            // A permanent error, such as a missing table, does not mean that the server is down.
             let is_up = !error.is_transient();
             let fix: &[&str] = if cause(&error) == Cause::NeedsMigration { &["tenure migrate"] } else { &[] };
             findings.error("open", op_timeout::with_advice(error, op_timeout::ADVICE), CANNOT_OPEN, fix);
             return is_up;
         }
     };
+    // This handle runs our own SQL. It can only fail for a wrong URL, and the URL has just worked.
     let Ok(mut server) = PostgresServer::new(url) else { return true };
     check_lock_tables(&server, findings).await;
     match schema::postgres::differences(&server).await {
+        // This reports how the tables differ from the expected ones, if they do.
         Ok(differences) => findings.tables(&differences),
         Err(error) => findings.warning("skipped", error.to_string(), "So the tables were not checked.", &[]),
     }
@@ -39,6 +43,7 @@ pub(super) async fn check(url: &str, findings: &mut Findings) -> bool {
     true
 }
 
+/// Checks whether the client gets the NOTIFY messages that wake a waiter. The store has tried that when it was opened.
 fn check_notifications(client: &tenure::Client, findings: &mut Findings) {
     if client.store().capabilities().notifications {
         findings.ok("notifications", "they arrive");
@@ -109,10 +114,12 @@ async fn check_lock_tables(server: &PostgresServer, findings: &mut Findings) {
         let why = "With its functions, a restore beside running clients can give a lock several holders, and busy locks may be slow.";
         findings.warning("migration", "an earlier version ran the last migration", why, &["tenure migrate"]);
     } else if table.may_lock && !table.has_all_rights {
+        // The user has the rights to the table of locks, but not to the table of further holders and waiters.
         let why = "It cannot share a lock or wait for one, and it loses a hold for which somebody else waits.";
         findings.error("rights", "this user may not use tenure_request", why, &[GRANT_TABLES]);
     }
     if !others.is_empty() {
+        // Ten names are enough for the message.
         let names: Vec<_> = others.iter().map(|other| &other.schema).take(10).collect();
         let found =
             format!("the locks are in the schema {:?}, and further tables for locks in {names:?}", table.schema);
@@ -121,7 +128,7 @@ async fn check_lock_tables(server: &PostgresServer, findings: &mut Findings) {
     }
 }
 
-/// Clients take any host that accepts writes, so all of these have to be one server.
+/// Checks that only one of the servers in the URL accepts writes. A client uses any host that does, so two could grant the same lock.
 async fn check_primaries(server: &PostgresServer, findings: &mut Findings) {
     let hosts = server.hosts();
     if hosts.len() == 1 {
@@ -142,7 +149,8 @@ async fn check_primaries(server: &PostgresServer, findings: &mut Findings) {
 
 /// Checks whether a standby confirms grants.
 async fn check_standbys(server: &mut PostgresServer, findings: &mut Findings) {
-    // A user without pg_read_all_stats sees a row for each standby, but not its state.
+    // The statement returns four rows, which are named below. It counts the synchronous standbys, and also those whose state is NULL,
+    // because a user without the role pg_read_all_stats sees no standby's state.
     let statement = "SELECT unnest(ARRAY[current_setting('synchronous_standby_names'), current_setting('synchronous_commit'), \
                      count(*) FILTER (WHERE sync_state IN ('sync', 'quorum') OR state IS NULL)::text, \
                      pg_has_role('pg_read_all_stats', 'USAGE')::text]) FROM pg_stat_replication HAVING NOT pg_is_in_recovery()";
@@ -175,6 +183,7 @@ async fn check_standbys(server: &mut PostgresServer, findings: &mut Findings) {
 
 /// Warns if the API of Supabase has rights on our tables. It acts as the role `anon` for everybody who has the project's public key.
 async fn check_exposure(server: &mut PostgresServer, findings: &mut Findings) {
+    // This lists our tables that have no row security and that a role of the API may use. Only Supabase has the role `supabase_admin`.
     let statement = "SELECT DISTINCT class.oid::regclass::text FROM pg_class class, pg_roles role \
                      WHERE starts_with(relname, 'tenure_') AND relkind = 'r' AND NOT relrowsecurity \
                      AND rolname IN ('anon', 'authenticated') AND to_regrole('supabase_admin') IS NOT NULL \

@@ -19,7 +19,9 @@ struct Answers {
     quorum: RedisValue,
 }
 
-/// Asks each Sentinel. Returns the master's address according to most of them.
+/// Asks each Sentinel about the master of that name, and adds the findings.
+///
+/// Returns the master's host and port according to most of them, or `None` if no Sentinel knows the master.
 pub(super) async fn check(sentinels: &[Server], master: &str, findings: &mut Findings) -> Option<(String, u16)> {
     let mut views = Vec::new();
     let mut can_fail_over = false;
@@ -41,10 +43,12 @@ pub(super) async fn check(sentinels: &[Server], master: &str, findings: &mut Fin
             }
             Ok(answers) => {
                 can_fail_over |= answers.quorum.text().starts_with("OK");
+                // `pairs` turns the answer into a map from the name of each field to its value.
                 views.push(server::pairs(&answers.master));
             }
         }
     }
+    // For the settings, we only look at the first Sentinel that knows the master.
     let first_view = views.first()?;
     check_count(sentinels.len(), first_view, findings);
     if !can_fail_over {
@@ -68,8 +72,12 @@ async fn ask(sentinel: &Server, master: &str) -> tenure::Result<Answers> {
     })
 }
 
+/// Judges the number of Sentinels, and their quorum, which is how many of them must agree that the master is down.
+///
+/// `in_url` is the number of Sentinels in the store's URL.
 fn check_count(in_url: usize, view: &View, findings: &mut Findings) {
     let number = |name: &str| view.get(name).and_then(|text| text.parse::<usize>().ok()).unwrap_or(0);
+    // The Sentinel that has answered does not count itself.
     let all = number("num-other-sentinels") + 1;
     let majority = all / 2 + 1;
     let quorum = number("quorum");
@@ -89,6 +97,7 @@ fn check_count(in_url: usize, view: &View, findings: &mut Findings) {
     }
 }
 
+/// Checks that the Sentinels give up a dead master within ten seconds, which is well below the default ttl of a lock.
 fn check_down_after(view: &View, findings: &mut Findings) {
     let Some(millis) = view.get("down-after-milliseconds").and_then(|text| text.parse::<u64>().ok()) else { return };
     let found = format!("down-after-milliseconds is {millis}");
@@ -107,7 +116,7 @@ fn master_address(view: &View) -> Option<(String, u16)> {
     Some((host, port))
 }
 
-/// Returns the master's address that most Sentinels name.
+/// Checks that all Sentinels name the same master. Returns the address that most of them name.
 fn check_agreement(views: &[View], findings: &mut Findings) -> Option<(String, u16)> {
     let addresses: Vec<(String, u16)> = views.iter().filter_map(master_address).collect();
     let distinct: BTreeSet<&(String, u16)> = addresses.iter().collect();

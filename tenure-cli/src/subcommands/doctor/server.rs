@@ -42,9 +42,11 @@ pub(super) struct Facts {
 }
 
 impl Facts {
+    /// Asks the server about itself. A command that the server refuses only leaves its facts out.
     pub(super) async fn of(session: &Session) -> Result<Self, Error> {
-        // `HELLO 3` would change the protocol of a connection that uses RESP2, which is one without pushes.
-        let hello = if session.has_pushes() { pairs(&session.ask(&["HELLO", "3"]).await?) } else { HashMap::new() };
+        // `HELLO 3` would switch the connection to the protocol RESP3, so we only send it if the connection uses RESP3 already.
+        let uses_resp3 = session.has_pushes();
+        let hello = if uses_resp3 { pairs(&session.ask(&["HELLO", "3"]).await?) } else { HashMap::new() };
         let round_trips = measure_round_trips(session).await?;
 
         let info_answer = session.ask(&["INFO"]).await?;
@@ -129,10 +131,11 @@ pub(super) struct Skipped<'a> {
 }
 
 impl Skipped<'_> {
+    /// Adds a finding that names the checks that were left out, and says how to allow the command.
     pub(super) fn report(self, level: Level, why: &str, findings: &mut Findings) {
         let Self { command, is_denied, unchecked } = self;
-        let cause = if is_denied { "this user may not call" } else { "the server has no" };
-        let found = format!("{cause} {command}, so these were not checked: {unchecked}");
+        let reason = if is_denied { "this user may not call" } else { "the server has no" };
+        let found = format!("{reason} {command}, so these were not checked: {unchecked}");
         let fix = if is_denied {
             // An ACL names the right to `CONFIG GET` as `config|get`.
             let right = command.to_lowercase().replace(' ', "|");
@@ -144,6 +147,7 @@ impl Skipped<'_> {
     }
 }
 
+/// Adds the finding for a server to which we cannot connect, or that has stopped answering.
 pub(super) fn report_unreachable(error: &Error, findings: &mut Findings) {
     let advice = match cause(error) {
         Cause::Silent => {
@@ -151,26 +155,30 @@ pub(super) fn report_unreachable(error: &Error, findings: &mut Findings) {
         }
         _ => "start the server, or correct the URL; try `redis-cli -h HOST PING` from this machine",
     };
-    // The messages of the other errors already say what to do.
+    // The message of a permanent error already says what to do. So does that of a server with too many connections, which is `Full`.
     let needs_advice = error.is_transient() && cause(error) != Cause::Full;
     let fix: &[&str] = if needs_advice { &[advice] } else { &[] };
     let why = "Locks on it cannot be taken, renewed or released. Those that are held expire.";
+    // If the server was silent, `with_advice` adds to the error's message that the user can raise --op-timeout.
     findings.error("connection", op_timeout::with_advice(error.clone(), op_timeout::ADVICE), why, fix);
 }
 
+/// Checks the server's speed, its version and whether it is a master, and reports the checks that it does not allow.
 pub(super) fn check(facts: &Facts, role: Role, findings: &mut Findings) {
     check_round_trips(&facts.round_trips, findings);
     let valkey_version = facts.info("valkey_version");
     let is_valkey = valkey_version.is_some() || facts.hello("server") == Some("valkey");
     let product = if is_valkey { &VALKEY } else { &REDIS };
+    // Valkey also gives a `redis_version`, which is not its own version, so that field comes last.
     // A proxy may tell neither its version nor its role.
     if let Some(version) = valkey_version.or(facts.hello("version")).or(facts.info("redis_version")) {
         check_version(product, version, findings);
     }
-    check_role(facts, findings);
+    check_is_only_master(facts, findings);
     report_refused_commands(facts, role, findings);
 }
 
+/// Reports if the server has refused `INFO` or `CONFIG GET`. On a node of a quorum that is a warning, because clients need them too.
 fn report_refused_commands(facts: &Facts, role: Role, findings: &mut Findings) {
     let (level, why) = match role {
         Role::QuorumNode(_) => (
@@ -190,6 +198,7 @@ fn report_refused_commands(facts: &Facts, role: Role, findings: &mut Findings) {
     }
 }
 
+/// `sorted` has the times of some pings, the shortest first.
 fn check_round_trips(sorted: &[Duration], findings: &mut Findings) {
     let Some(&worst) = sorted.last() else { return };
     let median = sorted[sorted.len() / 2];
@@ -266,6 +275,7 @@ impl Product {
     }
 }
 
+/// Checks whether the version in `text` is new enough for locks, and whether it has the fix for CVE-2025-49844.
 fn check_version(product: &Product, text: &str, findings: &mut Findings) {
     let version = Version::parse(text);
     let found = format!("{} {text}", product.name);
@@ -284,7 +294,8 @@ fn check_version(product: &Product, text: &str, findings: &mut Findings) {
     }
 }
 
-fn check_role(facts: &Facts, findings: &mut Findings) {
+/// Checks that the server is a master, and not one of several masters that accept writes for the same data.
+fn check_is_only_master(facts: &Facts, findings: &mut Findings) {
     let is_active_redis_enterprise = facts.info("crdt_config_version").is_some();
     let is_active_keydb = facts.info("role") == Some("active-replica");
     if is_active_redis_enterprise || is_active_keydb {
@@ -296,6 +307,7 @@ fn check_role(facts: &Facts, findings: &mut Findings) {
         findings.warning("active-active", "it is one of several masters that copy each other", why, &fix);
         return;
     }
+    // A proxy may not tell its role.
     let Some(role) = facts.hello("role").or(facts.info("role")) else { return };
     if role == "master" {
         findings.ok("role", "master");
@@ -322,15 +334,18 @@ pub(super) fn check_connection(server: &Server, session: &Session, findings: &mu
         warn_of_insecure_tls(findings);
     }
     if !session.has_pushes() {
+        // Only the protocol RESP3 has push messages, which our notifications need.
         let why = "Without notifications, waiters ask again every 5 to 100 ms.";
         let fix = ["remove protocol=2 from the URL, or turn RESP3 on at the server or proxy"];
         findings.note("protocol", "the connection uses RESP2", why, &fix);
     }
 }
 
-/// Opens the store, which fails if the user lacks a permission.
+/// Checks the user's permissions by opening the store, which fails if a necessary one is missing. Then it reports the optional ones.
 pub(super) async fn check_permissions(server: &Server, findings: &mut Findings) {
+    // If the URL has no user, our advice proposes one with the name "locks".
     let user = server.user().unwrap_or("locks");
+    // The two optional rights are those to call GETRANGE and SETRANGE, and to write the key from which all clients take their fences.
     let (lacks_ranges, lacks_common_clock) = match server.lacking_rights().await {
         Ok(lacking) => lacking,
         Err(error) => {
@@ -343,6 +358,7 @@ pub(super) async fn check_permissions(server: &Server, findings: &mut Findings) 
         let why =
             "Each operation then rewrites the lock's whole queue. Hundreds of waiting processes overload the server.";
         let fix = format!("ACL SETUSER {user} +getrange +setrange    then restart the clients");
+        // The check is called "crowds", because the right only matters for locks with very many waiters.
         findings.note("crowds", "this user may not call GETRANGE and SETRANGE", why, &[&fix]);
     }
     if lacks_common_clock {
@@ -353,11 +369,13 @@ pub(super) async fn check_permissions(server: &Server, findings: &mut Findings) 
     }
 }
 
+/// Reports why the store does not open. If a right is missing, the advice is a command that gives the `user` all necessary rights.
 fn report_failure_to_open(server: &Server, user: &str, error: &Error, findings: &mut Findings) {
     match cause(error) {
         Cause::NoRight => {
             let prefix = server.prefix();
             let mut further_rights = vec!["+getrange +setrange"];
+            // Some options in the URL need rights of their own.
             further_rights.extend(server.further_rights());
             let further = further_rights.join(" ");
             let why = "Locks and their listings need these permissions, and no others.";

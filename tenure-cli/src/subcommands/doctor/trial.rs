@@ -25,10 +25,11 @@ pub(super) enum Denial {
     IsError,
 }
 
-/// Tries a lock on each server among which the store spreads its locks. Returns the names of those locks.
+/// Tries a lock on each server among which the store spreads its locks, and adds the findings. Returns the names of those locks.
 pub(super) async fn check(store: &dyn Store, ttl: Duration, denial: Denial, findings: &mut Findings) -> Vec<Key> {
     let keys = one_key_for_each_server(store);
     let trials = join_all(keys.iter().map(|key| take_and_release(store, key, ttl))).await;
+    // The store may still be sending releases in the background, and our process ends soon.
     store.flush().await;
 
     let mut slowest_answer = Duration::ZERO;
@@ -55,12 +56,14 @@ pub(super) async fn check(store: &dyn Store, ttl: Duration, denial: Denial, find
     keys
 }
 
+/// Makes up many names, and keeps one for each server on which the store would put them.
 fn one_key_for_each_server(store: &dyn Store) -> Vec<Key> {
-    let run: u64 = rand::random();
+    let random_id: u64 = rand::random();
     let mut by_server = BTreeMap::new();
     for number in 0..NAMES {
-        if let Ok(key) = Key::new(format!("tenure-doctor-{run:016x}-{number}")) {
-            by_server.insert(store.node_of(&key), key);
+        if let Ok(key) = Key::new(format!("tenure-doctor-{random_id:016x}-{number}")) {
+            let server = store.node_of(&key);
+            by_server.insert(server, key);
         }
     }
     by_server.into_values().collect()
@@ -71,7 +74,9 @@ pub(super) fn report_failure(error: &Error, findings: &mut Findings) {
     findings.error("lock", error.to_string(), why, &[]);
 }
 
+/// Warns if the slowest answer took more than half of the time that a client waits for one.
 fn check_speed(slowest: Duration, findings: &mut Findings) {
+    // This is the user's --op-timeout, or else the default.
     let limit = op_timeout::or(op_timeout::DEFAULT);
     if slowest > limit / 2 {
         let found = format!(
@@ -88,7 +93,7 @@ fn check_speed(slowest: Duration, findings: &mut Findings) {
     }
 }
 
-/// Returns how long the slower of the two answers took.
+/// Acquires the lock `key` and releases it, directly at the store. Returns how long the slower of the two answers took.
 async fn take_and_release(store: &dyn Store, key: &Key, ttl: Duration) -> Result<Duration, Error> {
     let id = RequestId::new(rand::random());
     let trial = async {
@@ -106,7 +111,7 @@ async fn take_and_release(store: &dyn Store, key: &Key, ttl: Duration) -> Result
         let release_took = clock::now() - granted;
         Ok(acquire_took.max(release_took))
     };
-    // Each of the two operations may take as long as --op-timeout.
+    // Each of the two operations may take as long as the user's --op-timeout, or its default.
     let limit = LIMIT.max(2 * op_timeout::or(op_timeout::DEFAULT));
     let Some(ended) = clock::timeout(limit, trial).await else {
         let limit = duration::text(limit);
