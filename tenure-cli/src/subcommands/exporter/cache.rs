@@ -1,4 +1,6 @@
-//! The answer to scrapes. They share one read of the store, which goes on if it outlasts them.
+//! The metrics with which we answer a scrape, which is a request from Prometheus.
+//!
+//! All scrapes share one read of the store, whose result is a sample. The read goes on even if the scrapes stop waiting for it.
 
 use std::convert::Infallible;
 use std::sync::atomic::AtomicBool;
@@ -13,31 +15,34 @@ use crate::shared::clock;
 use crate::shared::output::Output;
 use crate::shared::reader::{Reader, Sample};
 
-/// A scrape waits this much longer than the reader does, to learn that the store is down.
+/// The reader declares the store down after --timeout. A scrape waits this much longer, so that it still gets that result.
 const MARGIN: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
 pub(super) struct Cache {
     latest: watch::Sender<Option<Sample<Figures>>>,
     /// At the last read, the store would have refused to grant locks.
-    refuses: AtomicBool,
-    wanted: Notify,
+    refuses_locks: AtomicBool,
+    sample_wanted: Notify,
 }
 
 impl Cache {
-    /// Reads the store whenever a scrape asks for it.
+    /// Reads the store whenever a scrape asks for a new sample, and publishes the sample. It also finds out whether the store would refuse
+    /// to grant locks, and prints each change of that.
     pub(super) async fn fill(&self, mut reader: Reader<'_>, url: &str, timeout: Duration, out: Output) -> Infallible {
         loop {
-            self.wanted.notified().await;
+            self.sample_wanted.notified().await;
             if self.is_fresh() {
                 continue;
             }
-            // The search for a refusal has up to two steps in a row, and must end before a scrape gives up.
+            // `refusal::find` may ask two servers in a row: one for the address of the master, and then the master. With a third of the
+            // timeout for each, it ends before a scrape gives up.
             let limit_per_server = timeout / 3;
             let (sample, refusal) = tokio::join!(reader.read(), refusal::find(url, limit_per_server));
-            let has_refused_before = self.refuses.swap(refusal.is_some(), Relaxed);
+            let has_refused_before = self.refuses_locks.swap(refusal.is_some(), Relaxed);
             match refusal {
                 Some(why) if !has_refused_before => out.error(&format!("the store grants no locks: {why}"), None),
+                // A store that is down shows no refusal either, so the read must have succeeded.
                 None if has_refused_before && sample.contents.is_ok() => out.say("the store grants locks again"),
                 _ => {}
             }
@@ -45,26 +50,28 @@ impl Cache {
         }
     }
 
+    /// Whether there is a sample, and it is not yet time for the next read.
     fn is_fresh(&self) -> bool {
         self.latest.borrow().as_ref().is_some_and(|sample| clock::now() < sample.next_read)
     }
 
-    /// The metrics as text. If the store answers but the read is slow, they are those of the read before.
+    /// Returns the metrics as text. Unless the sample is fresh, it asks `fill` for a new one and waits. If that read takes too long, the
+    /// metrics come from the previous sample.
     pub(super) async fn metrics(&self, options: &Exporter) -> String {
         let mut latest = self.latest.subscribe();
-        let mut is_slow = false;
+        let mut has_timed_out = false;
         if !self.is_fresh() {
-            self.wanted.notify_one();
+            self.sample_wanted.notify_one();
             let new_sample = clock::timeout(options.timeout + MARGIN, latest.changed()).await;
-            is_slow = new_sample.is_none();
+            has_timed_out = new_sample.is_none();
         }
-        let refuses = self.refuses.load(Relaxed);
+        let refuses_locks = self.refuses_locks.load(Relaxed);
         let latest = latest.borrow();
         let sample = match &*latest {
-            // A read only takes this long while the store answers. So the failure of the read before is out of date.
-            Some(sample) if is_slow && sample.contents.is_err() => None,
+            // If the store were still down, the new read would have failed by now. So we do not show the previous read's failure.
+            Some(sample) if has_timed_out && sample.contents.is_err() => None,
             sample => sample.as_ref(),
         };
-        Text::of(sample, refuses, options)
+        Text::of(sample, refuses_locks, options)
     }
 }

@@ -98,10 +98,13 @@ fn prefix(text: &str) -> Result<String, &'static str> {
 pub(crate) async fn exporter(store: &Choice, options: &Exporter, out: Output) -> Result<u8> {
     let server = Server::bind(options.listen).await?;
     let max_read = options.max_read.unwrap_or(usize::MAX);
+    // The plan says what the reader reads, and how often.
     let plan = Plan {
         pattern: &options.pattern,
+        // `None` means that the locks are not even listed.
         max_locks: if options.exports(Group::Locks) { Some(max_read) } else { None },
         jobs: options.exports(Group::Jobs),
+        // This is the shortest pause between two reads.
         pause: options.cache,
         timeout: options.timeout,
     };
@@ -115,8 +118,9 @@ pub(crate) async fn exporter(store: &Choice, options: &Exporter, out: Output) ->
         out.say("anybody who can reach this address can read the names of the locks and jobs");
     }
     let cache = Cache::default();
-    let fill = cache.fill(reader, store.url(), options.timeout, out);
-    server.serve(async |request| answer(&request, &cache, options).await, options.timeout, fill).await;
+    // This future never ends. `serve` runs it beside the requests, and gives each answer as long as --timeout.
+    let keep_cache_filled = cache.fill(reader, store.url(), options.timeout, out);
+    server.serve(async |request| answer(&request, &cache, options).await, options.timeout, keep_cache_filled).await;
     Ok(0)
 }
 
@@ -127,7 +131,7 @@ async fn answer(request: &Request, cache: &Cache, options: &Exporter) -> Respons
     match request.uri().path() {
         "/metrics" => respond(text::CONTENT_TYPE, cache.metrics(options).await),
         "/" => respond("text/html; charset=utf-8", PAGE),
-        // The exporter runs. Whether the store is up is a metric.
+        // This only says that the exporter runs. The metric `store_up` says whether the store is up.
         "/healthz" => message(StatusCode::OK, "ok"),
         _ => message(StatusCode::NOT_FOUND, "not found: try /metrics or /healthz"),
     }

@@ -1,7 +1,9 @@
 //! Finds out whether a store that answers reads would refuse to grant locks.
 //!
-//! The exporter may only have the right to read, so it tries no write, and asks the servers about their state. A server that does not
-//! tell counts as one that grants. Each check connects anew, as a client would that starts now.
+//! A refusal is a message that says why. Each function whose name begins with `refusal_of_` returns one, or `None` if it finds none.
+//!
+//! The exporter's user might have no right to write, so we try no write, and ask the servers about their state. If a server does not
+//! answer a question, we assume that it grants locks. Each check connects anew, as a client would that starts now.
 
 use std::time::Duration;
 
@@ -15,48 +17,51 @@ use crate::shared::clock;
 pub(super) async fn find(url: &str, limit: Duration) -> Option<String> {
     let layout = Layout::of(url).ok()?;
     match &layout {
-        Layout::Postgres(_) => within(limit, of_postgres(url)).await,
+        Layout::Postgres(_) => within(limit, refusal_of_postgres(url)).await,
         #[cfg(feature = "etcd")]
-        Layout::Etcd => within(limit, of_etcd(url)).await,
-        _ => of_redis_servers(&layout, limit).await,
+        Layout::Etcd => within(limit, refusal_of_etcd(url)).await,
+        _ => refusal_of_redis_servers(&layout, limit).await,
     }
 }
 
-/// Finds the Redis servers of a store, or of a node of a quorum or a ring, and asks them.
-async fn of_redis_servers(layout: &Layout, limit: Duration) -> Option<String> {
+/// Asks the Redis servers of a `layout`, which describes either the whole store or one node of a quorum or a ring.
+async fn refusal_of_redis_servers(layout: &Layout, limit: Duration) -> Option<String> {
     match layout {
-        Layout::Server(server) => within(limit, of_redis(server)).await,
+        Layout::Server(server) => within(limit, refusal_of_redis(server)).await,
         Layout::Sentinels { sentinels, master: master_name, data: data_server } => {
             let question = ["SENTINEL", "get-master-addr-by-name", master_name];
             let address = within(limit, ask_any(sentinels, &question)).await?;
+            // `data_server` has the login and the options for the master, but not its address.
             let master = server_at(data_server, &address)?;
-            within(limit, of_redis(&master)).await
+            within(limit, refusal_of_redis(&master)).await
         }
-        Layout::Cluster(seeds) => of_cluster(seeds, limit).await,
+        Layout::Cluster(seeds) => refusal_of_cluster(seeds, limit).await,
+        // A quorum grants locks as long as a majority of its nodes does.
         Layout::Quorum { nodes, .. } => {
-            let refusals = of_nodes(nodes, limit).await;
+            let refusals = refusals_of_nodes(nodes, limit).await;
             let granting_nodes = nodes.len() - refusals.len();
             let has_majority = granting_nodes > nodes.len() / 2;
             if has_majority { None } else { Some(refusals.join("; ")) }
         }
         Layout::Ring(nodes) => {
             // Each node of a ring has locks of its own, so one refusal is enough.
-            let refusals = of_nodes(nodes, limit).await;
+            let refusals = refusals_of_nodes(nodes, limit).await;
             if refusals.is_empty() { None } else { Some(refusals.join("; ")) }
         }
+        // The other kinds of store have no Redis server.
         _ => None,
     }
 }
 
 /// The refusal of each node that has one.
-async fn of_nodes(nodes: &[Node], limit: Duration) -> Vec<String> {
-    // The futures are boxed, because the two functions call each other.
-    let answers = join_all(nodes.iter().map(|node| of_redis_servers(node.layout(), limit).boxed_local())).await;
+async fn refusals_of_nodes(nodes: &[Node], limit: Duration) -> Vec<String> {
+    // The futures are boxed, because this function and `refusal_of_redis_servers` call each other.
+    let answers = join_all(nodes.iter().map(|node| refusal_of_redis_servers(node.layout(), limit).boxed_local())).await;
     answers.into_iter().flatten().collect()
 }
 
-/// The refusal of the first master that has one.
-async fn of_cluster(seeds: &[Server], limit: Duration) -> Option<String> {
+/// The refusal of the first master of a Redis Cluster that has one. `seeds` are the nodes in the URL, which all have the same login.
+async fn refusal_of_cluster(seeds: &[Server], limit: Duration) -> Option<String> {
     let ranges = within(limit, ask_any(seeds, &["CLUSTER", "SLOTS"])).await?;
     let mut masters = Vec::new();
     for range in ranges.items() {
@@ -69,7 +74,7 @@ async fn of_cluster(seeds: &[Server], limit: Duration) -> Option<String> {
     // A master may have several ranges of slots.
     masters.sort_by(|one, other| one.name().cmp(other.name()));
     masters.dedup_by(|one, other| one.name() == other.name());
-    let answers = join_all(masters.iter().map(|master| within(limit, of_redis(master)))).await;
+    let answers = join_all(masters.iter().map(|master| within(limit, refusal_of_redis(master)))).await;
     answers.into_iter().flatten().next()
 }
 
@@ -104,10 +109,12 @@ fn server_at(template: &Server, address: &RedisValue) -> Option<Server> {
     Some(template.at(&host.text(), port.parse().ok()?))
 }
 
-async fn of_redis(server: &Server) -> Option<String> {
+async fn refusal_of_redis(server: &Server) -> Option<String> {
     let session = server.connect().await.ok()?;
-    // Every user may ask for the role in this way. `INFO` takes a right of its own.
-    let hello = if session.has_pushes() { session.ask(&["HELLO", "3"]).await.ok()? } else { RedisValue::Nil };
+    // We prefer the role in the answer to `HELLO`, which every user may call, while `INFO` needs a right of its own. But `HELLO 3` would
+    // switch the connection to RESP3, so we only send it if the connection uses that protocol already.
+    let uses_resp3 = session.has_pushes();
+    let hello = if uses_resp3 { session.ask(&["HELLO", "3"]).await.ok()? } else { RedisValue::Nil };
     let info = Info(session.ask(&["INFO"]).await.map(|answer| answer.text()).unwrap_or_default());
     let role_in_hello = value_in_map(&hello, "role");
     let role = role_in_hello.as_deref().or(info.field("role"));
@@ -116,6 +123,7 @@ async fn of_redis(server: &Server) -> Option<String> {
     } else if info.is_out_of_memory() {
         "is out of memory. Raise its maxmemory, or delete keys"
     } else if info.field("min_slaves_good_slaves") == Some("0") {
+        // The field only exists if min-replicas-to-write is set. It counts the replicas that are up to date.
         "has fewer replicas than min-replicas-to-write. Start them"
     } else if has_disk_error(&session).await {
         "cannot write to its disk. See its log"
@@ -160,13 +168,13 @@ async fn has_disk_error(session: &Session) -> bool {
 }
 
 #[cfg(feature = "etcd")]
-async fn of_etcd(url: &str) -> Option<String> {
+async fn refusal_of_etcd(url: &str) -> Option<String> {
     let waits_for_all_members = false;
     let health = tenure::internals::EtcdHealth::of(url, waits_for_all_members).await.ok()?;
     health.alarm.map(|alarm| alarm.to_string())
 }
 
-async fn of_postgres(url: &str) -> Option<String> {
+async fn refusal_of_postgres(url: &str) -> Option<String> {
     // A setting of the exporter's own user or connection says nothing about the clients.
     let statement = "SELECT 'is a standby. Connect to the primary' WHERE pg_is_in_recovery() UNION ALL \
                      SELECT 'accepts no writes. Set default_transaction_read_only = off' FROM pg_settings \

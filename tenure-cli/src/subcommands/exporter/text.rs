@@ -1,4 +1,6 @@
 //! The metrics in Prometheus' text format (version 0.0.4).
+//!
+//! A sample is the result of one read of the store.
 
 use std::cmp::Reverse;
 use std::fmt::Write;
@@ -28,10 +30,11 @@ pub(super) struct Figures {
 
 impl From<LockInfo> for Figures {
     fn from(lock: LockInfo) -> Self {
+        // An entry is a holder or a waiter. The store may not know when it began (`since`), or when it expires (`until`).
         let age = |entry: &Holder| entry.since.map(|since| lock.read_at.duration_since(since).unwrap_or_default());
         let time_left =
             |entry: &Holder| entry.until.map(|until| until.duration_since(lock.read_at).unwrap_or_default());
-        // The standbys of a leader may wait for months, and that needs no alert.
+        // If the lock elects a leader, its waiters are standbys. They may wait for months, which must not raise an alert.
         let is_election = Leader::of(&lock).is_some();
         Self {
             is_readable: lock.unreadable.is_none(),
@@ -192,59 +195,65 @@ impl<'a> Text<'a> {
     /// A store that `refuses` to grant locks counts as down, but its figures are current.
     pub(super) fn of(sample: Option<&Sample<Figures>>, refuses: bool, options: &'a Exporter) -> String {
         let mut text = Self { options, text: String::new() };
+        // A missing sample counts as up, because the first read would have failed by now if the store were down.
         let is_up = !refuses && sample.is_none_or(|sample| sample.contents.is_ok());
-        text.one("store_up", "Whether the store answered and can grant locks: 1 or 0.", one_or_zero(is_up));
+        text.write_value("store_up", "Whether the store answered and can grant locks: 1 or 0.", one_or_zero(is_up));
         if let Some(sample) = sample {
-            text.sample(sample);
+            text.write_sample(sample);
         }
         text.text
     }
 
-    fn sample(&mut self, sample: &Sample<Figures>) {
-        self.one("store_scrape_duration_seconds", "How long it took to read the store.", sample.took.as_secs_f64());
-        // If the store is down, old numbers would look like current ones.
+    fn write_sample(&mut self, sample: &Sample<Figures>) {
+        self.write_value(
+            "store_scrape_duration_seconds",
+            "How long it took to read the store.",
+            sample.took.as_secs_f64(),
+        );
+        // If the store is down, we write nothing more, because the numbers of an earlier sample would look like current ones.
         let Ok(contents) = &sample.contents else { return };
         let age = clock::now() - sample.began;
-        self.one("store_sample_age_seconds", "Time since this read of the store began.", age.as_secs_f64());
+        self.write_value("store_sample_age_seconds", "Time since this read of the store began.", age.as_secs_f64());
         if self.options.exports(Group::Locks) {
             let help = "Whether the store can list its locks: 1 or 0.";
-            self.one("store_lists_locks", help, one_or_zero(contents.locks.is_ok()));
+            self.write_value("store_lists_locks", help, one_or_zero(contents.locks.is_ok()));
             if let Ok(locks) = &contents.locks {
-                self.locks(locks, contents.skipped);
+                self.write_locks(locks, contents.skipped);
             }
         }
         if self.options.exports(Group::Jobs) {
             let help = "Whether the store can list its jobs: 1 or 0.";
-            self.one("store_lists_jobs", help, one_or_zero(contents.jobs.is_ok()));
+            self.write_value("store_lists_jobs", help, one_or_zero(contents.jobs.is_ok()));
             if let Ok(jobs) = &contents.jobs {
-                self.jobs(jobs);
+                self.write_jobs(jobs);
             }
         }
     }
 
-    /// `skipped` is the number of further locks that were not read.
-    fn locks(&mut self, all: &[Figures], skipped: usize) {
+    /// Writes the metrics of all locks together, and of single locks. `skipped` is the number of further locks that were not read.
+    fn write_locks(&mut self, all: &[Figures], skipped: usize) {
         let mut locks: Vec<&Figures> = all.iter().filter(|lock| lock.is_readable).collect();
         let unreadable = all.len() - locks.len();
-        // The locks with the most waiters come first, and then those that are held longest. Only the first get metrics of their own.
+        // Only --max-locks locks get metrics of their own: those with the most waiters, and then those that are held longest.
         locks.sort_by_key(|lock| Reverse((lock.waiters, lock.oldest_hold)));
         let listed = &locks[..locks.len().min(self.options.max_locks)];
-        self.one("store_locks", "Locks that are held or waited for.", locks.len() as f64);
+        self.write_value("store_locks", "Locks that are held or waited for.", locks.len() as f64);
         let help = "Locks that could not be read, because their record is invalid. No other metric counts them.";
-        self.one("store_locks_unread", help, (unreadable + skipped) as f64);
+        self.write_value("store_locks_unread", help, (unreadable + skipped) as f64);
         let help = "Locks beyond --max-locks, without metrics of their own.";
-        self.one("store_locks_unlisted", help, (locks.len() - listed.len()) as f64);
+        self.write_value("store_locks_unlisted", help, (locks.len() - listed.len()) as f64);
+        // Each metric is written twice. `value` first gets all locks for `store_NAME`, and then each single lock for `lock_NAME`.
         for LockMetric { name, help, value } in OF_LOCKS {
-            self.gauge(&format!("store_{name}"), help, &[Series::without_labels(value(&locks))]);
+            self.write_gauge(&format!("store_{name}"), help, &[Series::without_labels(value(&locks))]);
             let series: Vec<_> =
                 listed.iter().map(|lock| Series::with_label("lock", &lock.name, value(&[lock]))).collect();
-            self.gauge(&format!("lock_{name}"), help, &series);
+            self.write_gauge(&format!("lock_{name}"), help, &series);
         }
     }
 
-    fn jobs(&mut self, all: &[JobInfo]) {
+    fn write_jobs(&mut self, all: &[JobInfo]) {
         let jobs: Vec<&JobInfo> = all.iter().filter(|job| job.unreadable.is_none()).collect();
-        // Only the first jobs get metrics of their own. The reader has put the troubled ones first.
+        // Only --max-jobs jobs get metrics of their own. `all` begins with the jobs that have failed or are overdue.
         let listed = &jobs[..jobs.len().min(self.options.max_jobs)];
         for (name, help, count) in [
             ("store_jobs", "Jobs.", jobs.len()),
@@ -254,24 +263,24 @@ impl<'a> Text<'a> {
             ("store_jobs_unread", "Jobs that could not be read. No other metric counts them.", all.len() - jobs.len()),
             ("store_jobs_unlisted", "Jobs beyond --max-jobs, without metrics of their own.", jobs.len() - listed.len()),
         ] {
-            self.one(name, help, count as f64);
+            self.write_value(name, help, count as f64);
         }
         let help = "The schedule, and the machine and result of the last run. Always 1.";
         let series: Vec<_> = listed.iter().map(|job| Series::of_job_info(job)).collect();
-        self.gauge("job_info", help, &series);
+        self.write_gauge("job_info", help, &series);
         for JobMetric { name, help, value } in OF_JOBS {
             let series: Vec<_> = listed.iter().map(|job| Series::with_label("name", &job.name, value(job))).collect();
-            self.gauge(name, help, &series);
+            self.write_gauge(name, help, &series);
         }
     }
 
     /// Writes a metric that has one value.
-    fn one(&mut self, name: &str, help: &str, value: f64) {
-        self.gauge(name, help, &[Series::without_labels(Some(value))]);
+    fn write_value(&mut self, name: &str, help: &str, value: f64) {
+        self.write_gauge(name, help, &[Series::without_labels(Some(value))]);
     }
 
     /// Writes a metric, and again under its deprecated name if it has one.
-    fn gauge(&mut self, name: &str, help: &str, series: &[Series]) {
+    fn write_gauge(&mut self, name: &str, help: &str, series: &[Series]) {
         let full_name = format!("{}_{name}", self.options.prefix);
         let _ = writeln!(self.text, "# HELP {full_name} {help}\n# TYPE {full_name} gauge");
         for Series { labels, value } in series {
@@ -279,10 +288,11 @@ impl<'a> Text<'a> {
                 let _ = writeln!(self.text, "{full_name}{labels} {value}");
             }
         }
-        if let Some((_, old)) = DEPRECATED.iter().find(|(new, _)| *new == name)
+        let renaming = DEPRECATED.iter().find(|(current_name, _)| *current_name == name);
+        if let Some((_, deprecated_name)) = renaming
             && self.options.exports(Group::Deprecated)
         {
-            self.gauge(old, &format!("Deprecated: use {full_name}."), series);
+            self.write_gauge(deprecated_name, &format!("Deprecated: use {full_name}."), series);
         }
     }
 }
