@@ -1,4 +1,7 @@
 //! `tenure jobs trigger`, `retry`, `pause`, `resume` and `forget`.
+//!
+//! A slot is a time at which a job is due. Each attempt at a slot holds the job's lock, so the lock's fence, a number that rises with each
+//! grant, identifies the attempt.
 
 use std::time::{Duration, SystemTime};
 
@@ -7,7 +10,7 @@ use serde_json::{Value, json};
 use tenure::job::{JobInfo, RunResult};
 use tenure::{Client, Error, ErrorKind, Fence};
 
-use super::unknown;
+use super::no_such_job;
 use crate::shared::exit::{Failure, Result};
 use crate::shared::output::Output;
 use crate::shared::view::job::{RunJson, latest_slot};
@@ -16,31 +19,38 @@ use crate::shared::{clock, duration};
 pub(super) async fn trigger(client: &Client, name: &str, out: Output) -> Result<()> {
     let run = match client.job(name).trigger().await {
         Ok(run) => run,
-        Err(error) => return Err(refusal(client, name, error).await),
+        Err(error) => return Err(explain_error(client, name, error).await),
     };
     let text = format!("{name} has begun on {}. `tenure jobs history` shows its result", run.host);
     report(&json!({ "name": name, "run": RunJson::from(&run) }), &text, out)
 }
 
-/// `after` is the value of `--after`.
+/// Allows one more attempt at the job's latest slot.
+///
+/// `after` is the value of `--after`. If it is given and is not the fence of the latest attempt, nothing is changed.
 pub(super) async fn retry(client: &Client, name: &str, after: Option<u64>, out: Output) -> Result<()> {
     let job = client.job(name);
-    let Some(info) = job.info().await? else { return Err(unknown(client, name).await) };
+    let Some(info) = job.info().await? else { return Err(no_such_job(client, name).await) };
     let latest_fence = info.last_run.as_ref().map(|run| run.fence.get());
     if after.is_some() && after != latest_fence {
         let text = format!("the latest attempt of {name} has another fence, so nothing was changed");
         return report(&json!({ "name": name, "allowed": false }), &text, out);
     }
+    // Even without --after we pass the fence, so that the retry does nothing if another attempt has begun since we read the job.
     match latest_fence {
         Some(fence) => job.retry_after(Fence::new(fence)).await.map_err(|error| with_advice_to_repeat(error, fence))?,
+        // The job has never run.
         None => job.retry().await?,
     }
-    let when = match info.paused {
+    let when_it_begins = match info.paused {
         Some(_) => "The job is paused, so it begins after `tenure jobs resume`",
         None => "`tenure cron` or a program makes it within 5s; otherwise start the job's `tenure run` line",
     };
     let slot = latest_slot(&info);
-    let text = format!("the latest slot of {name} may have one more attempt. {}. {when}", describe(slot, &info));
+    let text = format!(
+        "the latest slot of {name} may have one more attempt. {}. {when_it_begins}",
+        describe_slot(slot, &info)
+    );
     report(&json!({ "name": name, "allowed": true, "slot": slot.map(clock::timestamp) }), &text, out)
 }
 
@@ -54,8 +64,8 @@ fn with_advice_to_repeat(error: Error, fence: u64) -> Failure {
     failure
 }
 
-/// Says which slot a retry runs, and whether it has run before.
-fn describe(slot: Option<SystemTime>, info: &JobInfo) -> String {
+/// Says which slot a retry runs, and whether that slot has run before. `slot` is `None` if we cannot read the job's schedule.
+fn describe_slot(slot: Option<SystemTime>, info: &JobInfo) -> String {
     const UNKNOWN_SLOT: &str = "That is the latest scheduled time, however old it is, and even if it has succeeded";
     let Some(slot) = slot else { return UNKNOWN_SLOT.to_owned() };
     let Ok(time) = Timestamp::try_from(slot) else { return UNKNOWN_SLOT.to_owned() };
@@ -64,19 +74,20 @@ fn describe(slot: Option<SystemTime>, info: &JobInfo) -> String {
     let past = match &info.last_run {
         Some(run) if run.slot == slot && run.result == RunResult::Succeeded => "has succeeded already",
         Some(run) if run.slot == slot => "has failed",
-        // We only know the last run. If it was triggered after the slot, it hides the run before it.
+        // The last run was started by `tenure jobs trigger` after the slot. We do not know whether the slot has run before that.
         Some(run) if run.triggered && run.slot > slot => "may have run already",
         _ => "has never run",
     };
     format!("That is the slot {time} ({} ago), which {past}", duration::text(age))
 }
 
-/// The failure for an error of the library, with suggestions if the job does not exist.
-async fn refusal(client: &Client, name: &str, error: Error) -> Failure {
+/// Turns an error of the library into our failure. If the cause is that the job does not exist, the failure suggests similar names.
+async fn explain_error(client: &Client, name: &str, error: Error) -> Failure {
+    // The library gives this kind for an unknown job, but also for other mistakes. So we look the job up.
     if error.kind() == ErrorKind::Invalid {
         let stored = client.job(name).info().await;
         if let Ok(None) = stored {
-            return unknown(client, name).await;
+            return no_such_job(client, name).await;
         }
     }
     Failure::from(error)
@@ -90,7 +101,7 @@ pub(super) async fn pause(
     out: Output,
 ) -> Result<()> {
     if let Err(error) = client.job(name).pause(reason, length).await {
-        return Err(refusal(client, name, error).await);
+        return Err(explain_error(client, name, error).await);
     }
     let end = match length {
         Some(length) => format!("for {}", duration::text(length)),
@@ -102,7 +113,7 @@ pub(super) async fn pause(
 pub(super) async fn resume(client: &Client, name: &str, out: Output) -> Result<()> {
     let was_paused = match client.job(name).resume().await {
         Ok(was_paused) => was_paused,
-        Err(error) => return Err(refusal(client, name, error).await),
+        Err(error) => return Err(explain_error(client, name, error).await),
     };
     let text = if was_paused { format!("resumed the job {name}") } else { format!("the job {name} is not paused") };
     report(&json!({ "name": name, "was_paused": was_paused }), &text, out)
@@ -112,7 +123,7 @@ pub(super) async fn forget(client: &Client, name: &str, out: Output) -> Result<(
     let job = client.job(name);
     let was_known = job.info().await?.is_some();
     job.forget().await?;
-    let text = if was_known { format!("forgot the job {name}") } else { unknown(client, name).await.message };
+    let text = if was_known { format!("forgot the job {name}") } else { no_such_job(client, name).await.message };
     report(&json!({ "name": name, "was_known": was_known }), &text, out)
 }
 

@@ -1,4 +1,6 @@
 //! `tenure jobs history`.
+//!
+//! A slot is a time at which a job is due. A gap is a series of slots that did not run.
 
 use std::time::SystemTime;
 
@@ -6,7 +8,7 @@ use jiff::Timestamp;
 use tenure::Client;
 use tenure::job::{Gap, History, JobInfo, RunInfo};
 
-use super::unknown;
+use super::no_such_job;
 use crate::shared::duration;
 use crate::shared::exit::Result;
 use crate::shared::output::{Output, fields, printable, table};
@@ -17,20 +19,22 @@ pub(super) async fn history(client: &Client, name: &str, out: Output) -> Result<
     let info = job.info().await?;
     let history = job.history().await?;
     let (Some(info), Some(history)) = (info, history) else {
-        return Err(unknown(client, name).await);
+        return Err(no_such_job(client, name).await);
     };
     if history.runs.is_empty() {
         out.say(&format!("the job {name} has not run yet"));
     }
-    let text = text(&info, &history);
+    let text = history_text(&info, &history);
     if text.is_empty() && !out.json {
         return Ok(());
     }
     out.print(&HistoryJson::new(&info, &history), &text)
 }
 
-fn text(info: &JobInfo, history: &History) -> String {
+/// The history for people: where the job comes from, whether it is overdue, a table of its runs and gaps, and its latest failure.
+fn history_text(info: &JobInfo, history: &History) -> String {
     let mut paragraphs = Vec::new();
+    // The source is the job's line in a crontab, such as `crontab:4: manage.py clearsessions`.
     if let Some(source) = source_text(info) {
         paragraphs.push(printable(&source) + "\n");
     }
@@ -42,7 +46,7 @@ fn text(info: &JobInfo, history: &History) -> String {
         paragraphs.push(table(&["SLOT", "ATTEMPT", "STARTED", "MACHINE", "TOOK", "RESULT"], &rows));
     }
     if let Some(run) = &history.last_failure {
-        paragraphs.push(failure(run));
+        paragraphs.push(failure_text(run));
     }
     paragraphs.join("\n")
 }
@@ -50,17 +54,22 @@ fn text(info: &JobInfo, history: &History) -> String {
 /// The runs and the gaps, the newest first.
 fn rows(history: &History) -> Vec<Vec<String>> {
     let mut rows: Vec<_> = history.runs.iter().map(run_row).collect();
-    // We begin with the oldest gap. Then the rows above each gap are still only runs, and their number is its index.
+    // A gap belongs below all runs that are newer. We insert the oldest gap first, so that no other gap stands above the position yet.
+    // Then the number of newer runs is the index.
     for gap in history.gaps.iter().rev() {
-        rows.insert(newer_runs(gap, &history.runs), gap_row(gap));
+        let index = newer_runs(gap, &history.runs);
+        rows.insert(index, gap_row(gap));
     }
     rows
 }
 
+/// A gap only fills the columns SLOT and RESULT.
 fn gap_row(gap: &Gap) -> Vec<String> {
     let slots = match gap.slots {
+        // The column SLOT already shows the only slot.
         Some(1) => String::new(),
         Some(slots) => format!(" {slots} slots, up to {}", exact_time(gap.last)),
+        // There were too many slots to count.
         None => format!(" many slots, up to {}", exact_time(gap.last)),
     };
     let result = format!("{}{slots}: {}", gap_result(gap), gap.cause());
@@ -74,12 +83,12 @@ fn run_row(run: &RunInfo) -> Vec<String> {
     if let Some(cause) = run.cause() {
         result += &format!(": {cause}");
     }
-    vec![slot(run), run.attempt.to_string(), time_to_the_second(run.started), run.host.clone(), took, result]
+    vec![slot_text(run), run.attempt.to_string(), time_to_the_second(run.started), run.host.clone(), took, result]
 }
 
-fn failure(run: &RunInfo) -> String {
+fn failure_text(run: &RunInfo) -> String {
     let fields = fields([
-        ("slot", Some(format!("{}, attempt {}", slot(run), run.attempt))),
+        ("slot", Some(format!("{}, attempt {}", slot_text(run), run.attempt))),
         ("started", Some(time_to_the_second(run.started))),
         ("machine", Some(format!("{}, process {}", run.host, run.pid))),
         ("took", run.duration.map(duration::text)),
@@ -96,7 +105,7 @@ fn failure(run: &RunInfo) -> String {
     text
 }
 
-fn slot(run: &RunInfo) -> String {
+fn slot_text(run: &RunInfo) -> String {
     if run.triggered { "triggered".to_owned() } else { exact_time(run.slot) }
 }
 

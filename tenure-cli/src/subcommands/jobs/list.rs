@@ -1,4 +1,7 @@
 //! `tenure jobs` and `tenure jobs --check`.
+//!
+//! A slot is a time at which a job is due. A job's source is its line in a crontab, if it has one. A job is blocked if its last run had
+//! a wrong clock and has recorded a slot in the future.
 
 use std::io::{Write, stdout};
 use std::time::SystemTime;
@@ -26,7 +29,7 @@ pub(super) async fn list(client: &Client, out: Output) -> Result<()> {
     let mut header = vec!["NAME", "SCHEDULE", "LAST RUN", "MACHINE", "TOOK", "LAST SUCCESS", "NEXT SLOT", "RESULT"];
     let mut rows: Vec<_> = jobs.iter().map(row).collect();
     if jobs.iter().any(|job| job.source.is_some()) {
-        // The command comes before the result. The result stays last, because one long cause would widen every row.
+        // We add a column COMMAND for the sources. RESULT stays the last column, because one long cause would widen every row.
         let column = header.len() - 1;
         header.insert(column, "COMMAND");
         for (row, job) in rows.iter_mut().zip(&jobs) {
@@ -51,22 +54,25 @@ fn jobs_json(jobs: &[JobInfo]) -> String {
     json(&jobs)
 }
 
-/// All that is wrong with the job, and where it comes from.
+/// One line with all that is wrong with the job, and with its source.
 fn trouble(job: &JobInfo) -> String {
     let mut parts = Vec::new();
-    parts.extend(job.unreadable.clone());
+    if let Some(read_error) = &job.unreadable {
+        parts.push(read_error.clone());
+    }
     if job.blocked {
         parts.push(format!("blocked: {BLOCKED}"));
     }
     if let Some(slot) = overdue_since(job) {
-        parts.push(format!("overdue: its slot was {}", relative(job, slot)));
+        parts.push(format!("overdue: its slot was {}", relative_time(job, slot)));
     }
+    // A run that is still going on may be the reason why the job is overdue, so we show it too.
     if let Some(run) = &job.last_run
         && (job.has_failed() || run.result == RunResult::Running)
     {
-        parts.push(format!("{} (on {}, {})", outcome(job, run), run.host, relative(job, run.started)));
+        parts.push(format!("{} (on {}, {})", outcome_text(job, run), run.host, relative_time(job, run.started)));
     }
-    parts.extend(pause(job));
+    parts.extend(pause_text(job));
     if let Some(source) = source_text(job) {
         parts.push(format!("from {source}"));
     }
@@ -80,10 +86,10 @@ fn row(job: &JobInfo) -> Vec<String> {
     vec![
         job.name.clone(),
         or_dash(schedule),
-        or_dash(run.map(|run| relative(job, run.started))),
+        or_dash(run.map(|run| relative_time(job, run.started))),
         or_dash(run.map(|run| run.host.clone())),
         or_dash(run.and_then(|run| run.duration).map(duration::text)),
-        or_dash(job.last_success.map(|time| relative(job, time))),
+        or_dash(job.last_success.map(|time| relative_time(job, time))),
         or_dash(job.next_slot.map(|slot| next_slot_cell(job, slot))),
         or_dash(result_cell(job)),
     ]
@@ -99,40 +105,44 @@ fn next_slot_cell(job: &JobInfo, slot: SystemTime) -> String {
     } else if job.blocked {
         "BLOCKED".to_owned()
     } else if job.overdue {
-        format!("{}, OVERDUE", relative(job, slot))
+        format!("{}, OVERDUE", relative_time(job, slot))
     } else {
-        relative(job, slot)
+        relative_time(job, slot)
     }
 }
 
+/// The cell of the column RESULT; `None` if there is nothing to say.
 fn result_cell(job: &JobInfo) -> Option<String> {
     let mut remarks = Vec::new();
     if job.blocked {
         remarks.push(BLOCKED.to_owned());
     } else if let Some(run) = &job.last_run {
-        remarks.push(outcome(job, run));
+        remarks.push(outcome_text(job, run));
     }
     if job.retry_pending {
         remarks.push("a retry is pending".to_owned());
     }
-    remarks.extend(pause(job));
-    remarks.extend(job.unreadable.clone());
+    remarks.extend(pause_text(job));
+    if let Some(read_error) = &job.unreadable {
+        remarks.push(read_error.clone());
+    }
     if remarks.is_empty() { None } else { Some(remarks.join("; ")) }
 }
 
 /// `5m ago` or `in 2h`, from the time at which the job was read.
-fn relative(job: &JobInfo, time: SystemTime) -> String {
+fn relative_time(job: &JobInfo, time: SystemTime) -> String {
     match job.read_at.duration_since(time) {
         Ok(past) => format!("{} ago", duration::text(past)),
         Err(future) => format!("in {}", duration::text(future.duration())),
     }
 }
 
-/// `failed (attempt 2 of 3): exit code 1`, or `running, after a failure: exit code 1`.
-fn outcome(job: &JobInfo, run: &RunInfo) -> String {
+/// Describes the result of a run, as in `failed (attempt 2 of 3): exit code 1` or `running, after a failure: exit code 1`.
+fn outcome_text(job: &JobInfo, run: &RunInfo) -> String {
     let attempt = if run.triggered {
         " (triggered)".to_owned()
     } else if run.attempts > 1 {
+        // `attempts` is how many attempts a slot may get.
         format!(" (attempt {} of {})", run.attempt, run.attempts)
     } else {
         String::new()
@@ -140,6 +150,7 @@ fn outcome(job: &JobInfo, run: &RunInfo) -> String {
     let cause = if let Some(cause) = run.cause() {
         format!(": {cause}")
     } else if let Some(cause) = &job.previous_failure {
+        // The run is still going on, and the attempt before it has failed.
         format!(", after a failure: {cause}")
     } else {
         String::new()
@@ -148,9 +159,9 @@ fn outcome(job: &JobInfo, run: &RunInfo) -> String {
 }
 
 /// `paused 5m ago on web1, ends in 2h: the database moves`.
-fn pause(job: &JobInfo) -> Option<String> {
+fn pause_text(job: &JobInfo) -> Option<String> {
     let pause = job.paused.as_ref()?;
-    let until = pause.until.map(|until| format!(", ends {}", relative(job, until))).unwrap_or_default();
+    let until = pause.until.map(|until| format!(", ends {}", relative_time(job, until))).unwrap_or_default();
     let reason = if pause.reason.is_empty() { String::new() } else { format!(": {}", pause.reason) };
-    Some(format!("paused {} on {}{until}{reason}", relative(job, pause.since), pause.host))
+    Some(format!("paused {} on {}{until}{reason}", relative_time(job, pause.since), pause.host))
 }

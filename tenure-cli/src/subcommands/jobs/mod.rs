@@ -76,19 +76,23 @@ enum Action {
     },
 }
 
+/// Runs `--check` or the given action, or else lists the jobs. Returns the exit code.
 pub(crate) async fn jobs(store: &Choice, options: &Jobs, out: Output) -> Result<u8> {
     if options.check && options.action.is_some() {
         return Err(Failure::usage("--check looks at all jobs: give it without a subcommand"));
     }
-    // A check that cron starts must be silent if all is well. But with the default store, it probably looks at the wrong jobs.
+    // Cron mails all output, so --check prints nothing if all is well. But if no store was chosen, the check probably looks at the wrong
+    // jobs, so we then say which store it uses.
     let is_silent = options.check && !store.is_default();
     if !is_silent {
         out.say(&format!("using {}", store.name()));
     }
     if options.check {
+        // This fails if a SQLite file is missing. `open_to_read` would take that for a store without jobs, which looks healthy.
         let client = store.open_to_monitor().await?;
         return list::check(&client, out).await;
     }
+    // This client can also change jobs. `open_to_read` only means that a missing SQLite file is not created.
     let client = open_to_read(store, out).await?;
     match &options.action {
         None => list::list(&client, out).await?,
@@ -103,7 +107,7 @@ pub(crate) async fn jobs(store: &Choice, options: &Jobs, out: Output) -> Result<
 }
 
 /// The failure for a job that does not exist. It suggests similar names.
-async fn unknown(client: &Client, name: &str) -> Failure {
+async fn no_such_job(client: &Client, name: &str) -> Failure {
     let jobs = client.jobs().await.unwrap_or_default();
     let similar = jobs.iter().filter(|job| may_mean(name, &job.name)).take(SUGGESTIONS);
     let similar: Vec<String> = similar.map(|job| format!("{:?}", job.name)).collect();
@@ -111,8 +115,10 @@ async fn unknown(client: &Client, name: &str) -> Failure {
     Failure::usage(format!("there is no job {name:?}{hint} `tenure jobs` lists the jobs of this store"))
 }
 
-/// A default name has more parts than people remember. So the `given` name may be a part of the job's name, or a misspelling of that
-/// name or of one of its words.
+/// Whether a user who has typed `given` may mean the job `job_name`.
+///
+/// People do not remember all of a name such as `shop/backup.sh-5c1f09ab`. So `given` may be a part of the name, or a misspelling of
+/// the name or of one of its words.
 fn may_mean(given: &str, job_name: &str) -> bool {
     let given = given.to_lowercase();
     let job_name = job_name.to_lowercase();
