@@ -1,4 +1,6 @@
 //! `tenure tx`: shows the transactions and sagas in a journal, and settles those that were left undone.
+//!
+//! The journal is a database with one entry for each transaction or saga. A participant is a system that a transaction changes.
 
 mod recover;
 mod summary;
@@ -92,9 +94,10 @@ pub(crate) async fn tx(options: &Tx, out: Output) -> Result<u8> {
     match &options.action {
         Action::Migration { dialect } => print(&migration(*dialect))?,
         Action::Ls { all } => {
-            let journal = open(url).await?;
+            let journal = open_chosen_journal(url).await?;
             let mut found = summaries(&journal.list().await?);
             if !all {
+                // A summary is open if something is left to do.
                 found.retain(|summary| summary.open);
             }
             if found.is_empty() && !out.json {
@@ -104,25 +107,28 @@ pub(crate) async fn tx(options: &Tx, out: Output) -> Result<u8> {
             }
         }
         Action::Show { id } => {
-            let journal = open(url).await?;
+            let journal = open_chosen_journal(url).await?;
             let entry = journal.load(id).await?;
+            // There is no summary if the entry is missing, or is neither a transaction nor a saga.
             let Some(summary) = entry.as_ref().and_then(Summary::of_entry) else {
                 return Err(no_record(&*journal, id));
             };
             out.print(&summary, &summary.details())?;
         }
         Action::Recover { id, older, participant, moved } => {
-            let journal = open(url).await?;
+            let journal = open_chosen_journal(url).await?;
             let recovery = Recovery { id: *id, older: *older, participants: participant, moved };
             return recover(journal, recovery, out).await;
         }
+        // The coordinator refuses to remove a transaction that is not done.
         Action::Forget { id, force: false } => {
             let transaction = transaction_id(id).map_err(|why| Failure::usage(format!("invalid id: {why}")))?;
-            let coordinator = Coordinator::new(open(url).await?).await?;
+            let coordinator = Coordinator::new(open_chosen_journal(url).await?).await?;
             coordinator.remove(transaction).await?;
         }
+        // With --force, we delete the entry from the journal itself, whatever its state is.
         Action::Forget { id, force: true } => {
-            let journal = open(url).await?;
+            let journal = open_chosen_journal(url).await?;
             let entry = journal.load(id).await?;
             let entry = entry.ok_or_else(|| no_record(&*journal, id))?;
             journal.forget(id, entry.version).await?;
@@ -147,14 +153,17 @@ fn no_record(journal: &dyn Journal, id: &str) -> Failure {
     Failure::usage(format!("{} has no record of {id}", journal.location()))
 }
 
-/// Opens the journal. A file that does not exist is not created, because its path may be misspelt.
-async fn open(given: Option<&str>) -> Result<Arc<dyn Journal>> {
+/// Opens the journal that is `given` by --journal, or else by TENURE_JOURNAL.
+///
+/// A SQLite file that does not exist is not created, because its path may be misspelt.
+async fn open_chosen_journal(given: Option<&str>) -> Result<Arc<dyn Journal>> {
     let variable = std::env::var("TENURE_JOURNAL").unwrap_or_default();
     let mut url = given.unwrap_or(&variable).to_owned();
     if url.is_empty() {
         return Err(Failure::usage("no journal is given: use --journal URL or TENURE_JOURNAL; see `tenure tx --help`"));
     }
     if url.to_ascii_lowercase().starts_with("sqlite:") {
+        // The option begins the URL's query, or follows the options that are there.
         let separator = if url.contains('?') { '&' } else { '?' };
         url += &format!("{separator}create=false");
     }

@@ -1,4 +1,7 @@
 //! `tenure tx recover`: finds the participants of the transactions that were left undone, and settles those transactions.
+//!
+//! A participant is a system that a transaction changes. The journal has a record of each transaction, with the names and URLs of its
+//! participants. To settle a transaction, the coordinator rolls it back if nothing was decided, and tells the participants the decision.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,17 +29,19 @@ pub(super) struct Recovery<'a> {
     pub(super) moved: &'a [String],
 }
 
-/// Returns the exit code.
+/// Settles the transactions, prints the results, and returns the exit code. That is [`STORE`] if something is still unsettled.
 pub(super) async fn recover(journal: Arc<dyn Journal>, options: Recovery<'_>, out: Output) -> Result<u8> {
     let mut coordinator = Coordinator::new(journal).await?;
-    let participants = participants(&coordinator, options.id, options.participants).await?;
+    let participants = find_participants(&coordinator, options.id, options.participants).await?;
     coordinator = with_participants(coordinator, participants, out).await;
+    // A participant only gets the decision on a transaction that recorded another URL for it if we say that it has moved.
     for text in options.moved {
         let (name, former_url) = name_and_url(text, "--moved")?;
         coordinator = coordinator.moved(name, former_url);
     }
     let recovered = match options.id {
         Some(id) => {
+            // `resolve` settles one transaction. We put its outcome into the same type that the recovery of many returns.
             let mut recovered = Recovered::default();
             recovered.outcomes.push(coordinator.resolve(id).await?);
             recovered
@@ -49,7 +54,8 @@ pub(super) async fn recover(journal: Arc<dyn Journal>, options: Recovery<'_>, ou
 
 fn name_and_url<'a>(text: &'a str, option: &str) -> Result<(&'a str, &'a str)> {
     match text.split_once('=') {
-        // A URL without a name may have a `=` in its options. Its password would then be shown as a part of the name.
+        // If the user has left the name out, the first `=` may be in the URL's options. We refuse that, because our messages would
+        // show the URL's password as a part of the name.
         Some((name, url)) if !name.contains("://") => Ok((name, url)),
         _ => Err(Failure::usage(format!("{option} needs NAME=URL"))),
     }
@@ -58,13 +64,15 @@ fn name_and_url<'a>(text: &'a str, option: &str) -> Result<(&'a str, &'a str)> {
 /// For the name of each participant, the URLs at which it may be.
 type Participants = BTreeMap<String, BTreeSet<String>>;
 
-/// Adds the participants that can be reached from here, and prints an error for those that should be reachable and are not.
+/// Connects to each participant, and adds it to the coordinator. It prints an error and leaves the participant out if the connection
+/// fails, or if the participant has several URLs.
 async fn with_participants(mut coordinator: Coordinator, participants: Participants, out: Output) -> Coordinator {
     for (name, mut urls) in participants {
+        // Each participant has at least one URL.
         let url = urls.pop_first().unwrap_or_default();
-        if let Some(other) = urls.pop_first() {
+        if let Some(other_url) = urls.pop_first() {
             let message = format!(
-                "{name} is at {url} in one record and at {other} in another, so none of them was asked: settle each \
+                "{name} is at {url} in one record and at {other_url} in another, so none of them was asked: settle each \
                  transaction with `tenure tx recover ID`, or choose one with --participant"
             );
             out.error(&message, None);
@@ -82,6 +90,7 @@ async fn with_participants(mut coordinator: Coordinator, participants: Participa
 async fn with_participant(coordinator: &Coordinator, name: &str, url: &str) -> tenure::Result<Coordinator> {
     let has_known_scheme = ["redis", "valkey", "postgres"].iter().any(|scheme| url.starts_with(scheme));
     match Layout::of(url) {
+        // The URL names a single Redis server.
         Ok(Layout::Server(_)) => {
             let participant = RedisParticipant::connect(name, url).await?;
             coordinator.clone().participant(participant)
@@ -90,18 +99,25 @@ async fn with_participant(coordinator: &Coordinator, name: &str, url: &str) -> t
             let participant = PostgresParticipant::connect(name, url).await?;
             coordinator.clone().participant(participant)
         }
+        // The URL is meant for Redis or Postgres, but is invalid.
         Err(error) if has_known_scheme => Err(error),
-        // A participant of any other kind lives in the program that uses it.
+        // Only the user's own program can reach a participant of any other kind, so we add nothing.
         _ => Ok(coordinator.clone()),
     }
 }
 
-/// The participants of all records, or of the one with that `id`.
+/// Collects the names and URLs of the participants of all records, or only of the record with that `id`.
 ///
-/// A URL from --participant, which is `given`, replaces one from the participant's variable, and that replaces those of the records.
-async fn participants(coordinator: &Coordinator, id: Option<TransactionId>, given: &[String]) -> Result<Participants> {
+/// A URL in the participant's environment variable replaces those of the records. `given` has the values of --participant, which
+/// replace both.
+async fn find_participants(
+    coordinator: &Coordinator,
+    id: Option<TransactionId>,
+    given: &[String],
+) -> Result<Participants> {
     let mut records = coordinator.list().await?;
     if let Some(id) = id {
+        // A record's `branch` identifies its transaction.
         records.retain(|record| record.branch.id == id);
     }
     let (done, undone): (Vec<_>, Vec<_>) = records.into_iter().partition(|record| record.done);
@@ -110,7 +126,7 @@ async fn participants(coordinator: &Coordinator, id: Option<TransactionId>, give
     for (name, url) in undone.into_iter().flat_map(|record| record.participants) {
         participants.entry(name).or_default().insert(url);
     }
-    // Records that are done only count for participants that no other record names.
+    // A record that is done only adds its URL if the participant has none yet.
     for (name, url) in done.into_iter().flat_map(|record| record.participants) {
         participants.entry(name).or_insert(BTreeSet::from([url]));
     }
@@ -147,9 +163,11 @@ fn report(recovered: &Recovered, out: Output) -> Result<()> {
                     out.error(&format!("{id} is decided, but {name} does not know yet: {error}"), None);
                 }
             }
+            // The table above already shows this outcome.
             TransactionOutcome::Unknown { .. } => {}
         }
     }
+    // An orphan is work that a participant has prepared for a transaction of which this journal has no record.
     for (name, branch) in &recovered.orphans {
         let message = format!(
             "{name} has work of {} under the lock {}, which another journal must have recorded",

@@ -1,4 +1,7 @@
 //! A transaction or a saga as it is shown: in a table, in full, and as JSON.
+//!
+//! A participant is a system that a transaction changes. A heuristic, as in XA, is the action of a participant that has committed or
+//! rolled back by itself, against the decision.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
@@ -51,8 +54,9 @@ pub(super) fn summaries(entries: &[Entry]) -> Vec<Summary> {
 }
 
 impl Summary {
-    /// `None` if the entry is neither a transaction nor a saga.
+    /// Reads an entry of the journal. Returns `None` if the entry is neither a transaction nor a saga.
     pub(super) fn of_entry(entry: &Entry) -> Option<Self> {
+        // Each `read` returns `Ok(None)` if the entry is not of its kind, and an error if it cannot decode the entry.
         match (TransactionRecord::read(entry), SagaStatus::read(entry)) {
             (Ok(Some(record)), _) => Some(Self::of_record(record)),
             (_, Ok(Some(saga))) => Some(Self::of_saga(&entry.id, &saga)),
@@ -78,6 +82,7 @@ impl Summary {
             since: Some(timestamp(SystemTime::UNIX_EPOCH + Duration::from_micros(record.since))),
             why: record.reason,
             parts: record.participants.into_iter().map(part).collect(),
+            // Even if the transaction is done, a person has to look at a participant that acted against the decision.
             open: !record.done || !record.heuristics.is_empty(),
             heuristics: record.heuristics,
         }
@@ -104,7 +109,7 @@ impl Summary {
         }
     }
 
-    /// The result of a recovery.
+    /// Summarizes how a recovery has settled a transaction.
     pub(super) fn of_outcome(outcome: &TransactionOutcome) -> Self {
         let mut summary = Self { id: outcome.id().to_string(), kind: "two-phase", ..Self::default() };
         match outcome {
@@ -126,7 +131,8 @@ impl Summary {
         summary
     }
 
-    /// `pending` has the participants that do not know the decision yet, and `heuristics` those that have acted against it.
+    /// Adds the `pending` participants, which do not know the decision yet, and the `heuristics`. If there are any, it marks the summary
+    /// as open.
     fn set_unfinished(&mut self, pending: &[(String, tenure::Error)], heuristics: &BTreeMap<String, HeuristicAction>) {
         for (name, error) in pending {
             self.parts.push(Part {
@@ -155,6 +161,7 @@ impl Summary {
         vec![self.id.clone(), self.kind.to_owned(), state, or_dash(&self.lock), or_dash(&self.since), parts.join(", ")]
     }
 
+    /// The summary in full, with a line `name value` for each field that is known.
     pub(super) fn details(&self) -> String {
         let mut shown = fields([
             ("id", Some(self.id.clone())),
@@ -166,6 +173,7 @@ impl Summary {
             ("since", self.since.clone()),
         ]);
         for Part { name, location, state, error } in &self.parts {
+            // A part shows those of its three optional fields that it has.
             let known: Vec<&str> = [location, state, error].into_iter().filter_map(Option::as_deref).collect();
             shown += &fields([("part", Some(format!("{name}: {}", known.join(", "))))]);
         }
