@@ -59,9 +59,10 @@ enum Token {
 }
 
 impl Access {
+    /// Takes the token from the environment. If there is none and the options need one, it makes a random one.
     pub(super) fn new(options: &Ui) -> Result<Self> {
         let may_change = options.allow_break || options.allow_job_changes;
-        // A host name means that a proxy passes on requests from elsewhere.
+        // Other machines can reach us if we listen on a public address, or through a proxy, which is what --host is for.
         let needs_token = may_change || !options.listen.ip().is_loopback() || !options.hosts.is_empty();
         let is_valid =
             |token: &str| (16..=256).contains(&token.len()) && token.bytes().all(|byte| byte.is_ascii_graphic());
@@ -69,6 +70,7 @@ impl Access {
             Ok(token) if is_valid(token.trim()) => Token::Given(token.trim().to_owned()),
             Err(VarError::NotPresent) if needs_token => Token::Random(format!("{:032x}", rand::random::<u128>())),
             Err(VarError::NotPresent) => Token::NotNeeded,
+            // The variable is set, but its value is no valid token.
             _ => {
                 let fix = "give 16 to 256 ASCII characters without spaces, as from `openssl rand -hex 16`, or unset it";
                 return Err(Failure::usage(format!("{VARIABLE} is no valid token: {fix}")));
@@ -85,7 +87,7 @@ impl Access {
         }
     }
 
-    /// Checks every request.
+    /// Refuses a request that is for a host name that we do not have, or that comes from another site. Every request must pass this.
     pub(super) fn check_site(&self, headers: &HeaderMap) -> Result<(), Refusal> {
         let host = headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
         // Any port is fine, because a tunnel may change it.
@@ -94,6 +96,7 @@ impl Access {
             let message = "This host name is not allowed. Start tenure ui with --host NAME.";
             return Err(Refusal::new(StatusCode::FORBIDDEN, message));
         }
+        // Programs send no `Origin`, and a browser sends none when it opens the page.
         let Some(origin) = headers.get(ORIGIN) else { return Ok(()) };
         let is_our_site = *origin == format!("http://{host}") || *origin == format!("https://{host}");
         if !is_our_site {
@@ -109,9 +112,10 @@ impl Access {
         is_ip_address || is_given_name || host.eq_ignore_ascii_case("localhost")
     }
 
-    /// Checks a request for data, or for a change. Refused requests do not use up the limit.
+    /// Checks the site and the token of a request for data or for a change, and then counts it against the limit per second.
     pub(super) fn check_call(&self, headers: &HeaderMap, now: Instant) -> Result<(), Refusal> {
-        // If another site asks for an image, the request has no `Origin`. But this header shows where it comes from.
+        // If another site makes the browser load our URL as an image, the request has no `Origin`, but it has this header. Its value is
+        // "same-origin" for our own page, and "none" if the user has typed the URL. Programs do not send the header.
         let is_from_other_site =
             headers.get("sec-fetch-site").is_some_and(|site| site != "same-origin" && site != "none");
         if is_from_other_site {
@@ -135,7 +139,7 @@ impl Access {
         Err(Refusal::new(StatusCode::UNAUTHORIZED, message))
     }
 
-    /// Fails if this second has had too many requests.
+    /// Counts the request, or refuses it if the present second has had too many.
     fn count_request(&self, now: Instant) -> Result<(), Refusal> {
         let mut second = self.second.get();
         if now - second.began >= Duration::from_secs(1) {

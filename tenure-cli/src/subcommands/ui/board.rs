@@ -1,4 +1,6 @@
-//! All that the server knows of the store: the last picture, whether the store is down, and the history.
+//! The board is all that the server knows of the store: the last picture, whether the store is down, and recent holds and waits.
+//!
+//! A sample is the result of one read of the store. A picture has the locks and jobs of a sample that succeeded.
 
 use std::cmp::Reverse;
 use std::collections::HashSet;
@@ -57,27 +59,32 @@ pub(super) struct Hold {
 }
 
 impl Board {
-    /// Takes a new sample, the histories of jobs that were read with it, and the client that has read them.
+    /// Updates the board with a new sample, the job histories that were read with it, and the client that has read them.
+    ///
+    /// If the read has failed, the previous picture stays. Otherwise the sample becomes the new picture.
     pub(super) fn add(&mut self, sample: Sample<Lock>, histories: Vec<(String, Entry)>, client: Option<Client>) {
         self.down = sample.contents.as_ref().err().map(|failure| failure.message.clone());
         self.client = client;
+        // `is_current` was false if the reading had stopped, because no browser asked for data.
         let was_current = self.is_current;
         self.is_current = true;
         let Ok(mut contents) = sample.contents else { return };
         if let Ok(locks) = &mut contents.locks {
             // The locks with the most waiters come first. Among equal ones, those that cannot be read come first.
-            locks.sort_by_key(|lock| Reverse((lock.blocked().len(), lock.info.unreadable.is_some())));
+            locks.sort_by_key(|lock| Reverse((lock.blocked_waiters().len(), lock.info.unreadable.is_some())));
         }
         if let Ok(jobs) = &mut contents.jobs {
             self.runs.add(histories);
+            // This drops the histories of jobs that the store no longer has.
             self.runs.retain(jobs);
-            // The troubled jobs come first, then the paused ones, and then those that have failed most recently.
+            // First come the jobs that have failed, are overdue or cannot be read, then the paused ones, and then those whose last failure
+            // is most recent.
             let failed_at = |job: &JobInfo| self.runs.last_failure(job).map(|run| run.started);
             jobs.sort_by_cached_key(|job| Reverse((is_troubled(job), job.paused.is_some(), failed_at(job))));
         }
         let picture = Picture { contents, at: sample.began, interval: sample.next_read - sample.began };
         let previous = self.picture.take();
-        // If the reader has stopped in between, the two pictures do not show what has happened.
+        // We only compare two pictures in a row. If the reading had stopped, we do not know what has happened between them.
         if was_current && let Some(previous) = previous {
             self.remember_ended_holds(&previous, &picture);
             self.remember_waits(&previous, &picture);
@@ -94,6 +101,7 @@ impl Board {
         Some((self.client.clone()?, jobs))
     }
 
+    /// Logs each hold that the picture `before` has and the picture `now` lacks.
     fn remember_ended_holds(&mut self, before: &Picture, now: &Picture) {
         let present: HashSet<_> = now.holders().map(|(lock, holder)| (&lock.info.name, holder.id)).collect();
         for (lock, holder) in before.holders() {
@@ -103,11 +111,13 @@ impl Board {
         }
     }
 
+    /// For each of the locks with the most waiters, logs how long all its waiters together have waited since the picture `before`.
     fn remember_waits(&mut self, before: &Picture, now: &Picture) {
         let between_pictures = now.at - before.at;
-        for lock in now.locks().iter().take(CONTENDED).filter(|lock| !lock.blocked().is_empty()) {
+        // A picture's locks are sorted by their number of waiters.
+        for lock in now.locks().iter().take(CONTENDED).filter(|lock| !lock.blocked_waiters().is_empty()) {
             // Only the part of each wait since the previous picture is new.
-            let waits = lock.blocked().iter().filter_map(|waiter| lock.age(waiter));
+            let waits = lock.blocked_waiters().iter().filter_map(|waiter| lock.age(waiter));
             let waited = waits.map(|wait| wait.min(between_pictures)).sum();
             self.waits.push(now.at, &lock.info.name, waited);
         }
@@ -130,7 +140,9 @@ impl Picture {
 
 impl From<LockInfo> for Lock {
     fn from(info: LockInfo) -> Self {
+        // A lock has a leader if it is used for an election.
         let leader = Leader::of(&info);
+        // A search finds the lock by the description of each holder and waiter, and by the leader's address.
         let mut words: Vec<String> = info.holders.iter().chain(&info.waiters).map(who).collect();
         if let Some(leader) = &leader
             && let Some(address) = &leader.address
@@ -143,7 +155,7 @@ impl From<LockInfo> for Lock {
 
 impl Lock {
     /// The waiters, unless they are candidates of an election, which wait by design.
-    pub(super) fn blocked(&self) -> &[Holder] {
+    pub(super) fn blocked_waiters(&self) -> &[Holder] {
         if self.leader.is_some() { &[] } else { &self.info.waiters }
     }
 

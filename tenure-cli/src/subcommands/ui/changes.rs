@@ -43,6 +43,8 @@ enum Applied {
 
 impl Change {
     /// Makes the change to the lock or job of that name, and prints a line about it.
+    ///
+    /// Returns the HTTP status and the message for the page, also if the change has failed.
     pub(super) async fn make(&self, client: &Client, name: &str, out: Output) -> Answer {
         let made = clock::timeout(LIMIT, self.apply(client, name)).await;
         let error = match made {
@@ -56,6 +58,7 @@ impl Change {
         };
         match error.kind() {
             ErrorKind::Invalid => (StatusCode::BAD_REQUEST, format!("Nothing was changed: {error}")),
+            // The store works, but no machine has taken the triggered run in time.
             ErrorKind::Timeout if matches!(self, Self::Trigger) => {
                 (StatusCode::CONFLICT, format!("The job has not begun: {error}"))
             }
@@ -70,10 +73,12 @@ impl Change {
         }
     }
 
+    /// Sends the change to the store. `name` is that of the lock for a break, and otherwise that of the job.
     async fn apply(&self, client: &Client, name: &str) -> tenure::Result<Applied> {
         match self {
             Self::Break(holder) => {
-                // The holder learns the purpose of the client that breaks its lock.
+                // The holder gets a notification that names the `purpose` of the breaking client. So we build a second client, with the
+                // user's --op-timeout, whose purpose says who we are.
                 let purpose = format!("tenure ui of {}", identity::user());
                 let client = op_timeout::client(client.store().clone()).purpose(purpose).build()?;
                 let is_broken = client.break_holder(name, holder).await?;
@@ -105,6 +110,7 @@ impl Change {
         }
     }
 
+    /// Prints to stderr that the change was made.
     fn log(&self, name: &str, out: Output) {
         let (mut event, text) = match self {
             Self::Break(holder) => {
@@ -122,7 +128,10 @@ impl Change {
     }
 }
 
-/// Allows one more attempt, if `after` is still the fence of the job's last run.
+/// Allows the job one more attempt, unless it has run again since the page showed it.
+///
+/// Each run has its own fence, which is a number that rises. `after` is the fence of the last run that the page showed, or `None` if the
+/// page showed no run.
 async fn retry(job: &Job, name: &str, after: Option<Fence>) -> tenure::Result<Applied> {
     let info = job.info().await?;
     let last_run = info.as_ref().and_then(|info| info.last_run.as_ref());
@@ -131,6 +140,7 @@ async fn retry(job: &Job, name: &str, after: Option<Fence>) -> tenure::Result<Ap
         return Ok(Applied::Conflict("Nothing was changed: the job has run again since the page showed it."));
     }
     match after {
+        // The store compares the fence again, in case a run has begun just now.
         Some(fence) => job.retry_after(fence).await?,
         None => job.retry().await?,
     }

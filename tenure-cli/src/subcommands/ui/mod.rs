@@ -7,7 +7,8 @@
 //!                                └──▶ changes.rs ──▶ store
 //! ```
 //!
-//! Requests for data only look at the board, so more browsers add no load on the store. Without a browser, nothing is read.
+//! A sample is the result of one read of the store. The board is our copy of what the samples have shown, together with the history of
+//! each job's runs. Requests for data only look at the board, so more browsers add no load on the store. Without a browser, nothing is read.
 
 mod access;
 mod board;
@@ -39,7 +40,7 @@ use crate::shared::{clock, duration};
 /// The store is read for this long after the last request for data.
 const IDLE_AFTER: Duration = Duration::from_secs(10);
 /// After reading histories, we leave the store alone for this many times as long as that took. The reader does the same for a sample.
-const REST: u32 = 4;
+const REST_FACTOR: u32 = 4;
 
 /// Serve a web page that shows locks, leaders and jobs
 #[derive(Debug, clap::Args)]
@@ -76,13 +77,16 @@ pub(crate) struct Ui {
 
 /// Serves the page until the process is interrupted.
 pub(crate) async fn ui(store: &Choice, options: &Ui, out: Output) -> Result<u8> {
+    // `read_interval` returns its argument, or a longer time if the store is Kubernetes.
     let interval = options.interval.unwrap_or_else(|| store.read_interval(Duration::from_secs(1)));
     if interval.is_zero() {
         return Err(Failure::usage("--interval must not be zero: give 1s or so"));
     }
     let access = Access::new(options)?;
     let server = Server::bind(options.listen).await?;
+    // This only checks the URL and the files that it names. It does not connect.
     store.check()?;
+    // The plan says what the reader reads, and how often.
     let plan = Plan {
         pattern: &options.pattern,
         max_locks: Some(usize::MAX),
@@ -90,19 +94,26 @@ pub(crate) async fn ui(store: &Choice, options: &Ui, out: Output) -> Result<u8> 
         pause: interval,
         timeout: options.timeout,
     };
+    // We open the store, and tell systemd that we have started when that has succeeded or has taken a second.
     let reader = systemd::report_start_after(Reader::open(store, plan, out), out).await?;
     announce(server.address, &access, out);
 
     let (board_sender, board) = watch::channel(Board::default());
+    // The routes send the time of each request, so that the store is only read while a browser asks.
     let (asked, last_asked) = watch::channel(clock::now());
+    // The routes notify this after a page has changed a lock or a job, so that the store is read again at once.
     let changed = &Notify::new();
-    let routes = Routes { access, board, asked, store: store.name().place(), options, changed, out };
-    let reads = read_again_and_again(reader, board_sender, last_asked, changed, options.timeout);
-    server.serve(async |request| routes.answer(&request).await, changes::LIMIT, reads).await;
+    let store_without_password = store.name().place();
+    let routes = Routes { access, board, asked, store: store_without_password, options, changed, out };
+    // This future never ends. `serve` runs it beside the requests.
+    let keep_reading = read_again_and_again(reader, board_sender, last_asked, changed, options.timeout);
+    server.serve(async |request| routes.answer(&request).await, changes::LIMIT, keep_reading).await;
     Ok(0)
 }
 
-/// Puts a sample on the board after each pause, and after each change that a page has made.
+/// Reads the store in a loop, and puts each sample on the board, together with the job histories that need a new read.
+///
+/// It pauses between two reads, unless a page has `changed` something. It stops reading while no browser asks for data.
 async fn read_again_and_again(
     mut reader: Reader<'_>,
     board: watch::Sender<Board>,
@@ -112,24 +123,30 @@ async fn read_again_and_again(
 ) -> Infallible {
     loop {
         let mut sample = reader.read().await;
+        // There is no client if that read has failed.
         let client = reader.client();
-        let began = clock::now();
+        let histories_began = clock::now();
+        // The list is empty if the store is down, or cannot list its jobs.
         let jobs: &[JobInfo] = match &sample.contents {
             Ok(contents) => contents.jobs.as_deref().unwrap_or_default(),
             Err(_) => &[],
         };
-        let due = board.borrow().runs.take_due(jobs);
+        // This chooses the jobs whose histories we read now, and resets the record of which jobs the pages have shown.
+        let due_jobs = board.borrow().runs.take_due(jobs);
         let histories = match &client {
-            Some(client) => runs::read(client, due, timeout).await,
+            Some(client) => runs::read(client, due_jobs, timeout).await,
             None => Vec::new(),
         };
-        let histories_took = clock::now() - began;
-        sample.next_read += histories_took + REST * histories_took;
+        let histories_took = clock::now() - histories_began;
+        // The reader has planned its next read without the histories. So we add their time, and a rest for the store.
+        sample.next_read += histories_took + REST_FACTOR * histories_took;
         let next_read = sample.next_read;
         board.send_modify(|board| board.add(sample, histories, client));
         tokio::select! {
             () = clock::sleep_until(next_read) => {}
+            // A page has changed a lock or a job.
             () = changed.notified() => {}
+            // This never ends. It only works during the pause.
             never = fill_in_runs(&board, timeout) => match never {},
         }
         let idle_at = *last_asked.borrow_and_update() + IDLE_AFTER;
@@ -141,7 +158,9 @@ async fn read_again_and_again(
     }
 }
 
-/// Between two samples, reads the runs that a page lacks. That happens once for each job, however many browsers show it.
+/// Twice a second, reads the histories of the jobs that a page shows and that were never read, and puts them on the board.
+///
+/// That happens once for each job, however many browsers show it.
 async fn fill_in_runs(board: &watch::Sender<Board>, timeout: Duration) -> Infallible {
     loop {
         clock::sleep(Duration::from_millis(500)).await;
@@ -151,10 +170,12 @@ async fn fill_in_runs(board: &watch::Sender<Board>, timeout: Duration) -> Infall
     }
 }
 
+/// Prints the link to the page, and warns if other machines can reach it.
 fn announce(address: SocketAddr, access: &Access, out: Output) {
     // Browsers refuse to open 0.0.0.0.
     let host =
         if address.ip().is_unspecified() { format!("localhost:{}", address.port()) } else { address.to_string() };
+    // The fragment has the access token, if we have made one up.
     let url = format!("http://{host}/{}", access.fragment());
     out.report(&serde_json::json!({ "event": "listening", "url": url }), &format!("open {url} (Ctrl-C stops)"));
     if !address.ip().is_loopback() {

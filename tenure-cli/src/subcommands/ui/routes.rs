@@ -1,4 +1,7 @@
 //! The answer to each request: the page's files, the state, and the changes.
+//!
+//! The board is our copy of the store's state, which a reader in `mod.rs` keeps up to date. Its picture has the locks and jobs of the last
+//! read that succeeded.
 
 use std::time::{Duration, Instant};
 
@@ -72,6 +75,7 @@ pub(super) struct Routes<'a> {
 }
 
 impl Routes<'_> {
+    /// Answers a request, and adds our security headers to every response.
     pub(super) async fn answer(&self, request: &Request) -> Response {
         let mut response = match self.route(request).await {
             Ok(response) => response,
@@ -86,16 +90,19 @@ impl Routes<'_> {
         response
     }
 
+    /// Checks that the request is allowed, and passes it to the handler of its path.
     async fn route(&self, request: &Request) -> Result<Response, Refusal> {
-        // A proxy that replaces `/locks` by `/` doubles the slash.
+        // A proxy that serves us under `/locks` may replace that prefix by `/`, so that `/locks/api` arrives as `//api`.
         let mut path = request.uri().path();
         if path.starts_with("//") {
             path = &path[1..];
         }
+        // This checks the headers Host and Origin.
         self.access.check_site(request.headers())?;
         if path.starts_with("/api/") {
+            // This checks the access token, and counts the request against the rate limit.
             self.access.check_call(request.headers(), clock::now())?;
-            self.wake_reader().await;
+            self.wait_for_current_board().await;
         }
 
         let method = request.method();
@@ -103,7 +110,7 @@ impl Routes<'_> {
             if method != Method::POST {
                 return Ok(wrong_method("POST"));
             }
-            return self.change(path, request).await;
+            return self.make_change(path, request).await;
         }
         if method != Method::GET && method != Method::HEAD {
             return Ok(wrong_method("GET, HEAD"));
@@ -117,13 +124,16 @@ impl Routes<'_> {
         }
     }
 
-    /// The store is only read while requests come. If the reading has stopped, this starts it, and waits for its first sample.
-    async fn wake_reader(&self) {
+    /// Tells the reader that a browser asks for data, and waits a limited time until the board is current.
+    ///
+    /// The reader stops while no requests come, so the first request after such a time has to wait for one read of the store.
+    async fn wait_for_current_board(&self) {
         self.asked.send_replace(clock::now());
         let mut board = self.board.clone();
         clock::timeout(FIRST_READ, board.wait_for(|board| board.is_current)).await;
     }
 
+    /// The JSON for the page. The parameter `lock` chooses the page of one lock or job, and otherwise `q` is the text of a search.
     fn state(&self, request: &Request) -> Response {
         let filter = match optional_parameter(request, "lock") {
             Some(name) => Filter::Name(name),
@@ -137,11 +147,13 @@ impl Routes<'_> {
             "can_change_jobs": self.options.allow_job_changes,
             "down": board.down,
         });
+        // The picture is null until a read of the store has succeeded.
         state["picture"] = view::picture(&board, &filter, rows).unwrap_or(Value::Null);
         respond("application/json", state.to_string())
     }
 
-    async fn change(&self, path: &str, request: &Request) -> Result<Response, Refusal> {
+    /// Makes the change that the request asks for. After a success, it has the store read again at once.
+    async fn make_change(&self, path: &str, request: &Request) -> Result<Response, Refusal> {
         const DOWN: Refusal =
             Refusal::new(StatusCode::SERVICE_UNAVAILABLE, "Nothing was changed: the store cannot be read.");
         let (name, change) = if path == "/api/break" {
@@ -149,6 +161,7 @@ impl Routes<'_> {
         } else {
             self.requested_job_change(path, request)?
         };
+        // The board has no client while the store is down.
         let client = self.board.borrow().client.clone().ok_or(DOWN)?;
         let (status, text) = change.make(&client, &name, self.out).await;
         if status.is_success() {
@@ -164,6 +177,7 @@ impl Routes<'_> {
             return Err(Refusal::new(StatusCode::FORBIDDEN, why));
         }
         let name = parameter(request, "lock");
+        // The page names a holder by its handle, which is a hash of the holder's secret id.
         let Some(holder) = self.holder(&name, &parameter(request, "handle")) else {
             return Err(Refusal::new(StatusCode::CONFLICT, GONE));
         };
@@ -187,6 +201,7 @@ impl Routes<'_> {
                 let reason = parameter(request, "reason").trim().to_owned();
                 Change::Pause { reason, length: length_of_pause(request)? }
             }
+            // Of `PATHS_OF_CHANGES`, only "/api/resume" is left.
             _ => Change::Resume,
         };
         Ok((name, change))

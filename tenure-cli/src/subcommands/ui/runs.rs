@@ -1,5 +1,7 @@
 //! The latest runs of each job. A history takes about eight reads of the store, so it is only read again after its job has run,
 //! or while a page shows all of it.
+//!
+//! A sample is one read of all locks and jobs of the store. The histories that are due are read after each sample.
 
 use std::cell::RefCell;
 use std::cmp::Reverse;
@@ -51,11 +53,12 @@ impl Runs {
 
     /// The job's latest failure, however old it is.
     pub(super) fn last_failure<'a>(&'a self, job: &'a JobInfo) -> Option<&'a RunInfo> {
+        // The job's state has its last run, and the history that we have read has its last failure. Only a failed run has a cause.
         let last_run_if_failed = job.last_run.as_ref().filter(|run| run.cause().is_some());
         let from_history = self.history(job).and_then(|history| history.last_failure.as_ref());
         let Some(last_run) = last_run_if_failed else { return from_history };
         let Some(from_history) = from_history else { return Some(last_run) };
-        // If both are the same run, we take the copy from the history, because only that has the output.
+        // A later run has a higher fence or attempt. If both are the same run, we take the history's copy, because only that has the output.
         let is_history_outdated = (last_run.fence, last_run.attempt) > (from_history.fence, from_history.attempt);
         if is_history_outdated { Some(last_run) } else { Some(from_history) }
     }
@@ -72,19 +75,21 @@ impl Runs {
         self.opened.borrow_mut().insert(job.name.clone());
     }
 
-    /// The jobs whose histories the next sample reads: first those on a page, and then those that were read longest ago.
+    /// Chooses the jobs whose histories are read now. A history is due if it is outdated, or if the job's own page is open.
     ///
-    /// It clears the marks of shown and opened jobs, which each page sets again with its next request.
+    /// It also empties the sets `shown` and `opened`, which each page fills again with its next request.
     pub(super) fn take_due<'a>(&self, jobs: &'a [JobInfo]) -> Vec<&'a JobInfo> {
         let shown = self.shown.take();
         let opened = self.opened.take();
         let is_due = |job: &&JobInfo| self.is_outdated(job) || opened.contains(&job.name);
         let mut due: Vec<&JobInfo> = jobs.iter().filter(is_due).collect();
+        // The jobs on a page come first. Then come those that were never read (`None`), and then those that were read longest ago.
         due.sort_by_cached_key(|job| {
             let is_shown = shown.contains(&job.name);
             let read_at = self.of(job).map(|entry| entry.read_at);
             (Reverse(is_shown), read_at)
         });
+        // In a large store, the histories may take about as many reads as listing all jobs did.
         due.truncate(PER_SAMPLE.max(jobs.len() / READS_PER_HISTORY));
         due
     }
@@ -132,11 +137,14 @@ impl Entry {
 /// Reads the histories of these jobs, as many as it can within `limit`. Returns each with the name of its job.
 pub(super) async fn read(client: &Client, jobs: Vec<&JobInfo>, limit: Duration) -> Vec<(String, Entry)> {
     let reads = stream::iter(jobs).map(|job| read_one(client, job)).buffer_unordered(AT_ONCE);
+    // When the time is over, the reads that have not ended are dropped.
     let results: Vec<_> = reads.take_until(clock::sleep(limit)).collect().await;
     results.into_iter().flatten().collect()
 }
 
-/// `None` if the store no longer has the job.
+/// Reads the history of one job, and returns it with the job's name. An error of the store becomes a part of the entry.
+///
+/// Returns `None` if the store no longer has the job.
 async fn read_one(client: &Client, job: &JobInfo) -> Option<(String, Entry)> {
     let history = match client.job(job.name.as_str()).history().await {
         Ok(None) => return None,

@@ -1,4 +1,8 @@
 //! The part of the board that one page shows, as JSON. `page/src/state.d.ts` has its types.
+//!
+//! The board is our copy of the store's state. Its picture has the locks and jobs of the last read that succeeded. A page is either the
+//! overview, which a search may narrow, or the page of one lock or job. A lock has a leader if it is used for an election, and its
+//! waiters then do not count as blocked. The timeline is a chart with one row for each lock, called a lane, and one bar for each hold.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
@@ -21,10 +25,10 @@ use crate::shared::view::lock::{kind_text, who};
 /// The most rows of a list.
 pub(super) const MAX_ROWS: usize = 1_000;
 /// The most holders, and waiters, in a row of the overview.
-const ENTRIES: usize = 3;
+const ENTRIES_IN_OVERVIEW: usize = 3;
 /// The most locks in the timeline, and the most holds of each.
-const LANES: usize = 12;
-const BARS: usize = 300;
+const MAX_LANES: usize = 12;
+const MAX_BARS_PER_LANE: usize = 300;
 /// How many of the most contended locks are shown.
 const CONTENDED: usize = 6;
 
@@ -49,31 +53,37 @@ impl Filter {
     }
 }
 
-/// The overview, or the page of one name. Each list has at most `rows` rows. `None` until a read of the store has succeeded.
+/// The data of the overview, or of the page of one name. Each list has at most `rows` rows.
+///
+/// It also records on the board which jobs this page shows, so that their histories are read first. Returns `None` until a read of the
+/// store has succeeded.
 pub(super) fn picture(board: &Board, filter: &Filter, rows: usize) -> Option<Value> {
     let picture = board.picture.as_ref()?;
     let all_locks = picture.locks();
     let all_jobs = picture.jobs();
     let is_overview = matches!(filter, Filter::Search(_));
 
+    // A lock's `words` describe its holders and waiters.
     let found: Vec<&Lock> = all_locks.iter().filter(|lock| filter.matches(&lock.info.name, &[&lock.words])).collect();
     // Only the overview has a list of its own for leaders.
     let (leaders, locks): (Vec<&Lock>, Vec<&Lock>) =
         found.iter().partition(|lock| is_overview && lock.leader.is_some());
-    let entries_per_lock = if is_overview { ENTRIES } else { rows };
+    let entries_per_lock = if is_overview { ENTRIES_IN_OVERVIEW } else { rows };
     let lock_row = |lock: &&Lock| lock_json(lock, entries_per_lock);
 
     let jobs: Vec<&JobInfo> =
         all_jobs.iter().filter(|job| filter.matches(&job.name, &job_words(job, &board.runs))).collect();
+    // On the page of one name, the filter has matched one job at most.
     let opened_job = if is_overview { None } else { jobs.first().copied() };
     Some(json!({
         "age": ms(clock::now() - picture.at),
         "interval": ms(picture.interval),
         "window": ms(WINDOW),
+        // The locks may come from a replica that lags behind.
         "stale": all_locks.iter().any(|lock| lock.info.stale),
         "totals": {
             "held": all_locks.iter().filter(|lock| lock.info.is_locked() && lock.leader.is_none()).count(),
-            "waiters": all_locks.iter().map(|lock| lock.blocked().len()).sum::<usize>(),
+            "waiters": all_locks.iter().map(|lock| lock.blocked_waiters().len()).sum::<usize>(),
             "leaders": all_locks.iter().filter(|lock| lock.leader.is_some()).count(),
             "troubled": all_jobs.iter().filter(|job| is_troubled(job)).count(),
         },
@@ -81,6 +91,7 @@ pub(super) fn picture(board: &Board, filter: &Filter, rows: usize) -> Option<Val
         "leaders": list(&leaders, rows, lock_row),
         "jobs": list_or_error(&jobs, rows, picture.contents.jobs.as_ref().err(), |job| job_json(job, &board.runs)),
         "history": opened_job.and_then(|job| history_json(job, &board.runs)),
+        // This is the scheduled time that a retry would run.
         "latest_slot": opened_job.and_then(latest_slot).map(timestamp),
         "timeline": timeline(board, picture, filter, &found),
         "contended": contended(board, picture, filter, &found),
@@ -109,22 +120,25 @@ fn job_words<'a>(job: &'a JobInfo, runs: &'a Runs) -> Vec<&'a str> {
         words.push(run.host.as_str());
     }
     if let Some(failure) = runs.last_failure(job) {
+        // Both texts are optional.
         words.extend(failure.cause());
         words.extend(failure.output.as_deref());
     }
     if let Some(pause) = &job.paused {
+        // A search for this word finds all paused jobs.
         words.push("paused");
         words.push(pause.reason.as_str());
     }
     words
 }
 
+/// The row of a job. It also marks the job as shown, so that its history is read before those of other jobs.
 fn job_json(job: &JobInfo, runs: &Runs) -> Value {
     runs.mark_as_shown(job);
     let mut row = json!(JobJson::from(job));
     // The fence is a text, because JavaScript would round a large number.
     row["fence"] = json!(job.last_run.as_ref().map(|run| run.fence.to_string()));
-    // The strip shows the result and the duration of each recent run, the oldest first.
+    // The strip is a small chart of the recent runs. It gets the result and the duration of each, the oldest first.
     row["strip"] = runs.list(job).iter().rev().map(|run| json!([run.result.as_str(), run.duration.map(ms)])).collect();
     row["last_failure"] = json!(runs.last_failure(job).map(RunJson::from));
     if let Some(failure) = row["last_failure"].as_object_mut() {
@@ -134,10 +148,11 @@ fn job_json(job: &JobInfo, runs: &Runs) -> Value {
     row
 }
 
-/// `None` until the history was read.
+/// The history for a job's own page; `None` until it was read. It also marks the job as opened, so that its history is read again.
 fn history_json(job: &JobInfo, runs: &Runs) -> Option<Value> {
     runs.mark_as_opened(job);
     let history = &runs.of(job)?.history;
+    // A gap is a series of scheduled times at which the job did not run.
     let gaps = history.as_ref().map(GapJson::all).unwrap_or_default();
     let error = history.as_ref().err();
     let rows: Vec<RunJson> = runs.list(job).iter().map(RunJson::from).collect();
@@ -150,6 +165,7 @@ fn lock_json(lock: &Lock, entries: usize) -> Value {
     let Lock { info, leader, .. } = lock;
     let entry_json = |entry: &Holder| {
         json!({
+            // The page names a holder by this hash, because the holder's real id would be enough to release its lock.
             "handle": handle(entry),
             "who": who(entry),
             "since": entry.since.map(timestamp),
@@ -161,7 +177,7 @@ fn lock_json(lock: &Lock, entries: usize) -> Value {
     };
     json!({
         "name": info.name,
-        // We say "permits" and not "slots", because the page also shows jobs, whose slots are times.
+        // A semaphore is shown as "2 of 5 permits". Other commands say "slots", but on the page that word means the times of jobs.
         "kind": kind_text(info, "permits"),
         "address": leader.as_ref().and_then(|leader| leader.address.as_ref()),
         "unreadable": info.unreadable.as_deref().map(brief),
@@ -170,17 +186,21 @@ fn lock_json(lock: &Lock, entries: usize) -> Value {
     })
 }
 
-/// A lane for each of some locks, with a bar for each present or recent hold. Lanes are sorted by name, so that they keep their place.
+/// The lanes of the timeline, with a bar for each present or recent hold. `found` has the locks that match the `filter`.
+///
+/// The lanes are sorted by name, so that they do not move from one picture to the next.
 fn timeline(board: &Board, picture: &Picture, filter: &Filter, found: &[&Lock]) -> Value {
+    // These are the holds that have ended within the `WINDOW`.
     let recent = board.ended.recent(picture.at);
     let ended: Vec<&Entry<Hold>> = recent.filter(|hold| filter.matches(&hold.lock, &[&hold.value.who])).collect();
     let names = names_of_lanes(picture, found, &ended);
     let mut lanes: BTreeMap<&str, Vec<Value>> = names.into_iter().map(|name| (name, Vec::new())).collect();
 
+    // First come the bars of the present holds, and then those of the holds that have ended.
     for lock in found {
         let Some(bars) = lanes.get_mut(lock.info.name.as_str()) else { continue };
         for holder in &lock.info.holders {
-            if bars.len() < BARS {
+            if bars.len() < MAX_BARS_PER_LANE {
                 let hold = lock.hold(holder);
                 bars.push(json!({ "who": hold.who, "held": ms(hold.held), "ended": null }));
             }
@@ -188,7 +208,7 @@ fn timeline(board: &Board, picture: &Picture, filter: &Filter, found: &[&Lock]) 
     }
     for entry in ended {
         let Some(bars) = lanes.get_mut(entry.lock.as_str()) else { continue };
-        if bars.len() < BARS {
+        if bars.len() < MAX_BARS_PER_LANE {
             let hold = &entry.value;
             let ended_ago = picture.at - entry.at;
             bars.push(json!({ "who": hold.who, "held": ms(hold.held), "ended": ms(ended_ago) }));
@@ -197,9 +217,11 @@ fn timeline(board: &Board, picture: &Picture, filter: &Filter, found: &[&Lock]) 
     lanes.into_iter().map(|(name, holds)| json!({ "name": name, "holds": holds })).collect()
 }
 
-/// The beginning or the end of a hold. The order of the fields is the order in which locks get a lane.
+/// The beginning of a present hold, or the end of a recent one.
+///
+/// Sorting puts the changes of the locks with the most waiters first, and among those the latest change.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Change<'a> {
+struct HoldChange<'a> {
     /// The lock's waiters. The end of a hold counts as having none.
     waiters: Reverse<usize>,
     ago: Duration,
@@ -211,30 +233,32 @@ fn names_of_lanes<'a>(picture: &Picture, found: &[&'a Lock], ended: &[&'a Entry<
     let mut changes = Vec::new();
     for lock in found {
         for holder in &lock.info.holders {
+            // A hold whose beginning is unknown counts as old.
             let ago = lock.age(holder).unwrap_or(WINDOW);
-            changes.push(Change { waiters: Reverse(lock.blocked().len()), ago, lock: &lock.info.name });
+            changes.push(HoldChange { waiters: Reverse(lock.blocked_waiters().len()), ago, lock: &lock.info.name });
         }
     }
     for hold in ended {
-        changes.push(Change { waiters: Reverse(0), ago: picture.at - hold.at, lock: &hold.lock });
+        changes.push(HoldChange { waiters: Reverse(0), ago: picture.at - hold.at, lock: &hold.lock });
     }
     changes.sort_unstable();
 
     let mut names = HashSet::new();
     for change in changes {
         names.insert(change.lock);
-        if names.len() == LANES {
+        if names.len() == MAX_LANES {
             break;
         }
     }
     names
 }
 
-/// The locks for which processes have waited longest in all.
+/// The locks with the longest total waiting time in the recent past. `found` has the locks that match the `filter`.
 fn contended(board: &Board, picture: &Picture, filter: &Filter, found: &[&Lock]) -> Value {
-    // The history of waits only has the names of locks. A search may also have found a lock by one of its holders or waiters.
+    // `board.waits` only has the names of locks, so the filter can only match a name there. But a search also finds a lock by its holders
+    // and waiters, so we show the `found` locks too.
     let found_with_waiters: HashSet<&str> =
-        found.iter().filter(|lock| !lock.blocked().is_empty()).map(|lock| lock.info.name.as_str()).collect();
+        found.iter().filter(|lock| !lock.blocked_waiters().is_empty()).map(|lock| lock.info.name.as_str()).collect();
     let is_shown = |name: &str| filter.matches(name, &[]) || found_with_waiters.contains(name);
     let sums = board.waits.sums(picture.at);
     let shown = sums.into_iter().filter(|(name, _)| is_shown(name)).take(CONTENDED);
