@@ -1,4 +1,7 @@
 //! `tenure acquire`: takes a lease, and gives its ticket to the caller.
+//!
+//! A lease holds a lock beyond the end of our process, for a time that is called its term. Its ticket is the secret text with which a
+//! later `tenure extend` or `tenure release` resumes it.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -19,7 +22,7 @@ use crate::shared::process::signals::Signals;
 use crate::shared::store::Choice;
 
 /// How long `acquire` waits for the store to say whether an earlier ticket is still in use.
-const LOOK: Duration = Duration::from_secs(1);
+const TICKET_CHECK_LIMIT: Duration = Duration::from_secs(1);
 
 /// Take a lock for several steps, and print its ticket
 #[derive(Debug, Args)]
@@ -37,16 +40,20 @@ pub(crate) struct Acquire {
     request: Request,
 }
 
+/// Waits for the lease, and writes its ticket to the file or to stdout. If that write fails, it releases the lease again.
 pub(crate) async fn acquire(store: &Choice, mut options: Acquire, out: Output) -> Result<End> {
+    // While we wait, we say who holds the lock, even if there is no terminal.
     options.request.announces_wait = true;
-    let lease = match wait(store, &options, out).await {
+    let lease = match wait_for_lease(store, &options, out).await {
         Ok(lease) => lease,
+        // A signal, a busy lock or a failure has ended the wait.
         Err(stop) => return stop.end(),
     };
-    let json = if out.json { Some(about(&lease)) } else { None };
-    if let Err(failure) = ticket::give(lease.ticket(), options.ticket_file.as_deref(), json) {
+    let lease_as_json = if out.json { Some(about(&lease)) } else { None };
+    if let Err(failure) = ticket::give(lease.ticket(), options.ticket_file.as_deref(), lease_as_json) {
         // The caller has no ticket, so only we can release the lease.
         let release = async |client: &Client| client.resume(lease.ticket().clone()).await?.release().await;
+        // `repeat` tries again through a short outage. If it still fails, the lease expires at the end of its term.
         let _ = repeat(store, release).await;
         return Err(failure);
     }
@@ -54,7 +61,7 @@ pub(crate) async fn acquire(store: &Choice, mut options: Acquire, out: Output) -
 }
 
 /// Opens the store and waits for the lease, unless a signal stops us.
-async fn wait(store: &Choice, options: &Acquire, out: Output) -> Result<Lease, Stop> {
+async fn wait_for_lease(store: &Choice, options: &Acquire, out: Output) -> Result<Lease, Stop> {
     let request = &options.request;
     let term = options.term;
     let start = clock::now();
@@ -67,9 +74,11 @@ async fn wait(store: &Choice, options: &Acquire, out: Output) -> Result<Lease, S
     {
         unless_signalled(&mut signals, warn_if_in_use(&client, path, out)).await?;
     }
+    // Others see this metadata as the description of the holder. It names "tenure acquire" as the program.
     let metadata = identity::metadata(identity::ACQUIRE.as_ref(), request.purpose.as_deref());
     let lock = acquire::lock(&client, request, term).meta(metadata).build()?;
     let take_lease = async {
+        // This is the rest of --wait after connecting. It is zero if we are not to wait, and `None` if we wait for ever.
         let time_left = acquire::left(request.wait(), clock::now() - start);
         match time_left {
             Some(Duration::ZERO) => lock.try_lease(term).await,
@@ -77,6 +86,7 @@ async fn wait(store: &Choice, options: &Acquire, out: Output) -> Result<Lease, S
             None => lock.lease(term).await.map(Some),
         }
     };
+    // `wait_for` runs that future, and reports the wait meanwhile. It returns an error if the lock stays busy or a signal comes.
     let lease = acquire::wait_for(take_lease, &client, request, term, reporter, &mut signals).await?;
     let waited_ms = ms(clock::now() - start);
     let deadline_ms = unix_ms(clock::wall() + lease.remaining());
@@ -84,16 +94,18 @@ async fn wait(store: &Choice, options: &Acquire, out: Output) -> Result<Lease, S
     Ok(lease)
 }
 
-/// Warns if the file has the ticket of a lease that still lasts. `release` cannot tell which pipeline calls it, so two that share
-/// the file release each other's locks. It is no error: they may take turns, and each may release only after its own `acquire`.
+/// Warns if the file already has the ticket of a lease that still lasts. Two pipelines that share a ticket file can release each
+/// other's locks. This is only a warning, because sharing is safe if each pipeline releases only after its own `acquire`.
 async fn warn_if_in_use(client: &Client, path: &Path, out: Output) {
     // Reading a pipe or a terminal would block.
     if !path.is_file() {
         return;
     }
+    // The warning is optional, so we give up after any error or timeout.
     let Ok(ticket) = ticket::read(Some(path)) else { return };
-    let Some(Ok(lock)) = clock::timeout(LOOK, client.info(ticket.name())).await else { return };
-    if lock.holders.iter().any(|holder| ticket::is_of(&ticket, holder)) {
+    let Some(Ok(lock_info)) = clock::timeout(TICKET_CHECK_LIMIT, client.info(ticket.name())).await else { return };
+    let is_in_use = lock_info.holders.iter().any(|holder| ticket::is_of(&ticket, holder));
+    if is_in_use {
         out.say(&format!(
             "warning: {} has the ticket of a holder of {:?}. Pipelines that share a ticket file can release each other's locks: \
              give each run a file of its own",

@@ -1,4 +1,6 @@
 //! `tenure extend`: makes a lease last longer.
+//!
+//! A lease holds a lock between processes, for a time that is called its term. Its ticket is the secret text that resumes it.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -35,7 +37,9 @@ pub(crate) async fn extend(store: &Choice, options: &Extend, out: Output) -> Res
     // `repeat` tries again through a short outage of the store.
     let lease = repeat(store, extend).await?;
     if out.json {
-        out.print(&about(&lease), "")?;
+        let lease_as_json = about(&lease);
+        let no_text = "";
+        out.print(&lease_as_json, no_text)?;
     }
     Ok(0)
 }

@@ -57,31 +57,32 @@ pub(crate) enum Subcommand {
 impl Subcommand {
     /// Runs the subcommand and returns the exit code. `url` is the value of `--store`, and `root` defines the whole command.
     pub(crate) async fn run(self, url: Option<&str>, root: fn() -> Command, out: Output) -> Result<u8> {
-        // Some subcommands need no store, and must not fail if its configuration is wrong.
-        let store = || -> Result<Choice> {
+        // This is a closure, because some subcommands need no store and must not fail if the store's configuration is wrong.
+        let choose_store = || -> Result<Choice> {
             let store = Choice::of(url)?;
             store.warn_of_other_settings(out);
             Ok(store)
         };
-        // `End::imitate` returns the exit code, or lets us die of the signal that has ended the command or the wait.
+        // Some subcommands return an `End`, which is an exit code or a signal that has stopped them. For such a signal, `End::imitate`
+        // may kill our own process with the same signal, so that our caller sees it. Otherwise it returns the exit code.
         match self {
-            Self::Run(options) => run::run(&store()?, &options, out).await.map(End::imitate),
-            Self::Try(options) => run::try_run(&store()?, options, out).await.map(End::imitate),
+            Self::Run(options) => run::run(&choose_store()?, &options, out).await.map(End::imitate),
+            Self::Try(options) => run::try_run(&choose_store()?, options, out).await.map(End::imitate),
             Self::Cron(options) => cron::cron(url, &options, root, out).await,
-            Self::Jobs(options) => jobs::jobs(&store()?, &options, out).await,
-            Self::Lead(options) => lead::lead(&store()?, &options, out).await.map(End::imitate),
-            Self::Acquire(options) => acquire::acquire(&store()?, options, out).await.map(End::imitate),
-            Self::Extend(options) => extend::extend(&store()?, &options, out).await,
-            Self::Release(options) => release::release(&store()?, &options, out).await,
-            Self::Ls(_) => ls::ls(&store()?, out).await,
-            Self::Show(options) => show::show(&store()?, &options, out).await,
-            Self::Break(options) => break_lock::break_lock(&store()?, &options, out).await,
-            Self::Watch(options) => watch::watch(&store()?, &options, out).await,
-            Self::Doctor(options) => doctor::doctor(&store()?, &options, out).await,
-            Self::Exporter(options) => exporter::exporter(&store()?, &options, out).await,
-            Self::Ui(options) => ui::ui(&store()?, &options, out).await,
-            Self::Migrate(options) => migrate::migrate(store, &options, out).await,
-            Self::Quorum(action) => quorum::quorum(&store()?, &action, out).await,
+            Self::Jobs(options) => jobs::jobs(&choose_store()?, &options, out).await,
+            Self::Lead(options) => lead::lead(&choose_store()?, &options, out).await.map(End::imitate),
+            Self::Acquire(options) => acquire::acquire(&choose_store()?, options, out).await.map(End::imitate),
+            Self::Extend(options) => extend::extend(&choose_store()?, &options, out).await,
+            Self::Release(options) => release::release(&choose_store()?, &options, out).await,
+            Self::Ls(_) => ls::ls(&choose_store()?, out).await,
+            Self::Show(options) => show::show(&choose_store()?, &options, out).await,
+            Self::Break(options) => break_lock::break_lock(&choose_store()?, &options, out).await,
+            Self::Watch(options) => watch::watch(&choose_store()?, &options, out).await,
+            Self::Doctor(options) => doctor::doctor(&choose_store()?, &options, out).await,
+            Self::Exporter(options) => exporter::exporter(&choose_store()?, &options, out).await,
+            Self::Ui(options) => ui::ui(&choose_store()?, &options, out).await,
+            Self::Migrate(options) => migrate::migrate(choose_store, &options, out).await,
+            Self::Quorum(action) => quorum::quorum(&choose_store()?, &action, out).await,
             Self::Tx(options) => tx::tx(&options, out).await,
             Self::Completions(options) => completions::completions(&options),
             Self::Manual(options) => manual::manual(root(), &options),

@@ -26,11 +26,12 @@ pub(crate) struct Break {
     yes: bool,
 }
 
+/// Asks the user to confirm unless --yes is given, breaks the lock, and prints who has held it. Returns the exit code.
 pub(crate) async fn break_lock(store: &Choice, options: &Break, out: Output) -> Result<u8> {
     let name = &options.name;
     out.say(&format!("using {}", store.name()));
-    let reader = open_to_read(store, out).await?;
-    let held_by = holders(&reader, name).await?;
+    let reading_client = open_to_read(store, out).await?;
+    let held_by = holders(&reading_client, name).await?;
     let was_held = !held_by.is_empty();
     if was_held && !options.yes {
         let is_confirmed = ask_to_confirm(name, &held_by)?;
@@ -39,10 +40,11 @@ pub(crate) async fn break_lock(store: &Choice, options: &Break, out: Output) -> 
             return Ok(DECLINED);
         }
     }
-    // The notification to the holder names the purpose of the client that breaks its lock.
-    let client = op_timeout::client(reader.store().clone()).purpose(identity::user()).build()?;
-    let broken = client.break_lock(name).await?;
-    if was_held && broken.is_empty() {
+    // Each holder gets a notification that names the `purpose` of the breaking client. So we build a second client, with the user's
+    // --op-timeout, whose purpose is the name of our user.
+    let client = op_timeout::client(reading_client.store().clone()).purpose(identity::user()).build()?;
+    let broken_holders = client.break_lock(name).await?;
+    if was_held && broken_holders.is_empty() {
         // Either the holders have released the lock meanwhile, or we cannot break their hold.
         let held_by_now = holders(&client, name).await?;
         if held_by_now == held_by {
@@ -50,13 +52,14 @@ pub(crate) async fn break_lock(store: &Choice, options: &Break, out: Output) -> 
         }
     }
     if out.json {
-        let holders: Vec<_> = broken.iter().map(HolderJson::from).collect();
+        let holders: Vec<_> = broken_holders.iter().map(HolderJson::from).collect();
         print(&json(&holders))?;
     }
-    if broken.is_empty() {
+    if broken_holders.is_empty() {
         out.say(&format!("nobody holds {name}"));
     } else {
-        let former_holders: Vec<String> = broken.iter().map(who).collect();
+        let former_holders: Vec<String> = broken_holders.iter().map(who).collect();
+        // `by` returns a text such as " by a and b".
         out.say(&format!("broke {name}, held{}", by(&former_holders)));
     }
     Ok(0)
@@ -74,10 +77,12 @@ fn ask_to_confirm(name: &str, held_by: &[String]) -> Result<bool> {
     Ok(matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes"))
 }
 
+/// The failure for holders whose lock the store did not let us break.
 fn cannot_break(client: &Client, name: &str, held_by: &[String]) -> Failure {
     let still_held = format!("{name} is still held{}", by(held_by));
     if tenure::internals::verifies_transactions(&**client.store()) {
-        // On such a store, the holder is a verified transaction, and its description says how to end it.
+        // In such a store, a database transaction can hold a lock until the transaction ends. The description of that holder in
+        // `still_held` already says how to end it.
         return Failure::new(STORE, still_held);
     }
     Failure::new(STORE, format!("{still_held}, which uses another library: delete the lock's key in Redis"))

@@ -16,7 +16,9 @@ use crate::shared::view::lock::{LockJson, list_of_rows, row};
 #[command(after_help = help!("help.txt"))]
 pub(crate) struct Ls;
 
-/// Keeps only the text of each lock, to save memory. It prints at the end, so that an error leaves no partial list.
+/// Prints all locks as a table or as a JSON array.
+///
+/// It turns each lock into text as soon as it is read, to save memory. It prints at the end, so that an error leaves no partial list.
 pub(crate) async fn ls(store: &Choice, out: Output) -> Result<u8> {
     let store_name = store.name();
     out.say(&format!("using {store_name}"));
@@ -38,7 +40,9 @@ pub(crate) async fn ls(store: &Choice, out: Output) -> Result<u8> {
     if rows.is_empty() {
         out.say("no lock is held or waited for");
     } else {
-        print(&list_of_rows(&rows, client.store().capabilities().stale_reads))?;
+        // The table says so if the locks may come from a replica that lags behind.
+        let may_be_stale = client.store().capabilities().stale_reads;
+        print(&list_of_rows(&rows, may_be_stale))?;
     }
     Ok(0)
 }

@@ -1,4 +1,4 @@
-//! `tenure migrate`.
+//! `tenure migrate`: creates or repairs the tables of a Postgres database, or repairs those of a SQLite file.
 
 use std::path::Path;
 
@@ -33,7 +33,7 @@ struct Differences {
     after: Vec<Difference>,
 }
 
-/// `--print` needs no store, so `choose_store` is only called without it.
+/// Prints the SQL for `--print`. Otherwise it calls `choose_store`, migrates that store, and says what has changed.
 pub(crate) async fn migrate(
     choose_store: impl FnOnce() -> Result<Choice>,
     options: &Migrate,
@@ -44,8 +44,10 @@ pub(crate) async fn migrate(
         return Ok(0);
     }
     let store = choose_store()?;
-    let (table, differences) = match sqlite_options(store.url()) {
+    let (table_name, differences) = match sqlite_options(store.url()) {
+        // The store is a SQLite file that exists. Its table for locks has the name "record".
         Ok((path, ..)) if path.exists() => ("record", repair_file(&store, &path).await?),
+        // `create_tables` fails unless the store is Postgres.
         _ => ("tenure_lock", create_tables(&store, options).await?),
     };
     if !differences.after.is_empty() {
@@ -56,14 +58,15 @@ pub(crate) async fn migrate(
         // We do not say that we have repaired them, because a restore that has just ended may have done a part of that.
         out.say(&format!("these differences are gone: {}", schema::text(&differences.before)));
     } else if store.is_default() {
-        // A script that has forgotten its store must not take this for the migration of its database.
+        // No store was chosen, so we have only looked at the user's default SQLite file. A script that has forgotten its --store must
+        // not take that for the migration of its database.
         return Err(Failure::usage(NO_TABLES));
     }
-    out.say(&format!("the table {table} is up to date in {}", store.name()));
+    out.say(&format!("the table {table_name} is up to date in {}", store.name()));
     Ok(0)
 }
 
-/// Fails, unless these differences only make locks slow.
+/// Reports the differences that are left: as a message if they only make locks slow, and otherwise as an error.
 fn report_unrepaired(store: &Choice, differences: &[Difference], out: Output) -> Result<()> {
     let fixes = schema::fixes(differences).join("; and ");
     let message = format!("{} was not repaired: {}. To repair it, {fixes}", store.name(), schema::text(differences));
@@ -76,8 +79,10 @@ fn report_unrepaired(store: &Choice, differences: &[Difference], out: Output) ->
 
 /// Repairs the tables of a SQLite file.
 async fn repair_file(store: &Choice, path: &Path) -> Result<Differences> {
-    // The store's own checks come first, because merely reading the file would do harm if its log is gone.
+    // We first open the file as a store, which checks that nobody has removed its write-ahead log. Without that log, merely reading
+    // the tables would do harm.
     if let Err(error) = store.open_existing().await {
+        // We go on only if wrong tables may be the cause of this error.
         let may_be_repairable = schema::sqlite::may_explain(&error);
         if !may_be_repairable {
             return Err(Failure::from(error));
@@ -102,7 +107,7 @@ async fn create_tables(store: &Choice, options: &Migrate) -> Result<Differences>
     let before = match schema::postgres::differences(&server).await {
         Ok(differences) => differences,
         Err(error) if error.is_transient() => return Err(Failure::from(error)),
-        // These differences are only for our message, so we migrate without them.
+        // We only need the list for our message, so the migration goes on although the list cannot be read.
         Err(_) => Vec::new(),
     };
     if options.repair {
@@ -110,7 +115,8 @@ async fn create_tables(store: &Choice, options: &Migrate) -> Result<Differences>
     } else {
         Postgres::migrate(store.url()).await?;
     }
-    // For a user who does not own the tables, the migration only makes sure that locks work.
+    // If our user does not own the tables, the migration can succeed without updating them, because it then only checks that locks
+    // work. So we check that the table is that of this version.
     let (table, _other_tables) = server.lock_tables().await?;
     if !table.is_current {
         let what = "has the functions of an earlier version, and this user cannot replace them. Migrate as the user who owns the tables";

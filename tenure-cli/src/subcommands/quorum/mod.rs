@@ -1,4 +1,7 @@
 //! `tenure quorum`: shows and changes the members of a quorum or a ring.
+//!
+//! Both are stores of several servers, which are called nodes. In a quorum, a majority of the nodes must vote for each grant. In a
+//! ring, each node has a part of the locks. The members are the nodes in the list that the nodes themselves store.
 
 use clap::Subcommand;
 use serde::Serialize;
@@ -42,13 +45,17 @@ pub(crate) enum Action {
     SetOptions,
 }
 
+/// Carries out the `action`, and then prints the status of the members.
 pub(crate) async fn quorum(store: &Choice, action: &Action, out: Output) -> Result<u8> {
-    if !store.is_group() {
+    let is_quorum_or_ring = store.is_group();
+    if !is_quorum_or_ring {
         return Err(Failure::usage("only a redlock: or ring: store has members: give its URL with --store"));
     }
+    // The type `Quorum` serves for a ring too. `op_timeout::connect` tries a silent server again for the user's --op-timeout.
     let quorum = op_timeout::connect(|| Quorum::connect(store.url())).await?;
     let report = |step: ChangeStep| out.report(&step, &step_text(&step));
     match action {
+        // The status is printed below, after every action.
         Action::Status => {}
         Action::Init => quorum.init().await?,
         Action::SetOptions => quorum.set_options(report).await?,
@@ -66,7 +73,7 @@ pub(crate) async fn quorum(store: &Choice, action: &Action, out: Output) -> Resu
 
 /// The members after `action`; `None` if it changes nothing. `url` is that of the store.
 fn new_members(stored: Members, action: &Action, url: &str) -> Result<Option<Vec<String>>> {
-    // `becoming` has the goal of a change that is in progress or was interrupted.
+    // While a change is in progress or interrupted, `members` is still the old list, and `becoming` is the new one.
     let Members { mut members, becoming, .. } = stored;
     match action {
         Action::Add { node } => {
@@ -85,8 +92,9 @@ fn new_members(stored: Members, action: &Action, url: &str) -> Result<Option<Vec
             let index = index_of(&members, &old)?;
             members[index] = new;
         }
+        // Without an interrupted change, this is `None`, and nothing is to do.
         Action::Finish => return Ok(becoming),
-        // A change back to the present members undoes the interrupted one.
+        // We return `members` as they are, because a change to the old list undoes the interrupted change.
         Action::Undo if becoming.is_some() => {}
         Action::Undo | Action::Status | Action::Init | Action::SetOptions => return Ok(None),
     }
@@ -101,7 +109,8 @@ fn member_name(node: &str, url: &str) -> Result<String> {
              redlock://user:password@host,host, whose login is for all nodes",
         ));
     }
-    // The other form of a store's URL lists URLs in its options, so it has a `?` before its first `://`.
+    // A store's URL lists either hosts, as in `redlock://r1,r2`, or URLs, as in `redlock:?node=redis://r1`. Only the second form has
+    // a `?` before its first `://`.
     let url_lists_hosts = url.split_once("://").is_some_and(|(scheme, _)| !scheme.contains('?'));
     let has_port = node.rsplit(':').next().is_some_and(|port| port.parse::<u16>().is_ok());
     if url_lists_hosts && !has_port { Ok(format!("{node}:6379")) } else { Ok(node.to_owned()) }
@@ -126,7 +135,7 @@ async fn print_status(quorum: &Quorum, out: Output) -> Result<()> {
         members: Members,
         nodes: Vec<NodeStatus>,
     }
-    // We read the members before their status, because they may be other nodes than those of the URL.
+    // The stored members may differ from the nodes in the URL. Reading them first makes `status` ask the right nodes.
     let members = quorum.members().await?;
     let nodes = quorum.status().await;
     let row = |node: &NodeStatus| {
@@ -154,12 +163,14 @@ async fn print_status(quorum: &Quorum, out: Output) -> Result<()> {
     out.print(&Status { members, nodes }, &text)
 }
 
+/// The message for a step that a change of the members or of the options has reached.
 fn step_text(step: &ChangeStep) -> String {
     match step {
         ChangeStep::Joint { wait_ms } => {
             format!("old and new members must agree for {} s; locks work meanwhile", wait_ms.div_ceil(1000))
         }
         ChangeStep::Paused { wait_ms } => format!("no lock is granted or renewed for {} s", wait_ms.div_ceil(1000)),
+        // The only other step is `Done`.
         _ => "the new members are in force".to_owned(),
     }
 }

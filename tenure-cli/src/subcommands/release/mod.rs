@@ -1,4 +1,7 @@
 //! `tenure release`: ends a lease.
+//!
+//! A lease holds a lock between processes, and its ticket is the secret text that resumes it. A released lease and a lost one are
+//! both gone from the store. So each release also stores a receipt, which tells a repeated `tenure release` that nothing was lost.
 
 use std::path::PathBuf;
 
@@ -23,9 +26,11 @@ pub(crate) struct Release {
     ticket_file: Option<PathBuf>,
 }
 
+/// Releases the lease of the ticket. It succeeds if the lease was released before, and fails if the lease was lost.
 pub(crate) async fn release(store: &Choice, options: &Release, out: Output) -> Result<u8> {
     let ticket = ticket::read(options.ticket_file.as_deref())?;
-    // `repeat` tries again through a short outage. A try whose answer was lost may have released the lease, so all tries share this.
+    // `repeat` calls `try_once` again during a short outage. A try may release the lease and then lose the store's answer. So
+    // `was_held` tells all later tries that one of our tries has found the lease.
     let mut was_held = false;
     let try_once = async |client: &Client| match release_if_held(client, &ticket, &mut was_held).await {
         Ok(()) => Ok(Ending::Released),
@@ -38,7 +43,9 @@ pub(crate) async fn release(store: &Choice, options: &Release, out: Output) -> R
         return Err(Failure::new(LOST, format!("lost the lock {:?} before it was released: {why}", ticket.name())));
     }
     if out.json {
-        out.print(&json!({ "name": ticket.name(), "fence": ticket.fence().get(), "already_released": !was_held }), "")?;
+        let result = json!({ "name": ticket.name(), "fence": ticket.fence().get(), "already_released": !was_held });
+        let no_text = "";
+        out.print(&result, no_text)?;
     }
     Ok(0)
 }
@@ -61,12 +68,15 @@ async fn release_if_held(client: &Client, ticket: &Ticket, was_held: &mut bool) 
     lease.release().await
 }
 
-/// Finds out why a lease is gone. `was_held` says whether this process has seen it before.
+/// Clears what is left of a lease that is gone, and finds out why it is gone. `was_held` says whether an earlier try has found it.
 async fn ending_of_missing_lease(client: &Client, ticket: &Ticket, was_held: bool) -> tenure::Result<Ending> {
-    // A minority of a quorum may still have the lease, and cannot vote for the next holder until it is released.
+    // If the store is a quorum of several servers, a minority of them may still have the lease. They cannot grant the lock to the
+    // next holder until we release the lease there too. We ignore the result, because the lease expires there anyway.
     let key = Key::new(ticket.name())?;
     let release_the_rest = Op::Release(record::Release::new(ticket.id()));
-    clock::timeout(op_timeout::or(op_timeout::DEFAULT), client.store().apply(&key, &release_the_rest)).await;
+    // This is the user's --op-timeout, or else the default.
+    let time_limit = op_timeout::or(op_timeout::DEFAULT);
+    clock::timeout(time_limit, client.store().apply(&key, &release_the_rest)).await;
 
     if was_held {
         return Ok(Ending::Released);

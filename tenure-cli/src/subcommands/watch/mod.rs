@@ -40,24 +40,26 @@ pub(crate) struct Watch {
 /// Follows the store until the process is interrupted. If the store goes down, says so once and waits.
 pub(crate) async fn watch(store: &Choice, options: &Watch, out: Output) -> Result<u8> {
     let name = options.name.as_deref();
+    // `read_interval` returns its argument, or a longer time if the store is Kubernetes.
     let interval = options.interval.unwrap_or_else(|| store.read_interval(Duration::from_millis(500)));
     if interval.is_zero() {
         return Err(Failure::usage("--interval must not be zero: give 500ms or so"));
     }
-    // A wrong URL ends the command. Later errors may pass.
+    // We open the store once only to check it, so that a wrong URL ends the command. The loop opens its own client, and waits
+    // through transient errors.
     open_to_read(store, out).await?;
-    let redraws = !out.json && stdout().is_terminal();
+    let redraws_screen = !out.json && stdout().is_terminal();
     let mut client = None;
     let mut before = Entries::new();
     let mut is_store_down = false;
     loop {
-        match read(store, &mut client, name).await {
+        match open_and_read(store, &mut client, name).await {
             Ok(locks) => {
                 if is_store_down {
                     is_store_down = false;
                     out.say("the store is back");
                 }
-                if redraws {
+                if redraws_screen {
                     draw(&locks, name)?;
                 } else {
                     let now = entries(&locks);
@@ -77,11 +79,16 @@ pub(crate) async fn watch(store: &Choice, options: &Watch, out: Output) -> Resul
     }
 }
 
-/// Reads one lock or all, and first opens the store if there is no `client` yet. A file that does not exist yet has no locks.
-async fn read(store: &Choice, client: &mut Option<Client>, name: Option<&str>) -> tenure::Result<Vec<LockInfo>> {
+/// Reads the lock `name`, or all locks. If there is no `client` yet, it first opens the store and sets `client`.
+async fn open_and_read(
+    store: &Choice,
+    client: &mut Option<Client>,
+    name: Option<&str>,
+) -> tenure::Result<Vec<LockInfo>> {
     if client.is_none() {
         *client = store.open_existing().await?;
     }
+    // There is still no client if the store is a SQLite file that does not exist yet. Such a store has no locks.
     let Some(client) = client else { return Ok(Vec::new()) };
     match name {
         Some(name) => Ok(vec![client.info(name).await?]),
@@ -89,14 +96,19 @@ async fn read(store: &Choice, client: &mut Option<Client>, name: Option<&str>) -
     }
 }
 
+/// Overwrites the screen with the details of the lock `name`, or with a table of all locks.
 fn draw(locks: &[LockInfo], name: Option<&str>) -> Result<()> {
     let text = match (name, locks) {
         (Some(_), [lock]) => details(lock),
         _ => list(locks),
     };
     // More lines than the terminal has would scroll it. The last row stays free for the cursor.
-    let max_lines = terminal_height().map_or(usize::MAX, |height| height - 1);
+    let max_lines = match terminal_height() {
+        Some(height) => height - 1,
+        None => usize::MAX,
+    };
     let lines: String = text.lines().take(max_lines).map(|line| format!("{CLEAR_LINE}{line}\n")).collect();
+    // `unwrapped` makes the terminal cut long lines, so that each line takes one row.
     print(&format!("{GO_TO_TOP_LEFT}{}{CLEAR_BELOW}", unwrapped(&lines)))
 }
 
@@ -116,6 +128,7 @@ struct EntryKey {
 }
 
 struct Entry {
+    /// The library describes a waiter with the type `Holder` too.
     holder: Holder,
     state: State,
     read_at: SystemTime,
@@ -165,6 +178,7 @@ fn print_changes(before: &Entries, now: &Entries, out: Output) -> Result<()> {
 }
 
 impl Entry {
+    /// Prints one line that says what has happened to this holder or waiter of the lock `name`. `change` is a word such as "holds".
     fn print(&self, name: &str, change: &str, at: SystemTime, out: Output) -> Result<()> {
         #[derive(Serialize)]
         struct Change<'a> {
