@@ -33,7 +33,7 @@ fn main() -> std::process::ExitCode {
     use crate::args::Cli;
     use crate::shared::output::Output;
     use crate::shared::process::{exec, init};
-    use crate::shared::store::{Choice, op_timeout};
+    use crate::shared::store::{StoreChoice, op_timeout};
     use crate::shared::supervisor::watchdog;
     use crate::subcommands::completions;
 
@@ -69,7 +69,7 @@ fn main() -> std::process::ExitCode {
             // If the store has not answered in time (`is_silent`), the message gets advice for a slow store. A group is a store of
             // several nodes: a quorum or a ring. It has a second time limit for each node, so it needs other advice.
             let is_slow_group =
-                failure.is_silent && Choice::of(cli.store.as_deref()).is_ok_and(|store| store.is_group());
+                failure.is_silent && StoreChoice::of(cli.store.as_deref()).is_ok_and(|store| store.is_group());
             let advice = if is_slow_group { op_timeout::GROUP_ADVICE } else { op_timeout::ADVICE };
             out.error(&op_timeout::with_advice(failure, advice), Some(code));
             ExitCode::from(code)

@@ -22,7 +22,7 @@ where
     loop {
         let answer = with_timeout(env, call_limit, call()).await;
         // The pause is drawn after every call, but it is used only after a transient error.
-        let pause = backoff.failed(env);
+        let pause = backoff.next_jittered_delay(env);
         let error = match answer {
             Err(error) if error.is_transient() => error,
             final_answer => return final_answer,

@@ -132,7 +132,7 @@ pub mod internals {
     pub use crate::store::builtin::sqlite::{
         SQLITE_SCHEMA, SqliteOpenFile, sqlite_create, sqlite_explain, sqlite_options,
     };
-    pub use crate::store::shared::url::short;
+    pub use crate::store::shared::url::shorten_for_message;
     use crate::{EventKind, Guard};
 
     /// Whether a transaction in the store's database can verify a lock, and then holds it until it ends.
@@ -147,7 +147,7 @@ pub mod internals {
 
     /// The same error with that cause.
     pub fn because(error: crate::Error, cause: Cause) -> crate::Error {
-        error.because(cause)
+        error.with_cause(cause)
     }
 
     /// Whether the node has not answered in time, so that it may only be slow.
@@ -162,7 +162,7 @@ pub mod internals {
 
     /// Says that the store has only just come back, so that runs which it has cut off may still record their ends.
     pub fn opened_after_outage(client: &crate::Client) {
-        client.client.store.health.recovered(client.client.store.env.now());
+        client.core.store.health.record_recovery(client.core.store.env.now());
     }
 
     /// The clock and randomness of the guard's client.
@@ -177,7 +177,7 @@ pub mod internals {
 
     /// Reports an event of the guard's lock to its client.
     pub fn emit(guard: &Guard, kind: EventKind) {
-        guard.store().telemetry.send(guard.key(), &Trace::default(), kind);
+        guard.store().telemetry.send_event(guard.key(), &Trace::default(), kind);
     }
 }
 

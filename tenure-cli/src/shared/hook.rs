@@ -90,5 +90,5 @@ fn start(
         .stdin(Stdio::null())
         .spawn()
         // If the helper does not start, the error gets a hint about a missing /proc or /dev.
-        .map_err(exec::explain_own_start)
+        .map_err(exec::explain_failed_start_of_helper)
 }

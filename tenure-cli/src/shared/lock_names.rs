@@ -6,7 +6,7 @@ use clap_complete::engine::CompletionCandidate;
 use tenure::Key;
 
 use crate::shared::clock;
-use crate::shared::store::Choice;
+use crate::shared::store::StoreChoice;
 
 /// How long a shell waits for the names of locks.
 const LIMIT: Duration = Duration::from_secs(1);
@@ -23,7 +23,7 @@ pub(crate) fn lock_names() -> Vec<CompletionCandidate> {
 
 /// The names of all locks; `None` if the store does not exist, or after any error.
 async fn scan_store() -> Option<Vec<Key>> {
-    let store = Choice::configured_or_default().ok()?;
+    let store = StoreChoice::configured_or_default().ok()?;
     let Ok(Some(client)) = store.open_existing().await else { return None };
     client.store().scan().await.ok()
 }

@@ -92,13 +92,13 @@ fn is_invisible_formatting(character: char) -> bool {
 const LONGEST: usize = 1024;
 
 /// `text`, cut if it is longer than what a client of the library writes.
-pub(crate) fn brief(text: &str) -> String {
+pub(crate) fn cut_if_long(text: &str) -> String {
     cut(text, LONGEST)
 }
 
 /// A message in which long input is cut, wherever the message quotes it.
 pub(crate) fn with_short_words(text: &str) -> String {
-    text.split(' ').map(brief).collect::<Vec<_>>().join(" ")
+    text.split(' ').map(cut_if_long).collect::<Vec<_>>().join(" ")
 }
 
 /// The beginning of a user's input, for an error that quotes it.
@@ -201,8 +201,8 @@ mod tests {
 
     #[test]
     fn long_text_is_cut_between_characters() {
-        assert_eq!(brief(&"é".repeat(LONGEST)), "é".repeat(LONGEST));
-        assert_eq!(brief(&"é".repeat(LONGEST + 1)), format!("{}… (2050 bytes in all)", "é".repeat(LONGEST)));
+        assert_eq!(cut_if_long(&"é".repeat(LONGEST)), "é".repeat(LONGEST));
+        assert_eq!(cut_if_long(&"é".repeat(LONGEST + 1)), format!("{}… (2050 bytes in all)", "é".repeat(LONGEST)));
     }
 
     #[test]

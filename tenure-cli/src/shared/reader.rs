@@ -10,7 +10,7 @@ use tenure::{Client, ErrorKind, LockInfo};
 use crate::shared::exit::{Failure, Result, STORE, USAGE};
 use crate::shared::lease::receipt;
 use crate::shared::output::Output;
-use crate::shared::store::{Choice, op_timeout};
+use crate::shared::store::{StoreChoice, op_timeout};
 use crate::shared::{clock, duration};
 
 /// After a read, the store may rest. The rest lasts this many times as long as the read took.
@@ -55,7 +55,7 @@ pub(crate) struct Contents<L> {
 }
 
 pub(crate) struct Reader<'a> {
-    store: &'a Choice,
+    store: &'a StoreChoice,
     plan: Plan<'a>,
     out: Output,
     client: Option<Client>,
@@ -65,7 +65,7 @@ pub(crate) struct Reader<'a> {
 impl<'a> Reader<'a> {
     /// Connects to the store. Wrong options and a wrong URL are errors. If the store is down, this prints a message and still
     /// returns a reader, because the store may come back.
-    pub(crate) async fn open(store: &'a Choice, plan: Plan<'a>, out: Output) -> Result<Self> {
+    pub(crate) async fn open(store: &'a StoreChoice, plan: Plan<'a>, out: Output) -> Result<Self> {
         if plan.timeout.is_zero() {
             return Err(Failure::usage("--timeout must not be zero: give 8s or so"));
         }
@@ -139,7 +139,7 @@ impl<'a> Reader<'a> {
         }
         // We take the opened store, and build a client with a longer time limit on it. A limit from `--op-timeout` still wins.
         let store = self.store.open_to_monitor().await?.store().clone();
-        let client = Client::builder(store).op_timeout(op_timeout::or(OP_TIMEOUT)).build()?;
+        let client = Client::builder(store).op_timeout(op_timeout::given_or(OP_TIMEOUT)).build()?;
         self.client = Some(client.clone());
         Ok(client)
     }

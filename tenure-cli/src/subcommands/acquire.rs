@@ -13,13 +13,13 @@ use crate::shared::clock::{self, ms, unix_ms};
 use crate::shared::exit::{End, Failure, Result};
 use crate::shared::help::help;
 use crate::shared::identity;
-use crate::shared::lease::{about, repeat, term, ticket};
+use crate::shared::lease::{describe_as_json, parse_term, run_with_retries, ticket};
 use crate::shared::locking::acquire::{self, Stop, unless_signalled};
 use crate::shared::locking::report::{Event, Reporter};
 use crate::shared::locking::request::Request;
 use crate::shared::output::Output;
 use crate::shared::process::signals::Signals;
-use crate::shared::store::Choice;
+use crate::shared::store::StoreChoice;
 
 /// How long `acquire` waits for the store to say whether an earlier ticket is still in use.
 const TICKET_CHECK_LIMIT: Duration = Duration::from_secs(1);
@@ -29,7 +29,7 @@ const TICKET_CHECK_LIMIT: Duration = Duration::from_secs(1);
 #[command(after_help = help!("../shared/lease/help.txt"))]
 pub(crate) struct Acquire {
     /// The lock expires after this time, unless it is extended
-    #[arg(long = "for", value_name = "DUR", value_parser = term)]
+    #[arg(long = "for", value_name = "DUR", value_parser = parse_term)]
     term: Duration,
 
     /// Write the ticket to this file, which only you can read, instead of printing it; give each run a file of its own
@@ -41,7 +41,7 @@ pub(crate) struct Acquire {
 }
 
 /// Waits for the lease, and writes its ticket to the file or to stdout. If that write fails, it releases the lease again.
-pub(crate) async fn acquire(store: &Choice, mut options: Acquire, out: Output) -> Result<End> {
+pub(crate) async fn acquire(store: &StoreChoice, mut options: Acquire, out: Output) -> Result<End> {
     // While we wait, we say who holds the lock, even if there is no terminal.
     options.request.announces_wait = true;
     let lease = match wait_for_lease(store, &options, out).await {
@@ -49,19 +49,19 @@ pub(crate) async fn acquire(store: &Choice, mut options: Acquire, out: Output) -
         // A signal, a busy lock or a failure has ended the wait.
         Err(stop) => return stop.end(),
     };
-    let lease_as_json = if out.json { Some(about(&lease)) } else { None };
+    let lease_as_json = if out.json { Some(describe_as_json(&lease)) } else { None };
     if let Err(failure) = ticket::give(lease.ticket(), options.ticket_file.as_deref(), lease_as_json) {
         // The caller has no ticket, so only we can release the lease.
         let release = async |client: &Client| client.resume(lease.ticket().clone()).await?.release().await;
-        // `repeat` tries again through a short outage. If it still fails, the lease expires at the end of its term.
-        let _ = repeat(store, release).await;
+        // If the release still fails after its retries, the lease expires at the end of its term.
+        let _ = run_with_retries(store, release).await;
         return Err(failure);
     }
     Ok(End::Code(0))
 }
 
 /// Opens the store and waits for the lease, unless a signal stops us.
-async fn wait_for_lease(store: &Choice, options: &Acquire, out: Output) -> Result<Lease, Stop> {
+async fn wait_for_lease(store: &StoreChoice, options: &Acquire, out: Output) -> Result<Lease, Stop> {
     let request = &options.request;
     let term = options.term;
     let start = clock::now();
@@ -79,7 +79,7 @@ async fn wait_for_lease(store: &Choice, options: &Acquire, out: Output) -> Resul
     let lock = acquire::lock(&client, request, term).meta(metadata).build()?;
     let take_lease = async {
         // This is the rest of --wait after connecting. It is zero if we are not to wait, and `None` if we wait for ever.
-        let time_left = acquire::left(request.wait(), clock::now() - start);
+        let time_left = acquire::remaining_wait(request.wait(), clock::now() - start);
         match time_left {
             Some(Duration::ZERO) => lock.try_lease(term).await,
             Some(limit) => lock.lease(term).timeout(limit).await.map(Some),

@@ -10,23 +10,23 @@ use tenure::Client;
 
 use crate::shared::exit::Result;
 use crate::shared::help::help;
-use crate::shared::lease::{about, repeat, term, ticket};
+use crate::shared::lease::{describe_as_json, parse_term, run_with_retries, ticket};
 use crate::shared::output::Output;
-use crate::shared::store::Choice;
+use crate::shared::store::StoreChoice;
 
 /// Keep the lock of a ticket for longer
 #[derive(Debug, Args)]
 #[command(after_help = help!("../shared/lease/help.txt"))]
 pub(crate) struct Extend {
     /// Keep it for at least this long from now [default: as `acquire` did]
-    #[arg(long = "for", value_name = "DUR", value_parser = term)]
+    #[arg(long = "for", value_name = "DUR", value_parser = parse_term)]
     term: Option<Duration>,
     /// Read the ticket from this file [default: from TENURE_TICKET]
     #[arg(long, value_name = "PATH")]
     ticket_file: Option<PathBuf>,
 }
 
-pub(crate) async fn extend(store: &Choice, options: &Extend, out: Output) -> Result<u8> {
+pub(crate) async fn extend(store: &StoreChoice, options: &Extend, out: Output) -> Result<u8> {
     let ticket = ticket::read(options.ticket_file.as_deref())?;
     let term = options.term.unwrap_or(ticket.term());
     let extend = async |client: &Client| {
@@ -34,10 +34,9 @@ pub(crate) async fn extend(store: &Choice, options: &Extend, out: Output) -> Res
         lease.extend(term).await?;
         Ok(lease)
     };
-    // `repeat` tries again through a short outage of the store.
-    let lease = repeat(store, extend).await?;
+    let lease = run_with_retries(store, extend).await?;
     if out.json {
-        let lease_as_json = about(&lease);
+        let lease_as_json = describe_as_json(&lease);
         let no_text = "";
         out.print(&lease_as_json, no_text)?;
     }

@@ -26,7 +26,7 @@ use clap::Command;
 
 use crate::shared::exit::{End, Result};
 use crate::shared::output::Output;
-use crate::shared::store::Choice;
+use crate::shared::store::StoreChoice;
 
 // The help lists them in this order.
 #[derive(Debug, clap::Subcommand)]
@@ -58,8 +58,8 @@ impl Subcommand {
     /// Runs the subcommand and returns the exit code. `url` is the value of `--store`, and `root` defines the whole command.
     pub(crate) async fn run(self, url: Option<&str>, root: fn() -> Command, out: Output) -> Result<u8> {
         // This is a closure, because some subcommands need no store and must not fail if the store's configuration is wrong.
-        let choose_store = || -> Result<Choice> {
-            let store = Choice::of(url)?;
+        let choose_store = || -> Result<StoreChoice> {
+            let store = StoreChoice::of(url)?;
             store.warn_of_other_settings(out);
             Ok(store)
         };

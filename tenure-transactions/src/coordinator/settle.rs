@@ -83,7 +83,7 @@ impl Coordinator {
                 },
                 Err(error) => error,
             };
-            let pause = backoff.failed(&self.env);
+            let pause = backoff.next_jittered_delay(&self.env);
             let may_retry = failure.is_transient() && self.env.now() + pause < deadline;
             if !may_retry {
                 // An unanswered write takes precedence, because the caller must learn that a decision may have been written.

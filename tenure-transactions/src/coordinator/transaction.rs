@@ -67,8 +67,7 @@ impl<'a> TwoPhase<'a> {
         self.check()?;
         let guard = self.guard;
         let span = report::transaction_span(self.id, guard, self.work.len());
-        // `around` runs the future inside the span.
-        let outcome = span.clone().around(self.run()).await;
+        let outcome = span.clone().instrument(self.run()).await;
         // The span counts only an unknown outcome as an error, and not a rollback.
         let error_type = match outcome {
             TransactionOutcome::Unknown { .. } => Some("unknown"),

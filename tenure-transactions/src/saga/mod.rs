@@ -242,9 +242,8 @@ impl<C: Send + Sync + 'static> Saga<C> {
         }
         let span = report::saga_span(&self.definition.name, id, guard);
         let protected_run = guard.protect(self.run_to_end(id, &intent, guard));
-        // `protect` ends the run with an error if the lock is lost, and `flatten` merges that error with those of the run. `around`
-        // runs the future inside the span.
-        let result: Result<SagaStatus> = span.clone().around(protected_run).await.flatten();
+        // `protect` ends the run with an error if the lock is lost, and `flatten` merges that error with those of the run.
+        let result: Result<SagaStatus> = span.clone().instrument(protected_run).await.flatten();
         let outcome = match &result {
             Ok(status) => status.state.to_string(),
             Err(_) => "failed".to_owned(),

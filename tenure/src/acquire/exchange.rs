@@ -109,8 +109,8 @@ fn time_limit(store: &ClientStore, request: &Request, purpose: Purpose) -> Durat
         return request.terms.op_timeout;
     }
     let in_time_for_entry = (request.queue_ttl / 2).max(SHORTEST_QUEUED_LIMIT);
-    // `health.limit` lengthens the time while the store is slow.
-    store.health.limit(in_time_for_entry, store.env.now()).min(request.terms.op_timeout)
+    // The limit grows while the store is slow.
+    store.health.grown_limit(in_time_for_entry, store.env.now()).min(request.terms.op_timeout)
 }
 
 /// One operation on its way to the store.
@@ -136,7 +136,7 @@ impl Sending {
         // it has its position in the store's queue already.
         let is_new = self.purpose == Purpose::Request;
         // This is a future that completes when those releases are answered, or `None` if none is under way.
-        let own_releases = if is_new { self.holds.first_attempts.answered(key) } else { None };
+        let own_releases = if is_new { self.holds.releases_under_way.until_answered(key) } else { None };
         let reply = match own_releases {
             None => store.inner.apply(key, &self.op).await?,
             Some(own_releases) => {

@@ -6,8 +6,9 @@
 //!          └─▶ else the store, in the background if the guard was dropped
 //! ```
 //!
-//! A process that exits waits a moment for its releases. The *exit limit* of a hold ends that wait at the hold's deadline. `lift` removes
-//! the limit after a clean end. `note_loss` makes the process exit without waiting, because work under a lost hold may still be running.
+//! A process that exits waits a moment for its releases. The *exit limit* of a hold ends that wait at the hold's deadline.
+//! `remove_deadline` removes the limit after a clean end. `note_loss` makes the process exit without waiting, because work under a lost
+//! hold may still be running.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -97,18 +98,18 @@ impl HeldLock {
 
     /// Releases the lock. If it fails, or its future is dropped, the release goes on in the background.
     pub(crate) async fn release(mut self) -> Result<()> {
-        self.client.store.process.check()?;
+        self.client.store.process.check_not_forked()?;
         let Some(op) = self.begin_release() else { return self.check_not_lost() };
         let terms = &self.hold.shared.terms;
         let span = span::release(&self.span, &terms.key, self.hold.fence, || self.held_for());
-        let reply = span.around(ask::release(&self.client.store, &terms.key, op, terms.op_timeout)).await;
+        let reply = span.instrument(ask::release(&self.client.store, &terms.key, op, terms.op_timeout)).await;
         self.end_release(reply)
     }
 
     /// Ends the hold for this guard. Returns the operation that releases it in the store; `None` if nothing has to be sent.
     pub(crate) fn begin_release(&mut self) -> Option<Op> {
         // Nothing is released twice. And in the child of a fork, the lock belongs to the parent process.
-        if self.stage == Stage::Released || self.client.store.process.is_inherited() {
+        if self.stage == Stage::Released || self.client.store.process.has_forked() {
             return None;
         }
         let client = &self.client;
@@ -136,7 +137,7 @@ impl HeldLock {
         }
         // A guard without a lock has nothing in the store.
         if self.is_unlocked() {
-            self.hold.shared.exit_limit.lift();
+            self.hold.shared.exit_limit.remove_deadline();
             return None;
         }
         self.stage = Stage::Ended;
@@ -162,7 +163,7 @@ impl HeldLock {
         self.stage = Stage::Released;
         self.report_release(was_ours);
         if was_ours {
-            self.hold.shared.exit_limit.lift();
+            self.hold.shared.exit_limit.remove_deadline();
         } else {
             if self.lost.is_none() {
                 self.lost = Some(Loss::Gone);
@@ -183,7 +184,7 @@ impl HeldLock {
     }
 
     pub(crate) fn lost_error(&self, loss: Loss) -> Error {
-        if let Err(inherited) = self.client.store.process.check() {
+        if let Err(inherited) = self.client.store.process.check_not_forked() {
             return inherited;
         }
         Error::new(ErrorKind::Lost, format!("the lock {:?} is no longer held: {loss}", self.hold.key()))
@@ -201,7 +202,7 @@ impl HeldLock {
     pub(crate) fn into_hold(mut self) -> Hold {
         self.begin_release();
         self.stage = Stage::Released;
-        self.hold.shared.exit_limit.lift();
+        self.hold.shared.exit_limit.remove_deadline();
         self.hold.clone()
     }
 }

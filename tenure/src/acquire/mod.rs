@@ -76,7 +76,7 @@ impl ClientCore {
     ///
     /// [`ErrorKind::Closed`] after [`close`](Self::close), and [`ErrorKind::Unsupported`] after a fork.
     pub(crate) fn check_open(&self) -> Result<()> {
-        self.store.process.check()?;
+        self.store.process.check_not_forked()?;
         if self.holds.is_closed() {
             return Err(Error::new(ErrorKind::Closed, "this client was closed: open another"));
         }
@@ -96,7 +96,7 @@ impl ClientCore {
     /// leaders, jobs, releases and events.
     pub(crate) async fn close(&self) {
         // In the child of a fork, the holds and the connections belong to the parent process.
-        if self.store.process.is_inherited() {
+        if self.store.process.has_forked() {
             return;
         }
         // This marks the client as closed, and wakes the tasks that wait for a lock. Holds that have a guard stay valid.
@@ -114,7 +114,7 @@ impl ClientCore {
 
 impl Drop for ClientCore {
     fn drop(&mut self) {
-        if self.store.process.is_inherited() {
+        if self.store.process.has_forked() {
             // In the child of a fork, dropping the store would close the parent's connections. `holds` has a reference to the store,
             // so leaking `holds` keeps the store alive.
             std::mem::forget(self.holds.clone());

@@ -42,7 +42,8 @@ impl<'a> Report<'a> {
 
     pub(crate) fn acquired(&mut self, hold: &Hold, notified: bool, now: Moment) {
         self.end(EventKind::Acquired { fence: hold.fence, waited: now - self.begun, notified });
-        hold.shared.begin_span(|| self.span.hold(self.request.key(), self.request.terms.permits, hold.fence));
+        hold.shared
+            .begin_span(|| self.span.begin_hold_span(self.request.key(), self.request.terms.permits, hold.fence));
     }
 
     /// Reports that the lock was busy, and the task did not want to wait.
@@ -75,7 +76,7 @@ impl<'a> Report<'a> {
     }
 
     fn add_to_waiting_gauge(&self, change: i64) {
-        self.store.telemetry.add(self.request.key(), self.request.terms.permits, Gauge::Waiting, change);
+        self.store.telemetry.change_gauge(self.request.key(), self.request.terms.permits, Gauge::Waiting, change);
     }
 
     fn waited(&self) -> Duration {

@@ -138,9 +138,8 @@ impl StoreRequest {
         // The task's time is over. If the client's load limit has held the operation back so far, the store is not to blame.
         let Some(sent) = self.under_way_since() else { return Ok(Answer::TimedOut) };
         self.sent = sent;
-        // `cut_off` records the missing answer in the store's health. It returns an error only if a working store would have answered
-        // by now.
-        match attempt::cut_off(&self.holds.store, sent) {
+        // This returns an error only if a working store would have answered by now.
+        match attempt::record_unanswered_at_timeout(&self.holds.store, sent) {
             Some(error) => Ok(Answer::Failed(error)),
             None => Ok(Answer::TimedOut),
         }
@@ -335,10 +334,10 @@ impl StoreRequest {
             // Any other result ends the request, unless the match on the outcome below gives it a new state.
             _ => self.cancel_and_enter(State::Over),
         }
-        let attempt::Answer { value: Replied { reply, sent, queue_ttl }, unanswered } = result?;
+        let attempt::Answer { value: Replied { reply, sent, queue_ttl }, first_send_error } = result?;
         self.sent = sent;
-        // `unanswered` is set if the operation was sent again after a hang-up, and its first copy got no reply.
-        self.is_ambiguous |= unanswered.is_some();
+        // `first_send_error` is set if the operation was sent again after a hang-up, and its first copy got no reply.
+        self.is_ambiguous |= first_send_error.is_some();
         match reply.outcome {
             Outcome::Held { fence, waiting, .. } => Ok(self.accept_grant(&reply, Fence::new(fence), waiting, now)),
             Outcome::Busy { ahead, retry_in } => {
@@ -405,12 +404,11 @@ impl StoreRequest {
             }
         }
         let store = &self.holds.store;
-        // `backoff.failed` counts the failure, and returns the next delay.
-        let mut until = now + self.backoff.failed(&store.env);
+        let mut until = now + self.backoff.next_jittered_delay(&store.env);
         // On a store that is known to be slow, an early second operation would only get in the way of the first.
         if self.awaits_late_reply() {
             // With zero as the usual limit, this is only the time that the store's recent slow answers call for.
-            let time_for_slow_answer = store.health.limit(Duration::ZERO, now);
+            let time_for_slow_answer = store.health.grown_limit(Duration::ZERO, now);
             until = until.max(self.sent + time_for_slow_answer);
         }
         self.state = State::Resting { until };
@@ -439,7 +437,7 @@ impl StoreRequest {
 
     /// How long the store has lately taken for an answer at most.
     fn slowest_answer(&self) -> Duration {
-        self.holds.store.health.slowest(self.sent)
+        self.holds.store.health.slowest_recent_answer(self.sent)
     }
 
     /// How long a queued request rests before it is sent again. Its entry lasts for `queue_ttl`, and `ahead` waiters are before it.

@@ -24,7 +24,7 @@ use crate::acquire::report::Report;
 use crate::acquire::request::Request;
 use crate::acquire::store_request::{Answer, IfBusy, StoreRequest};
 use crate::acquire::wait_limits::{GaveUp, NextRetry, WaitLimits};
-use crate::base::env::{Moment, NEVER, unless_exiting};
+use crate::base::env::{Moment, NEVER, keep_unless_process_exits};
 use crate::base::error::{Error, Result};
 use crate::hold::hold::Hold;
 use crate::hold::state::Granted;
@@ -40,13 +40,13 @@ pub(crate) async fn wait(
     longest_outage: Option<Duration>,
 ) -> Result<HeldLock> {
     client.check_open()?;
-    // A process that has begun to exit gets no further lock. `unless_exiting` returns its argument only if the process goes on.
-    unless_exiting(()).await?;
+    // A process that has begun to exit gets no further lock.
+    keep_unless_process_exits(()).await?;
     let mut acquisition = Acquisition::new(client, request);
-    let result = acquisition.report.span().around(acquisition.wait(give_up_at, longest_outage)).await;
+    let result = acquisition.report.span().instrument(acquisition.wait(give_up_at, longest_outage)).await;
     match result {
         // The process may have begun to exit while the grant was on its way.
-        Ok(held) => unless_exiting(held).await,
+        Ok(held) => keep_unless_process_exits(held).await,
         Err(error) => {
             acquisition.report.failed(&error);
             Err(error)
@@ -57,13 +57,13 @@ pub(crate) async fn wait(
 /// Takes the lock if it is free now.
 pub(crate) async fn try_lock(client: &Arc<ClientCore>, request: &Arc<Request>) -> Result<Option<HeldLock>> {
     client.check_open()?;
-    // A process that has begun to exit gets no further lock. `unless_exiting` returns its argument only if the process goes on.
-    unless_exiting(()).await?;
+    // A process that has begun to exit gets no further lock.
+    keep_unless_process_exits(()).await?;
     let mut acquisition = Acquisition::new(client, request);
-    let result = acquisition.report.span().around(acquisition.try_lock()).await;
+    let result = acquisition.report.span().instrument(acquisition.try_lock()).await;
     match result {
         // The process may have begun to exit while the grant was on its way.
-        Ok(Some(held)) => unless_exiting(Some(held)).await,
+        Ok(Some(held)) => keep_unless_process_exits(Some(held)).await,
         Ok(None) => {
             acquisition.report.busy();
             Ok(None)

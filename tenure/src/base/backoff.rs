@@ -22,7 +22,7 @@ impl Backoff {
 
     /// The same delays after so many failures in a row, which the caller has counted.
     #[must_use]
-    pub const fn after(self, failures: u32) -> Self {
+    pub const fn after_failures(self, failures: u32) -> Self {
         Self { failures, ..self }
     }
 
@@ -40,7 +40,7 @@ impl Backoff {
     }
 
     /// Like [`next_delay`](Self::next_delay), with a random factor, so that clients which failed together do not come back together.
-    pub fn failed(&mut self, env: &Env) -> Duration {
+    pub fn next_jittered_delay(&mut self, env: &Env) -> Duration {
         env.jitter(self.next_delay())
     }
 }

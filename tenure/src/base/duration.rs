@@ -11,7 +11,7 @@ use crate::base::error::{Result, invalid};
 /// # Errors
 ///
 /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) with the range where it is not.
-pub(crate) fn within(name: &str, value: Duration, (least, most): (Duration, Duration)) -> Result<()> {
+pub(crate) fn check_range(name: &str, value: Duration, (least, most): (Duration, Duration)) -> Result<()> {
     if value < least || value > most {
         let message = format!("{name} of {} is out of range: give {} to {}", text(value), text(least), text(most));
         return Err(invalid(message));

@@ -26,13 +26,13 @@ use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-pub(crate) use self::exit::{DelaysExit, ExitLimit, unless_exiting};
+pub(crate) use self::exit::{DelaysExit, ExitLimit, keep_unless_process_exits};
 #[cfg(any(feature = "kubernetes", feature = "postgres"))]
-pub(crate) use self::start::with_result;
+pub(crate) use self::start::split_into_task_and_result;
 pub(crate) use self::start::{Started, start_on};
-pub(crate) use self::thread::{Executor, call_program, log, until_logged};
+pub(crate) use self::thread::{Executor, log, run_user_callback, until_logged};
 #[allow(unused_imports, reason = "only stores with files or servers use them")]
-pub(crate) use self::thread::{check_may_block, look_up, unblock};
+pub(crate) use self::thread::{debug_assert_may_block, look_up, run_blocking_work};
 pub use self::trace::Trace;
 pub(crate) use self::trace::has_subscriber;
 use super::process::{PerProcess, Process};
@@ -180,7 +180,7 @@ impl Env {
 
     /// Blocks the calling thread for `duration`. Use it on threads of [`spawn_thread`], never in a task.
     #[cfg(feature = "sqlite")]
-    pub(crate) fn pause(&self, duration: Duration) {
+    pub(crate) fn block_thread_for(&self, duration: Duration) {
         std::thread::sleep(duration);
     }
 
@@ -237,11 +237,11 @@ fn fill_randomly(bytes: &mut [u8]) {
         let needs_seed = match seeded_in {
             // This is the thread's first call. Other code may have seeded the generator before a fork.
             None => true,
-            Some(process) => process.is_inherited(),
+            Some(process) => process.has_forked(),
         };
         if needs_seed {
             random.reseed().expect("the operating system has no random numbers");
-            let this_process = Process::default();
+            let this_process = Process::current();
             *seeded_in = Some(this_process);
         }
     });
@@ -254,7 +254,7 @@ const SIMULATED_EPOCH: Micros = 1_735_689_600_000_000;
 /// Spawns a task on the runtime of the caller, or on the one of [`block_on`]. `None` if there is neither. Work that a hold
 /// depends on needs an `Executor` instead. The task logs to the caller's subscriber.
 pub fn spawn(future: impl Future<Output = ()> + Send + 'static) -> Option<JoinHandle<()>> {
-    Some(runtime()?.spawn(Trace::carry(future)))
+    Some(runtime()?.spawn(Trace::with_current_subscriber(future)))
 }
 
 /// The runtime on which [`spawn`] spawns.
@@ -273,7 +273,7 @@ pub(crate) fn runtime_id() -> Option<tokio::runtime::Id> {
 
 /// Polls `future` once in the caller, and spawns it if it has not ended by then. So a request is sent before this returns, and no
 /// thread has to wake up for it.
-pub(crate) fn start(future: impl Future<Output = ()> + Send + 'static) {
+pub(crate) fn poll_once_and_spawn(future: impl Future<Output = ()> + Send + 'static) {
     let mut future = Box::pin(future);
     // The first poll needs no waker, because the runtime polls each new task.
     let first_poll = future.as_mut().poll(&mut Context::from_waker(Waker::noop()));
@@ -283,7 +283,7 @@ pub(crate) fn start(future: impl Future<Output = ()> + Send + 'static) {
 }
 
 /// Whether the calling thread can [`start`] a task of that executor, for which it needs a runtime.
-pub(crate) fn can_start(executor: Executor) -> bool {
+pub(crate) fn can_spawn_on(executor: Executor) -> bool {
     // The tests under the model checker loom start no tasks. They do the work of background tasks themselves.
     if cfg!(loom) {
         return false;
@@ -292,8 +292,8 @@ pub(crate) fn can_start(executor: Executor) -> bool {
         Ok(_) => true,
         // A thread that is ending cannot enter a runtime.
         Err(error) if error.is_thread_local_destroyed() => false,
-        // The caller has no runtime. That is only enough for `Executor::Thread`, which has a runtime of its own.
-        Err(_) => executor == Executor::Thread,
+        // The caller has no runtime. That is only enough for `Executor::OwnThread`, which has a runtime of its own.
+        Err(_) => executor == Executor::OwnThread,
     }
 }
 

@@ -76,7 +76,7 @@ pub enum Cause {
 impl Cause {
     /// Chooses one cause for an error that sums up the errors of several servers. It prefers a cause for which another attempt may
     /// help. Without any error, the cause is `Other`.
-    pub(crate) fn of_all<'a>(errors: impl IntoIterator<Item = &'a Error>) -> Self {
+    pub(crate) fn most_hopeful_of<'a>(errors: impl IntoIterator<Item = &'a Error>) -> Self {
         // The cause with the lowest rank is chosen.
         let rank = |cause: &Self| match cause {
             Self::HungUp => 0,
@@ -146,7 +146,7 @@ impl Error {
     }
 
     /// The same error with that cause.
-    pub(crate) fn because(mut self, cause: Cause) -> Self {
+    pub(crate) fn with_cause(mut self, cause: Cause) -> Self {
         Arc::make_mut(&mut self.0).cause = cause;
         self
     }
@@ -163,7 +163,7 @@ impl Error {
 
     /// The same error with a last sentence about what the store may have done.
     #[cfg(feature = "redis")]
-    pub(crate) fn with_doubt(mut self, doubt: &'static str) -> Self {
+    pub(crate) fn with_ambiguity_hint(mut self, doubt: &'static str) -> Self {
         Arc::make_mut(&mut self.0).ambiguity_hint = doubt;
         self
     }
@@ -179,7 +179,7 @@ impl Error {
     }
 
     /// The message without the name of the node. If the error is ambiguous, it ends with the hint that the store may have acted.
-    pub(crate) fn reason(&self) -> String {
+    pub(crate) fn message_without_node(&self) -> String {
         let hint = if self.is_ambiguous() { self.0.ambiguity_hint } else { "" };
         format!("{}{hint}", self.0.message)
     }
@@ -225,7 +225,7 @@ impl fmt::Display for Error {
         if let Some(node) = self.node() {
             write!(f, "{node}: ")?;
         }
-        f.write_str(&self.reason())
+        f.write_str(&self.message_without_node())
     }
 }
 

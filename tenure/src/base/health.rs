@@ -2,7 +2,7 @@
 //!
 //! A *node* is one server of a store. A *quorum* is a store of several nodes, its *members*, of which a majority decides.
 //!
-//! A time limit only [grows](Health::limit) after a slow answer, which a dead node never gives.
+//! A time limit only [grows](Health::grown_limit) after a slow answer, which a dead node never gives.
 //!
 //! Every operation of the client is a sample, at most one for each round trip. So requests that fail together count as one
 //! failure. Round trips and failures are smoothed as in RFC 6298, section 2:
@@ -67,7 +67,7 @@ pub(crate) struct Health {
     /// Whether the last sample was a failure.
     has_just_failed: AtomicBool,
     samples: Mutex<Samples>,
-    /// See [`Health::of_member`].
+    /// See [`Health::for_quorum_member`].
     is_quorum_member: bool,
 }
 
@@ -107,23 +107,23 @@ pub(crate) enum NodeChange {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Estimate {
     /// What one renewal may take.
-    pub(crate) attempt: Duration,
+    pub(crate) time_for_attempt: Duration,
     /// The share of requests that fail.
     pub(crate) failure_rate: f64,
     /// How long the node may be silent before the client sends more, although it has not answered the last operations.
-    pub(crate) silence: Duration,
+    pub(crate) allowed_silence: Duration,
 }
 
 /// How exact timers are, in seconds. Without it, an answer that takes as long as always would be too late.
 const TIMER_PRECISION: f64 = 0.002;
-/// The range of [`Estimate::silence`].
+/// The range of [`Estimate::allowed_silence`].
 const SHORTEST_SILENCE: Duration = Duration::from_millis(100);
 const LONGEST_SILENCE: Duration = Duration::from_secs(1);
 
 impl Health {
     /// For a node of a quorum. Its limit grows further and shrinks more slowly, because a quorum cannot use a late answer, and quick
     /// reads must not hide slow writes.
-    pub(crate) fn of_member() -> Self {
+    pub(crate) fn for_quorum_member() -> Self {
         Self { is_quorum_member: true, ..Self::default() }
     }
 
@@ -131,7 +131,7 @@ impl Health {
     ///
     /// The stored time fades: it halves for each half-life that has passed since it was stored. The longer of the faded time and
     /// `took` is stored in its place.
-    pub(crate) fn took(&self, took: Duration, now: Moment) {
+    pub(crate) fn record_answer_time(&self, took: Duration, now: Moment) {
         // The divisor below has to fit into a `u32`.
         const MOST_HALVINGS: u64 = 31;
         let mut samples = self.samples.lock();
@@ -146,20 +146,20 @@ impl Health {
         samples.slowest_at = now;
     }
 
-    /// After how many seconds the time of the slowest answer halves. That takes longer for a [member](Self::of_member) of a quorum.
+    /// After how many seconds the time of the slowest answer halves. That takes longer for a [member](Self::for_quorum_member) of a quorum.
     fn half_life_in_seconds(&self, slowest: Duration) -> u64 {
         if self.is_quorum_member { (4 * slowest).as_secs().max(1) } else { 1 }
     }
 
     /// The time of the slowest recent answer; zero if no answer was noted within [`LONGEST_ANSWER`].
-    pub(crate) fn slowest(&self, now: Moment) -> Duration {
+    pub(crate) fn slowest_recent_answer(&self, now: Moment) -> Duration {
         let samples = self.samples.lock();
         if now - samples.slowest_at < LONGEST_ANSWER { samples.slowest } else { Duration::ZERO }
     }
 
     /// The time limit to use in place of `usual`. It is longer while the node is slow.
-    pub(crate) fn limit(&self, usual: Duration, now: Moment) -> Duration {
-        let slowest = self.slowest(now);
+    pub(crate) fn grown_limit(&self, usual: Duration, now: Moment) -> Duration {
+        let slowest = self.slowest_recent_answer(now);
         let is_slow_member = self.is_quorum_member && slowest > usual / 2;
         // A slow member of a quorum gets a wide margin, because a quorum cannot use a late answer. All other nodes get a small margin,
         // so that a hold still has the time for another attempt if the connection dies next.
@@ -174,7 +174,7 @@ impl Health {
     }
 
     /// Records an answer to a request that was sent at `sent`. Returns [`NodeChange::Up`] if the node was down until now.
-    pub(crate) fn answered(&self, sent: Moment, now: Moment) -> Option<NodeChange> {
+    pub(crate) fn record_answer(&self, sent: Moment, now: Moment) -> Option<NodeChange> {
         // Requests that were under way together are one sample. But after a failure, each answer counts.
         if self.was_sent_before_last_sample(sent) && !self.has_just_failed.load(Relaxed) {
             return None;
@@ -188,7 +188,7 @@ impl Health {
     /// Records the failure of a request that was sent at `sent`. Returns [`NodeChange::Down`] if that makes the node count as down.
     ///
     /// `no_reply` is true if the client got no reply, and false if the request was refused.
-    pub(crate) fn failed(&self, sent: Moment, now: Moment, no_reply: bool) -> Option<NodeChange> {
+    pub(crate) fn record_failure(&self, sent: Moment, now: Moment, no_reply: bool) -> Option<NodeChange> {
         let mut samples = self.samples.lock();
         // Requests that were under way together are one sample, so only the first of them to fail counts. The mutex is locked before
         // this check, because many requests may fail at the same moment.
@@ -224,12 +224,12 @@ impl Health {
 
     /// Notes a failure that has ended just before this client was built.
     #[cfg(feature = "internals")]
-    pub(crate) fn recovered(&self, now: Moment) {
+    pub(crate) fn record_recovery(&self, now: Moment) {
         self.samples.lock().recovered_at = Some(now);
     }
 
     /// The longest time that an answer usually takes; `None` before the first one.
-    pub(crate) fn usual(&self) -> Option<Duration> {
+    pub(crate) fn longest_usual_answer(&self) -> Option<Duration> {
         self.samples.lock().answers_only.map(RoundTrip::longest_usual)
     }
 
@@ -240,11 +240,11 @@ impl Health {
             Some(answer) => (2 * answer.longest_usual()).clamp(SHORTEST_SILENCE, LONGEST_SILENCE),
             None => SHORTEST_SILENCE,
         };
-        Estimate { attempt: samples.time_for_attempt(), failure_rate: samples.failure_rate, silence: allowed_silence }
+        Estimate { time_for_attempt: samples.time_for_attempt(), failure_rate: samples.failure_rate, allowed_silence }
     }
 
     /// The measurements for the user. The caller gives the number of the holds that depend on the node, and their first deadline.
-    pub(crate) fn health(&self, node: String, holds: usize, soonest_deadline: Option<Duration>) -> NodeHealth {
+    pub(crate) fn snapshot(&self, node: String, holds: usize, soonest_deadline: Option<Duration>) -> NodeHealth {
         let samples = self.samples.lock();
         let round_trip = samples.round_trip.unwrap_or_default();
         NodeHealth {
@@ -336,8 +336,8 @@ impl Samples {
 
 impl Estimate {
     /// How long after a renewal the next one is sent; see the formula above. An attempt is repeated after `op_timeout`.
-    pub(crate) fn interval(self, ttl: Duration, op_timeout: Duration) -> Duration {
-        let time_for_attempts = 5 * self.attempt.min(op_timeout);
+    pub(crate) fn renewal_interval(self, ttl: Duration, op_timeout: Duration) -> Duration {
+        let time_for_attempts = 5 * self.time_for_attempt.min(op_timeout);
         let spare = certain_for(ttl).saturating_sub(time_for_attempts);
         let without_failures = (ttl / 3).min(spare);
         let success_rate = 1.0 - self.failure_rate.clamp(0.0, 1.0);
@@ -345,10 +345,10 @@ impl Estimate {
     }
 
     /// The time limit of an attempt to renew a hold. The hold has the time `left`, and its last `failures` attempts have failed.
-    pub(crate) fn limit(self, left: Duration, failures: u8, op_timeout: Duration) -> Duration {
-        let wanted = (left / 3).max(self.attempt);
+    pub(crate) fn attempt_limit(self, left: Duration, failures: u8, op_timeout: Duration) -> Duration {
+        let wanted = (left / 3).max(self.time_for_attempt);
         // The first two attempts leave time for another one, if the time is enough for two.
-        let leaves_time_for_another = failures < 2 && left >= 2 * self.attempt;
+        let leaves_time_for_another = failures < 2 && left >= 2 * self.time_for_attempt;
         let available = if leaves_time_for_another { left / 2 } else { left };
         wanted.min(available).min(op_timeout)
     }
@@ -376,10 +376,10 @@ mod tests {
     #[test]
     fn three_attempts_with_their_pauses_fit_into_what_is_left_whatever_the_round_trip() {
         for attempt in (1..500).map(|n| n * MS) {
-            let estimate = Estimate { attempt, ..Estimate::default() };
-            let mut left = certain_for(TTL).saturating_sub(estimate.interval(TTL, OP));
+            let estimate = Estimate { time_for_attempt: attempt, ..Estimate::default() };
+            let mut left = certain_for(TTL).saturating_sub(estimate.renewal_interval(TTL, OP));
             for failures in 0..3 {
-                let limit = estimate.limit(left, failures, OP);
+                let limit = estimate.attempt_limit(left, failures, OP);
                 assert!(limit >= attempt, "{attempt:?}: attempt {failures} has {limit:?} of {left:?}");
                 left -= limit;
                 let longest_pause = (left / 4).min(Duration::from_secs(1));
@@ -391,47 +391,51 @@ mod tests {
     #[test]
     fn round_trips_are_smoothed_as_rfc_6298_says() {
         let health = Health::default();
-        health.answered(at(0), at(100));
-        assert_eq!(health.estimate().attempt, 300 * MS, "100 and four times 50");
-        health.answered(at(100), at(280));
+        health.record_answer(at(0), at(100));
+        assert_eq!(health.estimate().time_for_attempt, 300 * MS, "100 and four times 50");
+        health.record_answer(at(100), at(280));
         // RTTVAR = 50 + (80 − 50)/4, SRTT = 100 + 80/8.
-        let health = health.health("node".into(), 0, None);
+        let health = health.snapshot("node".into(), 0, None);
         assert_eq!((health.latency, health.deviation), (110 * MS, Duration::from_micros(57_500)));
     }
 
     #[test]
     fn a_request_that_was_given_up_counts_as_one_that_took_as_long() {
         let health = Health::default();
-        health.answered(at(0), at(0));
-        health.failed(at(0), at(800), NO_REPLY);
-        assert_eq!(health.estimate().attempt, 900 * MS, "800/8 and four times 800/4");
-        health.failed(at(800), at(801), REFUSED);
-        assert_eq!(health.estimate().attempt, 900 * MS, "a refusal says nothing about round trips");
+        health.record_answer(at(0), at(0));
+        health.record_failure(at(0), at(800), NO_REPLY);
+        assert_eq!(health.estimate().time_for_attempt, 900 * MS, "800/8 and four times 800/4");
+        health.record_failure(at(800), at(801), REFUSED);
+        assert_eq!(health.estimate().time_for_attempt, 900 * MS, "a refusal says nothing about round trips");
     }
 
     #[test]
     fn what_was_under_way_together_is_one_sample() {
         let health = Health::default();
-        health.answered(at(0), at(1));
+        health.record_answer(at(0), at(1));
         for _ in 0..100 {
-            assert_eq!(health.failed(at(10), at(20), REFUSED), None);
+            assert_eq!(health.record_failure(at(10), at(20), REFUSED), None);
         }
-        assert_eq!(health.health("node".into(), 0, None).failures, 1);
-        assert_eq!(health.failed(at(20), at(21), REFUSED), None);
-        assert_eq!(health.failed(at(21), at(22), REFUSED), Some(NodeChange::Down), "the third in a row");
-        assert_eq!(health.failed(at(22), at(23), REFUSED), None, "it is told once");
-        assert_eq!(health.answered(at(12), at(24)), Some(NodeChange::Up), "whenever that was sent: it answers now");
+        assert_eq!(health.snapshot("node".into(), 0, None).failures, 1);
+        assert_eq!(health.record_failure(at(20), at(21), REFUSED), None);
+        assert_eq!(health.record_failure(at(21), at(22), REFUSED), Some(NodeChange::Down), "the third in a row");
+        assert_eq!(health.record_failure(at(22), at(23), REFUSED), None, "it is told once");
+        assert_eq!(
+            health.record_answer(at(12), at(24)),
+            Some(NodeChange::Up),
+            "whenever that was sent: it answers now"
+        );
     }
 
     #[test]
     fn a_request_that_had_little_time_says_nothing_about_the_node() {
         let health = Health::default();
-        health.answered(at(0), at(100));
+        health.record_answer(at(0), at(100));
         for n in 1..100 {
-            health.failed(at(100 * n), at(100 * n + 5), NO_REPLY);
+            health.record_failure(at(100 * n), at(100 * n + 5), NO_REPLY);
         }
-        assert_eq!(health.health("node".into(), 0, None).failures, 0);
-        let changes = (100..150).filter_map(|n| health.failed(at(100 * n), at(100 * n + 5), NO_REPLY));
+        assert_eq!(health.snapshot("node".into(), 0, None).failures, 0);
+        let changes = (100..150).filter_map(|n| health.record_failure(at(100 * n), at(100 * n + 5), NO_REPLY));
         assert_eq!(changes.collect::<Vec<_>>(), [NodeChange::Down], "but it must answer at some time");
     }
 }

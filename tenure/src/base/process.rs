@@ -11,9 +11,14 @@ use super::system::ForkDetector;
 pub(crate) struct Process(ForkDetector);
 
 impl Process {
+    /// The process of the caller.
+    pub(crate) fn current() -> Self {
+        Self::default()
+    }
+
     /// Whether the caller is in a child of that process. This only reads an atomic.
     #[inline]
-    pub(crate) fn is_inherited(&self) -> bool {
+    pub(crate) fn has_forked(&self) -> bool {
         self.0.has_forked()
     }
 
@@ -23,8 +28,8 @@ impl Process {
     ///
     /// [`ErrorKind::Unsupported`] in a child of that process.
     #[inline]
-    pub(crate) fn check(&self) -> Result<()> {
-        if self.is_inherited() { Err(inherited()) } else { Ok(()) }
+    pub(crate) fn check_not_forked(&self) -> Result<()> {
+        if self.has_forked() { Err(inherited()) } else { Ok(()) }
     }
 }
 
@@ -57,15 +62,15 @@ impl<T: Default> PerProcess<T> {
     #[cfg(all(feature = "sqlite", unix))]
     pub(crate) fn inherited(&self) -> impl Iterator<Item = &T> {
         let generations = std::iter::successors(self.0.get(), |parent| parent.of_child.0.get());
-        generations.filter(|generation| generation.process.is_inherited()).map(|generation| &generation.value)
+        generations.filter(|generation| generation.process.has_forked()).map(|generation| &generation.value)
     }
 
     /// The value of this process. The first call in each process creates it.
     pub(crate) fn get(&self) -> &T {
         let create =
-            || Box::new(Generation { process: Process::default(), value: T::default(), of_child: Self::new() });
+            || Box::new(Generation { process: Process::current(), value: T::default(), of_child: Self::new() });
         let generation = self.0.get_or_init(create);
         // After a fork, this generation is that of an ancestor, so the search goes on with the next one.
-        if generation.process.is_inherited() { generation.of_child.get() } else { &generation.value }
+        if generation.process.has_forked() { generation.of_child.get() } else { &generation.value }
     }
 }

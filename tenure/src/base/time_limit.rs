@@ -111,19 +111,19 @@ fn record_answer_time<T>(health: Option<&Arc<Health>>, result: &Result<T>, took:
         return;
     }
     if let Some(health) = health {
-        health.took(took, now);
+        health.record_answer_time(took, now);
     }
 }
 
 /// Waits for an overdue answer that nobody needs any more, so that the next limit can allow for a slow node. One answer at a time is
 /// enough for that.
 #[derive(Debug, Default)]
-pub(crate) struct Straggler(Mutex<Option<JoinHandle<()>>>);
+pub(crate) struct LateAnswerWaiter(Mutex<Option<JoinHandle<()>>>);
 
-impl Straggler {
+impl LateAnswerWaiter {
     /// Spawns a task that waits for `answer`, for [`LONGEST_ANSWER`] at most. If the task for an earlier answer is still running, it
     /// drops `answer` instead.
-    pub(crate) fn await_answer(&self, env: &Env, executor: Executor, answer: impl Future + Send + 'static) {
+    pub(crate) fn wait_in_background(&self, env: &Env, executor: Executor, answer: impl Future + Send + 'static) {
         let mut task = self.0.lock();
         let is_idle = task.as_ref().is_none_or(JoinHandle::is_finished);
         if is_idle {
@@ -165,7 +165,7 @@ mod tests {
         if let Timed::Overdue(late) = waiting.await {
             late.await.unwrap();
         }
-        health.slowest(env.now())
+        health.slowest_recent_answer(env.now())
     }
 
     #[tokio::test(start_paused = true)]

@@ -17,7 +17,7 @@ use crate::base::error::Result;
 use crate::base::health::NodeHealth;
 use crate::base::key::Key;
 use crate::base::system;
-use crate::client::info::{Holder, LockInfo, time};
+use crate::client::info::{Holder, LockInfo, to_system_time};
 use crate::client::lease::Lease;
 use crate::client::lock::LockBuilder;
 use crate::client::lock::options::{Options, option_setters};
@@ -27,7 +27,7 @@ use crate::store::attempt::Purpose;
 use crate::store::{ClientStore, NoteWatch, Store, ask};
 use crate::telemetry::event::{Callback, Event, Events};
 use crate::telemetry::metrics::Metrics;
-use crate::telemetry::{Export, Telemetry};
+use crate::telemetry::{MetricsOptions, Telemetry};
 
 /// A client of the store at `url`, with the default options. [`store::open`](crate::store::open) lists the URLs.
 ///
@@ -59,7 +59,7 @@ pub async fn open(url: &str) -> Result<Client> {
 #[doc(alias("LockManager", "Redsync", "RedissonClient"))]
 pub struct Client {
     /// The state that this client shares with its clones and its locks.
-    pub(crate) client: Arc<ClientCore>,
+    pub(crate) core: Arc<ClientCore>,
     pub(crate) options: Arc<Options>,
     pub(crate) owner: Option<Owner>,
 }
@@ -103,7 +103,7 @@ impl Client {
             options,
             env: Env::system(),
             on_event: None,
-            export: Export::default(),
+            export: MetricsOptions::default(),
             note_watch: None,
         }
     }
@@ -153,7 +153,7 @@ impl Client {
     /// A builder for a lock that asks for `permits` out of `limit`. For an exclusive lock, both are [`Permits::ALL`].
     fn lock_builder(&self, name: impl Into<Arc<str>>, permits: u32, limit: u32) -> LockBuilder {
         LockBuilder {
-            client: self.client.clone(),
+            client: self.core.clone(),
             owner: self.owner.clone(),
             name: name.into(),
             permits,
@@ -193,7 +193,7 @@ impl Client {
     ///
     /// The stream has an error if the store does not answer. Locks are missing then.
     pub fn list_matching(&self, mut wanted: impl FnMut(&str) -> bool) -> impl Stream<Item = Result<LockInfo>> {
-        let store = &self.client.store;
+        let store = &self.core.store;
         let op_timeout = self.options.op_timeout;
         // These steps only describe the stream. Nothing is sent before the caller polls it.
         let fetch_all_keys = ask::list(store, op_timeout, |store| async move { store.scan().await });
@@ -220,7 +220,7 @@ impl Client {
     }
 
     pub(crate) async fn read_key(&self, key: Key) -> Result<LockInfo> {
-        LockInfo::read(&self.client.store, &key, self.options.op_timeout).await
+        LockInfo::read(&self.core.store, &key, self.options.op_timeout).await
     }
 
     /// Takes the lock away from its present holders, and returns them. The next waiter is granted the lock.
@@ -262,11 +262,11 @@ impl Client {
     /// Releases the holds of `target` and notifies their holders. Returns the holders that still had the lock.
     async fn break_holders(&self, name: &str, target: Target<'_>) -> Result<Vec<Holder>> {
         let key = Key::new(name)?;
-        let store = &self.client.store;
+        let store = &self.core.store;
         let op_timeout = self.options.op_timeout;
         let broken_by = self.describe_process();
         let snapshot = ask::read(store, &key, op_timeout).await?;
-        let read_at: SystemTime = time(snapshot.now);
+        let read_at: SystemTime = to_system_time(snapshot.now);
         let mut broken = Vec::new();
         for entry in snapshot.record.holders {
             // The inbox is the address at which the holder's process receives notifications.
@@ -304,7 +304,7 @@ impl Client {
 
     /// Notifies the holder of a broken lock. If that fails, the holder learns of the break at its next renewal.
     async fn notify_holder(&self, key: &Key, notification: Notification) {
-        let store = &self.client.store;
+        let store = &self.core.store;
         let send_notification =
             ask::read_or_write(store, Purpose::Hint, key, self.options.op_timeout, move |store, key| {
                 Box::pin(store.notify(key, notification.clone()).map(Ok))
@@ -323,8 +323,8 @@ impl Client {
     ///
     /// It only reads.
     pub async fn resume(&self, ticket: Ticket) -> Result<Lease> {
-        self.client.check_open()?;
-        Lease::resume(self.client.clone(), ticket, self.options.op_timeout).await
+        self.core.check_open()?;
+        Lease::resume(self.core.clone(), ticket, self.options.op_timeout).await
     }
 
     /// A stream of what happens to the locks of this client, from now on.
@@ -341,7 +341,7 @@ impl Client {
     /// # }
     /// ```
     pub fn events(&self) -> Events {
-        self.client.store.telemetry.events()
+        self.core.store.telemetry.events()
     }
 
     /// The client's metrics.
@@ -358,7 +358,7 @@ impl Client {
     /// # }
     /// ```
     pub fn metrics(&self) -> Metrics {
-        self.client.store.telemetry.metrics()
+        self.core.store.telemetry.metrics()
     }
 
     /// Returns the client's metrics and clears them, in one step: no event is missed or counted twice. The numbers of present
@@ -366,7 +366,7 @@ impl Client {
     ///
     /// Use it if one reader adds up the results. Prometheus needs [`metrics`](Self::metrics), whose counters only rise.
     pub fn take_metrics(&self) -> Metrics {
-        self.client.store.telemetry.take_metrics()
+        self.core.store.telemetry.take_metrics()
     }
 
     /// The health of each node of the store, as measured by the requests of this client. This sends nothing.
@@ -384,13 +384,13 @@ impl Client {
     /// # }
     /// ```
     pub fn health(&self) -> Vec<NodeHealth> {
-        let store = &self.client.store;
+        let store = &self.core.store;
         // A forked child must not lock the client's mutexes: a thread of the parent may have held one at the fork.
-        let is_forked_child = store.process.is_inherited();
+        let is_forked_child = store.process.has_forked();
         if is_forked_child {
             return Vec::new();
         }
-        let (hold_count, soonest_deadline) = self.client.holds.census();
+        let (hold_count, soonest_deadline) = self.core.holds.count_and_soonest_deadline();
         let now = store.env.now();
         let time_to_deadline = soonest_deadline.map(|deadline| deadline - now);
         let mut nodes = store.inner.nodes();
@@ -404,7 +404,7 @@ impl Client {
         // A store that lists no nodes counts as one node.
         if nodes.is_empty() {
             let node_name = store.kind.to_owned();
-            let only_node = store.health.health(node_name, hold_count, time_to_deadline);
+            let only_node = store.health.snapshot(node_name, hold_count, time_to_deadline);
             nodes.push(only_node);
         }
         nodes
@@ -412,7 +412,7 @@ impl Client {
 
     /// The store.
     pub fn store(&self) -> &Arc<dyn Store> {
-        &self.client.store.inner
+        &self.core.store.inner
     }
 
     /// Closes this client and its clones, and waits until the locks of all dropped guards are released or have expired.
@@ -431,7 +431,7 @@ impl Client {
     /// The client is closed. The releases go on in the background.
     #[doc(alias("shutdown"))]
     pub async fn close(&self) {
-        self.client.close().await;
+        self.core.close().await;
     }
 }
 
@@ -449,7 +449,7 @@ pub struct ClientBuilder {
     options: Arc<Options>,
     pub(crate) env: Env,
     pub(crate) on_event: Option<Callback>,
-    export: Export,
+    export: MetricsOptions,
     /// Tells the client's jobs when their state in the store has changed. The clients of a test share one watch. With `None`, each
     /// client has its own.
     pub(crate) note_watch: Option<Arc<NoteWatch>>,
@@ -541,7 +541,7 @@ impl ClientBuilder {
         if let Some(note_watch) = note_watch {
             client_store.note_watch = note_watch;
         }
-        Ok(Client { client: Arc::new(ClientCore::new(client_store)), options, owner: None })
+        Ok(Client { core: Arc::new(ClientCore::new(client_store)), options, owner: None })
     }
 }
 

@@ -147,7 +147,7 @@ impl Guard {
     #[doc(alias("validity_time", "remain_time_to_live"))]
     pub fn remaining(&self) -> Duration {
         // After a fork, the hold belongs to the parent.
-        let is_forked_child = self.store().process.is_inherited();
+        let is_forked_child = self.store().process.has_forked();
         if is_forked_child {
             return Duration::ZERO;
         }
@@ -199,7 +199,7 @@ impl Guard {
     ///
     /// Dropping the future drops the work.
     pub async fn protect<T>(&self, work: impl Future<Output = T>) -> Result<T> {
-        let work_while_held = while_held(|| self.is_held(), self.span_for_work().around(work));
+        let work_while_held = while_held(|| self.is_held(), self.span_for_work().instrument(work));
         tokio::select! {
             biased;
             loss = self.lost() => Err(self.held.lost_error(loss)),
@@ -220,14 +220,14 @@ impl Guard {
     /// A renewal that was sent may still be carried out.
     #[doc(alias("extend", "renew", "keep_alive"))]
     pub async fn refresh(&self) -> Result<()> {
-        self.check()?;
+        self.check_is_held()?;
         // A guard without a lock has nothing to renew.
         if self.held.is_unlocked() {
             return Ok(());
         }
         let renewed = renewing::refresh(&self.held.client.holds, &self.held.hold.shared).await;
         // The hold may have been lost meanwhile. The caller then gets that error, whatever the result of the renewal is.
-        self.check()?;
+        self.check_is_held()?;
         renewed
     }
 
@@ -335,8 +335,8 @@ impl Guard {
     }
 
     /// Fails with [`ErrorKind::Lost`] unless the lock is certainly still held.
-    pub(crate) fn check(&self) -> Result<()> {
-        self.store().process.check()?;
+    pub(crate) fn check_is_held(&self) -> Result<()> {
+        self.store().process.check_not_forked()?;
         if self.is_held() { Ok(()) } else { Err(self.lost_error()) }
     }
 

@@ -97,7 +97,7 @@ impl LockInfo {
             fence: Fence::new(record.fence),
             holders: record.holders.into_iter().map(Holder::from).collect(),
             waiters: record.queue.into_iter().map(Holder::from).collect(),
-            read_at: time(now),
+            read_at: to_system_time(now),
             stale,
             unreadable: None,
         }
@@ -170,8 +170,8 @@ impl From<Entry> for Holder {
             owner: entry.owner.map(|owner| owner.as_str().to_owned()),
             permits: entry.permits,
             // In an entry, a `since` or `fence` of 0 means that it has none. An `until` of `Micros::MAX` means that it never expires.
-            since: (entry.since > 0).then(|| time(entry.since)),
-            until: (entry.until < Micros::MAX).then(|| time(entry.until)),
+            since: (entry.since > 0).then(|| to_system_time(entry.since)),
+            until: (entry.until < Micros::MAX).then(|| to_system_time(entry.until)),
             fence: (entry.fence > 0).then_some(Fence::new(entry.fence)),
             host,
             pid,
@@ -195,16 +195,16 @@ pub(crate) struct Meta {
 
 impl Meta {
     /// The metadata of this process.
-    pub(crate) fn here(purpose: Option<String>) -> Self {
+    pub(crate) fn of_this_process(purpose: Option<String>) -> Self {
         Self { host: system::host_name(), pid: std::process::id(), purpose }
     }
 
     /// The metadata of this process, encoded.
     pub(crate) fn encode_for_this_process(purpose: Option<&String>) -> Bytes {
         // Most locks have no purpose, so they share one text.
-        static WITHOUT_PURPOSE: LazyLock<Bytes> = LazyLock::new(|| Meta::here(None).encoded());
+        static WITHOUT_PURPOSE: LazyLock<Bytes> = LazyLock::new(|| Meta::of_this_process(None).encoded());
         match purpose {
-            Some(purpose) => Self::here(Some(purpose.clone())).encoded(),
+            Some(purpose) => Self::of_this_process(Some(purpose.clone())).encoded(),
             None => WITHOUT_PURPOSE.clone(),
         }
     }
@@ -224,6 +224,6 @@ impl Meta {
 }
 
 /// Converts microseconds since the Unix epoch.
-pub(crate) fn time(at: Micros) -> SystemTime {
+pub(crate) fn to_system_time(at: Micros) -> SystemTime {
     UNIX_EPOCH + Duration::from_micros(at)
 }

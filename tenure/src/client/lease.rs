@@ -11,7 +11,7 @@
 //! * The *term* of a lease is the time for which it lasts, and its *ticket* is the secret with which another process resumes it.
 //! * A release can leave a *tombstone*: the store then refuses the request's id for a while, in case a late copy of it arrives.
 //! * An exiting process waits a moment for its releases, while its other threads go on working. An `ExitLimit` ends that wait at
-//!   the deadline of a lease. `note_loss` forbids the wait altogether, and `lift` removes the limit.
+//!   the deadline of a lease. `note_loss` forbids the wait altogether, and `remove_deadline` removes the limit.
 
 use std::fmt;
 use std::sync::Arc;
@@ -23,8 +23,8 @@ use tenure_fence::Fence;
 use crate::acquire::ClientCore;
 use crate::acquire::held_lock::HeldLock;
 use crate::acquire::request::Request;
-use crate::base::duration::within;
-use crate::base::env::{ExitLimit, Moment, Trace, unless_exiting};
+use crate::base::duration::check_range;
+use crate::base::env::{ExitLimit, Moment, Trace, keep_unless_process_exits};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::margin::certain_until;
 use crate::client::guard::Guard;
@@ -90,7 +90,7 @@ impl Lease {
         lease.renew(Duration::from_micros(1)).await?;
         lease.exit_limit = ExitLimit::new(&lease.client.store.env, lease.deadline);
         // A process that has begun to exit gets no further lock.
-        unless_exiting(lease).await
+        keep_unless_process_exits(lease).await
     }
 
     /// Turns a granted lock into a lease. It fails if the term is over by then.
@@ -117,7 +117,7 @@ impl Lease {
             return Err(Error::new(ErrorKind::NoReply, message));
         }
         // A process that has begun to exit gets no further lock.
-        let held = unless_exiting(held).await?;
+        let held = keep_unless_process_exits(held).await?;
         let exit_limit = ExitLimit::new(&store.env, held.hold.shared.deadline());
         // From here on, nothing renews the lock in the background or releases it on drop.
         let hold = held.into_hold();
@@ -159,7 +159,7 @@ impl Lease {
     /// The time for which the lock is certainly still held, unless the lease is refreshed; zero once it is over.
     pub fn remaining(&self) -> Duration {
         let store = &self.client.store;
-        if store.process.is_inherited() { Duration::ZERO } else { self.deadline - store.env.now() }
+        if store.process.has_forked() { Duration::ZERO } else { self.deadline - store.env.now() }
     }
 
     /// Whether the lock is certainly still held. This does not know whether somebody else with the ticket has released it.
@@ -191,7 +191,7 @@ impl Lease {
     ///
     /// The store may have carried out the renewal.
     pub async fn extend(&mut self, term: Duration) -> Result<()> {
-        within("term", term, TTL)?;
+        check_range("term", term, TTL)?;
         self.renew(term).await
     }
 
@@ -234,7 +234,7 @@ impl Lease {
         // If the store did not have the lease, it may have carried out the earlier release, which got no reply. That is no loss.
         let was_ours = was_holder || has_earlier_release;
         // The lease has ended, so its deadline no longer limits the wait of an exiting process.
-        self.exit_limit.lift();
+        self.exit_limit.remove_deadline();
         let store = &self.client.store;
         let event = EventKind::Released { held: store.env.now() - self.since, was_ours };
         store.telemetry.report(&key, self.ticket.permits, &Trace::default(), event);
@@ -261,7 +261,7 @@ impl Lease {
         // This starts the renewals in the background.
         let hold = client.holds.begin(Arc::new(terms), granted);
         // The new hold has an `ExitLimit` of its own, so that of the lease is no longer needed.
-        exit_limit.lift();
+        exit_limit.remove_deadline();
         // The guard did not wait in this process's queue of tasks, so it has no entry there.
         let task_in_local_queue = None;
         Guard::new(HeldLock::new(client, Some(owner), hold, task_in_local_queue))
@@ -294,7 +294,7 @@ impl Lease {
         // subtracts a margin for clock drift.
         let time_left = Duration::from_micros(until.saturating_sub(reply.now));
         self.deadline = certain_until(sent, time_left);
-        self.exit_limit.move_to(self.deadline);
+        self.exit_limit.set_deadline(self.deadline);
         self.store_clock = ClockReading::of(&reply, env.now());
         self.ticket.expires = env.wall() + time_left.as_micros() as Micros;
         Ok(())

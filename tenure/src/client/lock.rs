@@ -23,7 +23,7 @@ use crate::acquire::held_lock::HeldLock;
 use crate::acquire::outage::LONG_OUTAGE;
 use crate::acquire::request::Request;
 use crate::acquire::wait;
-use crate::base::duration::within;
+use crate::base::duration::check_range;
 use crate::base::env::{Moment, NEVER};
 #[cfg(doc)]
 use crate::base::error::ErrorKind;
@@ -211,7 +211,7 @@ impl Lock {
     /// A copy of this lock with the options of a lease: its hold lasts for `term`, and is not renewed, kept or passed on.
     fn for_lease(&self, term: Duration) -> Result<Self> {
         // The term becomes the ttl, so it has to be in the range of valid ttls.
-        within("term", term, TTL)?;
+        check_range("term", term, TTL)?;
         let terms = Terms {
             ttl: term,
             max_hold: None,
@@ -240,7 +240,7 @@ impl Lock {
     /// It only reads.
     pub async fn is_locked(&self) -> Result<bool> {
         // This fails in a forked child, which must not use its parent's client.
-        self.client.store.process.check()?;
+        self.client.store.process.check_not_forked()?;
         let now = self.client.store.env.now();
         let is_held_by_our_owner = self.client.sharing.is_held(&self.request, now);
         if is_held_by_our_owner {
@@ -252,7 +252,7 @@ impl Lock {
         }
         // This client may be releasing the lock in the background, and a read could still show that hold. So wait until the store
         // has answered the first attempt of each such release. If that takes too long, read all the same.
-        if let Some(releases_answered) = self.client.holds.first_attempts.answered(self.request.key()) {
+        if let Some(releases_answered) = self.client.holds.releases_under_way.until_answered(self.request.key()) {
             self.client.store.env.timeout(self.request.terms.op_timeout, releases_answered).await;
         }
         Ok(self.info().await?.is_locked())

@@ -48,8 +48,8 @@ impl Client {
     ///
     /// When the future is dropped, the client undoes in the background what the store may have done.
     pub async fn try_lock_all(&self, locks: &[Lock]) -> Result<Option<Guards>> {
-        check_names_and_client(&self.client, locks)?;
-        let env = &self.client.store.env;
+        check_names_and_client(&self.core, locks)?;
+        let env = &self.core.store.env;
         // The whole call, with any releases at its end, gets the time that the slowest lock allows for one reply.
         let longest_op_timeout = locks.iter().map(|lock| lock.request.terms.op_timeout).max().unwrap_or_default();
         let return_by = env.now() + longest_op_timeout;
@@ -93,7 +93,7 @@ impl Client {
     ///
     /// When the future is dropped, everything is released in the background.
     pub fn lock_all(&self, locks: &[Lock]) -> Wait<Guards> {
-        let (client, locks) = (self.client.clone(), locks.to_vec());
+        let (client, locks) = (self.core.clone(), locks.to_vec());
         Wait::new(async move |timeout| lock_all(&client, &locks, timeout).await)
     }
 

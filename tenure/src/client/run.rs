@@ -259,7 +259,7 @@ where
 /// As [`run`], on the calling thread. Nothing can stop such work, so this only checks that the lock is held before the work begins.
 fn run_blocking<T, E: From<Error>>(guard: Guard, work: impl FnOnce(&Guard) -> Result<T, E>) -> Result<T, E> {
     let work_if_held = || {
-        guard.check()?;
+        guard.check_is_held()?;
         let output = guard.span_for_work().in_span(|| work(&guard));
         Ok(output)
     };

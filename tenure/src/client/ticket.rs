@@ -8,10 +8,10 @@ use std::time::{Duration, SystemTime};
 use serde::{Deserialize, Serialize};
 use tenure_fence::Fence;
 
-use crate::base::duration::within;
+use crate::base::duration::check_range;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
-use crate::client::info::time;
+use crate::client::info::to_system_time;
 use crate::hold::terms::TTL;
 use crate::record::{Micros, Owner, Permits, RequestId};
 
@@ -91,7 +91,7 @@ impl Ticket {
     /// When the lease ends unless it is refreshed, by the wall clock of the machine that wrote the ticket. It is for people to
     /// read: the store decides by its own clock.
     pub fn expires(&self) -> SystemTime {
-        time(self.expires)
+        to_system_time(self.expires)
     }
 
     /// The ticket as one line of text.
@@ -135,7 +135,7 @@ impl TryFrom<Written> for Ticket {
         }
         let term = Duration::from_millis(term_ms);
         // The term is the ttl of the lease, so it has to be in the range of valid ttls.
-        within("term", term, TTL)?;
+        check_range("term", term, TTL)?;
         // The first version of tenure wrote `redis-cluster` for a Redis Cluster. That store now has the kind `redis`.
         let store = if store == "redis-cluster" { "redis".to_owned() } else { store };
         Ok(Self {

@@ -57,7 +57,7 @@ impl Guard {
     old! {
         "use `owner`, `fence`, `held_for`, `remaining` and `expires_at`" pub fn info(&self) -> HoldInfo {
             let no_purpose = None;
-            let Meta { host, pid, .. } = Meta::here(no_purpose);
+            let Meta { host, pid, .. } = Meta::of_this_process(no_purpose);
             // `HoldInfo` always names an owner. For a lock without one, it names this process.
             let owner = match self.owner() {
                 Some(owner) => owner.to_owned(),

@@ -201,7 +201,7 @@ impl SharedHold {
         let result = change(state);
         match state.end() {
             // The hold goes on, and its deadline may have moved.
-            None => self.exit_limit.move_to(state.deadline()),
+            None => self.exit_limit.set_deadline(state.deadline()),
             // The limit stays until the store has answered the release.
             Some(End::Released) => {}
             // The work under a lost hold may still be running, so the process must not delay its exit any more.
@@ -212,7 +212,7 @@ impl SharedHold {
 
     /// Begins its span, unless it has one: several guards of one owner share it.
     pub(crate) fn begin_span(&self, begin: impl FnOnce() -> HoldSpan) {
-        if span::is_on() && self.span().is_empty() {
+        if span::may_have_subscriber() && self.span().is_empty() {
             // The `tracing` subscriber must not be called under the mutex. So the new span begins before the mutex is locked, and the
             // swap lets the old span be dropped after the mutex is unlocked.
             let mut span = begin();
@@ -237,6 +237,6 @@ impl SharedHold {
 
     /// Calls `get` under the mutex. If no thread has a subscriber, the span is empty, and the mutex is not locked.
     fn with_span(&self, get: impl FnOnce(&mut HoldSpan) -> HoldSpan) -> HoldSpan {
-        if span::is_on() { get(&mut self.mutable.lock().span) } else { HoldSpan::default() }
+        if span::may_have_subscriber() { get(&mut self.mutable.lock().span) } else { HoldSpan::default() }
     }
 }

@@ -62,7 +62,7 @@ pub(crate) struct Holds {
     /// Notifies the tasks that wait until everything is released.
     all_released: Notify,
     /// The releases in the background whose first attempt has not ended.
-    pub(crate) first_attempts: Arc<ReleasesUnderWay>,
+    pub(crate) releases_under_way: Arc<ReleasesUnderWay>,
     on_end: Arc<dyn OnEnd>,
 }
 
@@ -80,7 +80,7 @@ impl Holds {
             notifies_holders: AtomicBool::new(false),
             is_closed: AtomicBool::new(false),
             all_released: Notify::new(),
-            first_attempts: Arc::default(),
+            releases_under_way: Arc::default(),
             on_end,
         });
         // `Holds` is the listener for the store's notifications. It registers only now that its `Arc` exists, because a store
@@ -115,7 +115,7 @@ impl Holds {
     /// that is `Lost`, and releases one that is `Unused` (it was passed on, and no task took it). The caller carries out the rest.
     pub(crate) fn handle(self: &Arc<Self>, hold: &Arc<SharedHold>, event: Event<'_>) -> Option<Decision> {
         // In the child of a fork, the holds belong to the parent process.
-        if self.store.process.is_inherited() {
+        if self.store.process.has_forked() {
             return None;
         }
         let mut schedule = self.schedule();
@@ -211,7 +211,7 @@ impl Holds {
         let hold = hold.clone();
         async move {
             // In the child of a fork, the hold belongs to the parent process.
-            if holds.store.process.is_inherited() {
+            if holds.store.process.has_forked() {
                 return Loss::Gone;
             }
             loop {
@@ -238,7 +238,7 @@ impl Holds {
     }
 
     /// How many holds there are, and the soonest of their deadlines.
-    pub(crate) fn census(&self) -> (usize, Option<Moment>) {
+    pub(crate) fn count_and_soonest_deadline(&self) -> (usize, Option<Moment>) {
         let schedule = self.schedule();
         let soonest_deadline = schedule.holds().map(|hold| hold.deadline()).min();
         (schedule.holds().len(), soonest_deadline)
@@ -264,7 +264,7 @@ impl Holds {
     }
 
     fn add_to_held_gauge(&self, hold: &SharedHold, change: i64) {
-        self.store.telemetry.add(&hold.terms.key, hold.terms.permits, Gauge::Held, change);
+        self.store.telemetry.change_gauge(&hold.terms.key, hold.terms.permits, Gauge::Held, change);
     }
 
     pub(crate) fn schedule(&self) -> MutexGuard<'_, Schedule> {
@@ -299,7 +299,7 @@ impl Holds {
         }
         // A task on tenure's own thread can always stay there. A task in the caller's runtime has to move if the store has changed
         // its executor, as a store that connects lazily does once it is open.
-        task.executor == Executor::Thread || task.executor == self.store.executor()
+        task.executor == Executor::OwnThread || task.executor == self.store.executor()
     }
 
     /// Ends the old renewal task, makes its unanswered renewals due again, and starts a new task if there is a runtime.

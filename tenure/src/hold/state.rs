@@ -360,7 +360,7 @@ impl State {
         let interval = match terms.renewal {
             // The program's own interval was chosen for the whole ttl, and may be too long for another one.
             Renewal::Every(interval) if has_whole_ttl => interval,
-            _ => estimate.interval(ttl, terms.op_timeout),
+            _ => estimate.renewal_interval(ttl, terms.op_timeout),
         };
         self.renew_at = sent + interval;
         // The deadline can be nearer than a whole interval: the last renewal may have asked for less time, because of the `max_hold`

@@ -226,7 +226,7 @@ impl Alerts {
     async fn claim(&self) -> Result<Claim> {
         let Some(mut reading) = self.read().await? else { return Ok(Claim::Nothing) };
         // After an outage, a run that seems to be interrupted may be about to record its end. So we wait, and read again.
-        if let Some(recovered_at) = self.client.client.store.health.recovered_at()
+        if let Some(recovered_at) = self.client.core.store.health.recovered_at()
             && reading.has_new_interruption()
         {
             self.env().sleep_until(recovered_at + WAIT_FOR_LATE_END).await;
@@ -333,6 +333,6 @@ impl Alerts {
     }
 
     fn env(&self) -> &Env {
-        &self.client.client.store.env
+        &self.client.core.store.env
     }
 }

@@ -17,7 +17,7 @@ use super::state::{MAX_TEXT, Record, State, shorten};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
 use crate::client::client::Client;
-use crate::client::info::time;
+use crate::client::info::to_system_time;
 
 /// How long the end of an attempt is written again while the store fails.
 const KEEP_WRITING_END_FOR: Duration = Duration::from_secs(30);
@@ -67,7 +67,7 @@ impl Attempt<'_> {
 
     /// Its slot. For a retry after a change of the schedule, that is a slot of the earlier schedule.
     pub fn slot(&self) -> SystemTime {
-        time(self.run.shown_numbers().slot)
+        to_system_time(self.run.shown_numbers().slot)
     }
 
     /// Records the end: a success, unless there is an `error`. It needs no lock, so a late success still counts. The end of

@@ -31,14 +31,14 @@ impl Clock {
 
     /// The wall clock of this machine.
     pub(super) fn own(client: &Client) -> Self {
-        let env = &client.client.store.env;
+        let env = &client.core.store.env;
         Self::at(env, env.wall())
     }
 
     /// Reads the store's clock. The reading ages on its way here, so it is never ahead of the real clock there. For a store without a
     /// wall clock, this returns `own`.
     pub(super) async fn of_store(client: &Client, key: &Key, own: Self) -> Result<Self> {
-        let store = &client.client.store;
+        let store = &client.core.store;
         if store.properties.wall_clock == WallClock::None {
             return Ok(own);
         }
@@ -54,7 +54,7 @@ impl Clock {
 
     /// The same without a request, if the client has read it for some job in the last half minute.
     pub(super) fn recent(client: &Client) -> Option<Self> {
-        let store = &client.client.store;
+        let store = &client.core.store;
         let latest_reading = *store.wall_clock.borrow();
         let (time, read_at) = latest_reading?;
         let age = store.env.now() - read_at;

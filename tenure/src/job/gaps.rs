@@ -18,7 +18,7 @@ use super::companion::fits;
 use super::schedule::Schedule;
 use super::state::{MAX_TEXT, Record, shorten};
 use crate::base::error::Result;
-use crate::client::info::time;
+use crate::client::info::to_system_time;
 use crate::record::Micros;
 
 /// If so few gaps do not fit into a note, even the newest one loses its detail before any gaps are joined.
@@ -211,8 +211,8 @@ impl Entry {
 
     fn into_gap(self) -> Gap {
         Gap {
-            first: time(self.first),
-            last: time(self.last),
+            first: to_system_time(self.first),
+            last: to_system_time(self.last),
             slots: self.slots,
             reason: GapReason::of_name(&self.reason),
             detail: self.detail,

@@ -21,7 +21,7 @@ const WAIT_FOR_HOLDER: Duration = Duration::from_secs(5);
 /// The job's lock, also from a slow store.
 pub(super) async fn lock_info(client: &Client, key: &Key) -> Result<LockInfo> {
     let limit = client.options.op_timeout;
-    let snapshot = ask::for_job(&client.client.store, key, limit, |store, key| store.read(key)).await?;
+    let snapshot = ask::for_job(&client.core.store, key, limit, |store, key| store.read(key)).await?;
     let is_stale = false;
     Ok(LockInfo::new(key, snapshot, is_stale))
 }
@@ -50,14 +50,14 @@ pub(super) async fn poll_until<F>(client: &Client, limit: Duration, ask: impl Fn
 where
     F: Future<Output = Result<bool>>,
 {
-    let env = &client.client.store.env;
+    let env = &client.core.store.env;
     let mut backoff = Backoff::default();
     let polling = async {
         loop {
             match ask().await {
                 Ok(true) => return true,
                 Err(error) if !error.is_transient() => return false,
-                Ok(false) | Err(_) => env.sleep(backoff.failed(env)).await,
+                Ok(false) | Err(_) => env.sleep(backoff.next_jittered_delay(env)).await,
             }
         }
     };

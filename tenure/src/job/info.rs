@@ -19,7 +19,7 @@ use super::state::{AttemptId, INTERRUPTED, Record, State, is_unreadable, notes_o
 use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::client::client::Client;
-use crate::client::info::time;
+use crate::client::info::to_system_time;
 use crate::record::Micros;
 use crate::store::{Store, WallClock, ask};
 
@@ -141,7 +141,7 @@ impl JobInfo {
 
     pub(super) async fn list(client: &Client) -> Result<Vec<Self>> {
         let list = |store: Arc<dyn Store>| async move { notes_of(&*store)?.list().await };
-        let keys = ask::list(&client.client.store, client.options.op_timeout, list).await?;
+        let keys = ask::list(&client.core.store, client.options.op_timeout, list).await?;
         let (companions, jobs): (Vec<Key>, Vec<Key>) = keys.into_iter().partition(is_companion);
         // A `JobInfo` only needs these two companions. Knowing which of them exist saves up to two reads for each job.
         let is_pause_or_source = |key: &Key| key.as_str().ends_with(":pause") || key.as_str().ends_with(":source");
@@ -159,7 +159,7 @@ impl JobInfo {
     async fn read_all(client: &Client, keys: Vec<Key>, companions: &KnownCompanions) -> Result<Vec<Self>> {
         let Some(first) = keys.first() else { return Ok(Vec::new()) };
         // One reading of the clock serves all jobs, unless each job has the clock of its own node.
-        let common_clock = match client.client.store.properties.wall_clock {
+        let common_clock = match client.core.store.properties.wall_clock {
             WallClock::PerNode => None,
             WallClock::Common | WallClock::None => Some(clock_of(client, first).await?),
         };
@@ -212,15 +212,15 @@ impl JobInfo {
             name: key.as_str().to_owned(),
             schedule: state.timetable.schedule,
             last_run: state.run.map(|run| RunInfo::new(run, is_interrupted)),
-            last_success: state.success.map(time),
-            next_slot: Some(time(state.timetable.next)),
+            last_success: state.success.map(to_system_time),
+            next_slot: Some(to_system_time(state.timetable.next)),
             overdue,
             blocked,
             paused: pause.active_at(now),
             retry_pending: state.retry,
             previous_failure,
             source: None,
-            read_at: time(now),
+            read_at: to_system_time(now),
             unreadable: None,
         }))
     }
@@ -238,7 +238,7 @@ impl JobInfo {
             retry_pending: false,
             previous_failure: None,
             source: None,
-            read_at: time(now),
+            read_at: to_system_time(now),
             unreadable: Some(why),
         }
     }
@@ -319,14 +319,14 @@ impl RunInfo {
         // A triggered run is stored under the slot and the number of the attempt before it. Users see numbers of its own.
         let shown = run.shown_numbers();
         Self {
-            slot: time(shown.slot),
+            slot: to_system_time(shown.slot),
             triggered: run.is_triggered(),
             attempt: shown.attempt,
             attempts: shown.attempts,
             host: run.host,
             pid: run.pid,
             fence: Fence::new(run.fence),
-            started: time(run.started),
+            started: to_system_time(run.started),
             duration: run.ended.map(|ended| Duration::from_micros(ended.saturating_sub(run.started))),
             result,
             exit_code: run.exit_code,

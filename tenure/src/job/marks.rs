@@ -254,7 +254,7 @@ pub(super) enum TryEnd {
 mod tests {
     use super::*;
     use crate::base::key::Key;
-    use crate::client::info::time;
+    use crate::client::info::to_system_time;
     use crate::job::gaps::{Gap, GapReason};
     use crate::job::history::History;
     use crate::job::state::Record;
@@ -263,7 +263,13 @@ mod tests {
     fn alerts() -> Vec<Alert> {
         let interrupted = RunInfo::of_past(Record { fence: 10, attempt: 2, attempts: 3, ..Record::default() });
         let ahead = RunInfo::of_past(Record { fence: 30, attempt: 4, attempts: 5, ..Record::default() });
-        let gap = Gap { first: time(20), last: time(20), slots: Some(1), reason: GapReason::Busy, detail: None };
+        let gap = Gap {
+            first: to_system_time(20),
+            last: to_system_time(20),
+            slots: Some(1),
+            reason: GapReason::Busy,
+            detail: None,
+        };
         let history = History { runs: vec![interrupted], last_failure: None, gaps: vec![gap] };
         Alert::all(&Key::new("x").unwrap(), 1, &history, Some(&ahead))
     }

@@ -66,7 +66,7 @@ use crate::base::error::{Result, invalid};
 use crate::base::key::Key;
 use crate::client::client::Client;
 use crate::client::guard::Guard;
-use crate::client::info::time;
+use crate::client::info::to_system_time;
 use crate::client::lock::Lock;
 use crate::leader::panics::{BoxedWork, catch_panics};
 pub use crate::leader::started::Started;
@@ -331,7 +331,7 @@ impl Job {
         // The future is fused, so that the loop can ask whether it has completed during a run.
         let mut shutdown = pin!(shutdown.map(drop).fuse());
         let mut scheduler = Scheduler::new(&plan);
-        let closing = &self.client.client.closing;
+        let closing = &self.client.core.closing;
         // `wait_for` returns a guard. `Client::close` waits until that guard is dropped, but for no longer than the given time.
         let _delays_close = closing.wait_for(self.client.options.op_timeout);
         // This future never ends. Both `select!`s below poll it, so alerts are logged between runs and during them.
@@ -395,7 +395,7 @@ impl Job {
     {
         let (plan, lock) = self.build()?;
         let env = plan.env();
-        let now = time(env.wall());
+        let now = to_system_time(env.wall());
         let period = plan.schedule.period_at(now)?;
         let longest_wait = self.timeout.unwrap_or(period);
         // The time at which the caller was started chooses the slot. For us, that is the time of this call.
@@ -425,9 +425,9 @@ impl Job {
                 never = slot.wait_for_lock() => match never {},
             },
         };
-        let _run_delays_close = self.client.client.closing.wait_for(self.ttl);
+        let _run_delays_close = self.client.core.closing.wait_for(self.ttl);
         // If a later slot has become due while we waited, we run that slot instead.
-        slot.catch_up(time(env.wall()))?;
+        slot.catch_up(to_system_time(env.wall()))?;
         let never_give_up = pending();
         make_attempt(&slot, guard, self.max_hold, work, never_give_up).await
     }

@@ -20,7 +20,7 @@ use crate::base::error::{Result, invalid};
 use crate::base::key::Key;
 use crate::base::system::host_name;
 use crate::client::client::Client;
-use crate::client::info::time;
+use crate::client::info::to_system_time;
 use crate::record::Micros;
 
 /// The longest pause with an end.
@@ -130,8 +130,8 @@ impl Pause {
         Some(PauseInfo {
             reason: self.reason.clone(),
             host: self.host.clone(),
-            since: time(self.since),
-            until: self.until.map(time),
+            since: to_system_time(self.since),
+            until: self.until.map(to_system_time),
         })
     }
 }

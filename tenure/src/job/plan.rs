@@ -63,7 +63,7 @@ impl Plan {
     }
 
     pub(super) fn env(&self) -> &Env {
-        &self.client.client.store.env
+        &self.client.core.store.env
     }
 
     /// Whether the state has our schedule.
@@ -95,12 +95,14 @@ pub(super) async fn repeat_in_outage<T, F>(client: &Client, retry_for: Duration,
 where
     F: Future<Output = Result<T>>,
 {
-    let env = &client.client.store.env;
+    let env = &client.core.store.env;
     let mut backoff = Backoff::default();
     let give_up_at = env.now() + retry_for;
     loop {
         match ask().await {
-            Err(error) if error.is_transient() && env.now() < give_up_at => env.sleep(backoff.failed(env)).await,
+            Err(error) if error.is_transient() && env.now() < give_up_at => {
+                env.sleep(backoff.next_jittered_delay(env)).await
+            }
             answer => return answer,
         }
     }

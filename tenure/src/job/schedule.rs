@@ -10,7 +10,7 @@ use super::calendar::dialect::{self, When};
 #[cfg(feature = "calendar")]
 use super::calendar::{Calendar, fields, zone};
 use super::clock::micros;
-use crate::base::duration::{parse, text, within};
+use crate::base::duration::{check_range, parse, text};
 use crate::base::error::{Result, invalid};
 use crate::record::Micros;
 
@@ -44,7 +44,7 @@ impl Schedule {
     ///
     /// If the period is out of range, or does not fit the zone.
     pub fn every(period: Duration, zone: Option<&str>) -> Result<Self> {
-        within("the period", period, PERIOD_LIMITS)?;
+        check_range("the period", period, PERIOD_LIMITS)?;
         let every_text = format!("every {}", text(period));
         if !is_whole_days(period) {
             if zone.is_some_and(|zone| canonical_zone_name(zone) != "UTC") {

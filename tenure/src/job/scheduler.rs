@@ -25,7 +25,7 @@ use super::zone_data;
 use crate::base::backoff::Backoff;
 use crate::base::env::Moment;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::client::info::time;
+use crate::client::info::to_system_time;
 use crate::leader::work::{Denials, pause_after};
 use crate::record::Micros;
 
@@ -277,7 +277,7 @@ impl<'a> Scheduler<'a> {
     /// of date, and asks for a check for new alerts.
     async fn read_job(&mut self, notify: &mut impl FnMut(Notice)) -> Result<(Slot<'a>, State)> {
         let Plan { client, key, alerts, .. } = self.plan;
-        client.client.check_open()?;
+        client.core.check_open()?;
         // We choose the slot before we read the state. With an older state, slots that have run would look missed.
         let mut slot = self.present_slot().await?;
         let stored = State::read(client, key).await?;
@@ -440,7 +440,7 @@ impl<'a> Scheduler<'a> {
         let lasted = env.now() - new.time.start;
         match new.reason {
             GapReason::StoreFailed => {
-                if !self.is_in_outage && lasted >= longest_outage(&self.plan.schedule, time(env.wall())) {
+                if !self.is_in_outage && lasted >= longest_outage(&self.plan.schedule, to_system_time(env.wall())) {
                     self.is_in_outage = true;
                     notify(Notice::Outage(new.detail.clone().unwrap_or_default()));
                 }
@@ -504,7 +504,7 @@ impl<'a> Scheduler<'a> {
         if is_first_of_series {
             notify(Notice::Waits(error));
         }
-        self.next_sleep = self.backoff.failed(self.plan.env());
+        self.next_sleep = self.backoff.next_jittered_delay(self.plan.env());
         Ok(())
     }
 

@@ -151,7 +151,7 @@ impl<'a> Slot<'a> {
     /// The scheduled time.
     #[cfg(feature = "internals")]
     pub fn time(&self) -> SystemTime {
-        crate::client::info::time(self.at)
+        crate::client::info::to_system_time(self.at)
     }
 
     /// Whether the schedule names times of the day, and not only a period.

@@ -263,7 +263,7 @@ pub(super) async fn with_notes<T: Send + 'static>(
     operation: impl for<'a> Fn(&'a dyn NoteStore, &'a Key) -> BoxFuture<'a, Result<T>> + Send + Sync + 'static,
 ) -> Result<T> {
     let limit = client.options.op_timeout;
-    let request = ask::for_job(&client.client.store, key, limit, move |store, key| match notes_of(store) {
+    let request = ask::for_job(&client.core.store, key, limit, move |store, key| match notes_of(store) {
         Ok(notes) => operation(notes, key),
         Err(unsupported) => Box::pin(async { Err(unsupported) }),
     });

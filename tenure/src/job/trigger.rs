@@ -26,7 +26,7 @@ const POLL: Duration = Duration::from_millis(200);
 
 /// Stores the trigger, and waits until a machine has begun the run. If none does in time, it withdraws the trigger.
 pub(super) async fn trigger(client: &Client, key: &Key) -> Result<RunInfo> {
-    let store = &client.client.store;
+    let store = &client.core.store;
     let clock = Clock::of_store(client, key, Clock::own(client)).await?;
     let mut state = State::read_existing(client, key).await?;
     check_idle(client, key, &state, "trigger").await?;

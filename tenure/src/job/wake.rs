@@ -45,7 +45,7 @@ pub(super) async fn announce(client: &Client, key: &Key) {
 
 /// Puts the job at the front of the note's list, which wakes its schedulers.
 pub(super) async fn try_announce(client: &Client, key: &Key) -> Result<()> {
-    let store = &client.client.store;
+    let store = &client.core.store;
     let mut stored = Companion::<Changes>::read(client, &all_jobs(), Part::Changes, Purpose::Decide).await?;
     let give_up_at = store.env.now() + LONGEST_WRITE;
     while store.env.now() < give_up_at {
@@ -81,11 +81,11 @@ impl Sleeper {
     /// Sleeps for `pause`, but wakes early if the job is changed or the client is closed. With [`OnFailure::Wake`], it also wakes when
     /// its read of the note fails.
     pub(super) async fn sleep(&mut self, client: &Client, key: &Key, pause: Duration, on_failure: OnFailure) {
-        let store = &client.client.store;
+        let store = &client.core.store;
         let note_key = Part::Changes.key(&all_jobs());
         let read_failed = Notify::new();
         let read = || async {
-            client.client.check_open()?;
+            client.core.check_open()?;
             let note = peek(client, &note_key).await;
             if note.is_err() {
                 read_failed.notify_one();
@@ -98,7 +98,7 @@ impl Sleeper {
             if pause < POLL_INTERVAL {
                 return std::future::pending().await;
             }
-            store.note_watch.poll(&store.env, POLL_INTERVAL, read).await
+            store.note_watch.keep_reading(&store.env, POLL_INTERVAL, read).await
         };
         let mut latest = store.note_watch.subscribe();
         let job_changed = async {
@@ -140,7 +140,7 @@ impl Sleeper {
 
 async fn peek(client: &Client, name: &Key) -> Result<Option<Note>> {
     let limit = client.options.op_timeout;
-    let request = ask::read_or_write(&client.client.store, attempt::Purpose::Hint, name, limit, |store, name| {
+    let request = ask::read_or_write(&client.core.store, attempt::Purpose::Hint, name, limit, |store, name| {
         Box::pin(async move { notes_of(store)?.peek(name).await })
     });
     request.await

@@ -62,7 +62,7 @@ impl<'a> Campaign<'a> {
     /// The candidate leaves the queue in the background.
     pub async fn win(&self) -> Result<Guard> {
         let Election { client, ttl, .. } = self.election;
-        let env = &client.client.store.env;
+        let env = &client.core.store.env;
         let mut pause = self.pause;
         let mut denials = Denials::default();
         loop {
@@ -106,7 +106,7 @@ impl<'a> Campaign<'a> {
             TermEnd::Failed if lasted > LONGEST_PAUSE => 1,
             TermEnd::Failed => self.failures.saturating_add(1),
         };
-        let env = &self.election.client.client.store.env;
+        let env = &self.election.client.core.store.env;
         // Work that has ended by itself might do so again at once, so the candidate pauses. A candidate that was stopped does not.
         self.pause = if end == TermEnd::Stopped { Duration::ZERO } else { env.jitter(pause_after(self.failures)) };
         self.pause

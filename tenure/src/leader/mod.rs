@@ -28,7 +28,7 @@ use self::panics::{BoxedWork, catch_panics};
 pub use self::started::Started;
 use self::work::log_end;
 pub use self::work::{IntoWorkError, WorkError};
-use crate::base::duration::within;
+use crate::base::duration::check_range;
 use crate::base::error::Result;
 use crate::client::client::Client;
 use crate::client::guard::Guard;
@@ -204,7 +204,7 @@ impl Election {
         let no_details = [];
         let campaign = Campaign::new(self, &no_details)?;
         let grace = self.grace.unwrap_or(self.ttl / 5);
-        within("grace", grace, (Duration::ZERO, self.ttl / 2))?;
+        check_range("grace", grace, (Duration::ZERO, self.ttl / 2))?;
         Ok((campaign, grace))
     }
 
@@ -217,7 +217,7 @@ impl Election {
         // The future is fused, so that the loop can ask whether it has completed during a term.
         let mut shutdown = pin!(shutdown.map(drop).fuse());
         let op_timeout = self.client.options.op_timeout;
-        let closing = &self.client.client.closing;
+        let closing = &self.client.core.closing;
         // `wait_for` returns a guard. `Client::close` waits until that guard is dropped, but for no longer than the given time.
         let _delays_close = closing.wait_for(op_timeout);
         while !shutdown.is_terminated() {
@@ -251,7 +251,7 @@ impl Election {
     where
         F: Future<Output = Result<(), WorkError>>,
     {
-        let env = &self.client.client.store.env;
+        let env = &self.client.core.store.env;
         // The work learns that it has to end when the sender is dropped.
         let (ending_sender, ending) = watch::channel(());
         let term = Term { fence: guard.fence(), guard: Arc::downgrade(guard), ending };
@@ -267,7 +267,7 @@ impl Election {
             biased;
             () = shutdown => None,
             () = self.step_down.notified() => None,
-            () = self.client.client.closed() => None,
+            () = self.client.core.closed() => None,
             () = expires_soon => None,
             result = &mut protected_work => Some(result),
         };

@@ -47,7 +47,7 @@ pub(super) fn metadata(
     {
         return Err(invalid(format!("an address of {} bytes: give at most {ADDRESS_MAX}", address.len())));
     }
-    let candidate = Candidate { process: Meta::here(purpose), leader: true, address };
+    let candidate = Candidate { process: Meta::of_this_process(purpose), leader: true, address };
     let details = details.iter().cloned().collect();
     Ok(serde_json::to_vec(&Detailed { candidate, details }).expect("text and numbers can be encoded"))
 }
@@ -119,7 +119,7 @@ struct Observer {
 impl Observer {
     /// Reads the leader again and again, until the result differs from the last one that this has returned.
     async fn next_change(&mut self) -> Leadership {
-        let env = &self.election.client.client.store.env;
+        let env = &self.election.client.core.store.env;
         loop {
             // The first read comes at once.
             if self.last.is_some() {

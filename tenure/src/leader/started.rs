@@ -40,7 +40,7 @@ impl Started {
     where
         F: Future<Output = Result<()>> + Send + 'static,
     {
-        client.client.check_open()?;
+        client.core.check_open()?;
         let stop = Arc::new(Notify::new());
         let (sender, result) = watch::channel(None);
         let started = Self { stop: stop.clone(), result, term: None };

@@ -77,7 +77,7 @@ pub(crate) fn log_end(client: &Client, role: &str, name: &str, error: &Error) {
 
 /// Whether the program has caused the error by [`Client::close`], which is a normal shutdown.
 pub(super) fn is_from_close(client: &Client, error: &Error) -> bool {
-    error.kind() == ErrorKind::Closed && client.client.check_open().is_err()
+    error.kind() == ErrorKind::Closed && client.core.check_open().is_err()
 }
 
 /// The lock of a job or a leader. It has one holder, and is renewed and handed over in order, whatever the client's defaults are.
@@ -105,15 +105,15 @@ pub(crate) fn exclusive_lock(
 /// The pause after so many failures in a row: it doubles from a second to a minute.
 pub(crate) fn pause_after(failures: u32) -> Duration {
     let earlier_failures = failures.saturating_sub(1);
-    Backoff::new(Duration::from_secs(1), LONGEST_PAUSE).after(earlier_failures).next_delay()
+    Backoff::new(Duration::from_secs(1), LONGEST_PAUSE).after_failures(earlier_failures).next_delay()
 }
 
 /// Sleeps, unless the client is closed.
 pub(crate) async fn sleep_unless_closed(client: &Client, pause: Duration) {
     tokio::select! {
         biased;
-        () = client.client.store.env.sleep(pause) => {}
-        () = client.client.closed() => {}
+        () = client.core.store.env.sleep(pause) => {}
+        () = client.core.closed() => {}
     }
 }
 
@@ -144,13 +144,13 @@ impl Denials {
     /// Adds the error to the series if it is a denial. Returns `true` if the caller should wait and try again: the error is a denial, the
     /// store has accepted this client before, and the series has lasted for less than [`ROTATION_TIME`].
     pub(crate) fn count_and_tolerate(&mut self, client: &Client, error: &Error) -> bool {
-        let store = &client.client.store;
+        let store = &client.core.store;
         let now = store.env.now();
         if !error.is_denial() {
             return false;
         }
         // The store has no usual round-trip time until it has answered this client once.
-        let was_ever_accepted = store.health.usual().is_some();
+        let was_ever_accepted = store.health.longest_usual_answer().is_some();
         if !was_ever_accepted {
             return false;
         }

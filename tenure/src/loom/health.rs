@@ -17,12 +17,12 @@ fn model_requests_that_fail_together_count_as_one_failure() {
         let health = Arc::new(Health::default());
         let requests = [20, 21, 22].map(|now| {
             let health = health.clone();
-            thread::spawn(move || health.failed(Moment(10), Moment(now), false))
+            thread::spawn(move || health.record_failure(Moment(10), Moment(now), false))
         });
         for request in requests {
             assert_eq!(request.join().unwrap(), None);
         }
-        let health = health.health("node".into(), 0, None);
+        let health = health.snapshot("node".into(), 0, None);
         assert_eq!((health.failures, health.up), (1, true));
     });
 }
@@ -32,14 +32,14 @@ fn model_a_node_that_answers_during_its_third_failure_is_up() {
     model(|| {
         let health = Arc::new(Health::default());
         for sent in [1, 2] {
-            health.failed(Moment(sent), Moment(sent), false);
+            health.record_failure(Moment(sent), Moment(sent), false);
         }
         let failing = health.clone();
         let answering = health.clone();
-        let failed = thread::spawn(move || failing.failed(Moment(10), Moment(20), false));
-        let answered = thread::spawn(move || answering.answered(Moment(10), Moment(21)));
+        let failed = thread::spawn(move || failing.record_failure(Moment(10), Moment(20), false));
+        let answered = thread::spawn(move || answering.record_answer(Moment(10), Moment(21)));
         let changes = (failed.join().unwrap(), answered.join().unwrap());
         assert!(matches!(changes, (Some(NodeChange::Down), Some(NodeChange::Up)) | (None, None)), "{changes:?}");
-        assert!(health.health("node".into(), 0, None).up);
+        assert!(health.snapshot("node".into(), 0, None).up);
     });
 }

@@ -20,7 +20,7 @@ use crate::store::shared::{Snapshot, Store};
 const LISTING_LIMIT_FACTOR: u32 = 10;
 
 /// Carries out one attempt on the executor. It may call `send` twice. If no answer comes within `limit`, the result is an error.
-pub(crate) async fn once<T, F>(
+pub(crate) async fn one_attempt<T, F>(
     store: &Arc<ClientStore>,
     purpose: Purpose,
     key: Option<&Key>,
@@ -32,7 +32,7 @@ where
     F: Future<Output = Result<T>> + Send + 'static,
 {
     // This fails in the child of a fork, which must not use the connections of its parent.
-    store.process.check()?;
+    store.process.check_not_forked()?;
     let task_store = store.clone();
     let key = key.cloned();
     let work = async move {
@@ -41,7 +41,7 @@ where
         let send_one = |_count| send(task_store.inner.clone());
         let ending = attempt::carry_out(&task_store, plan, send_one).await;
         // This turns an overdue answer into an error.
-        ending.in_time(&task_store)
+        ending.into_timely_result(&task_store)
     };
     store.start(work).await
 }
@@ -61,15 +61,15 @@ pub(crate) fn apply<'a>(
         let op = op.clone();
         async move { inner.apply(&key, &op).await }
     };
-    once(store, purpose, Some(key), limit, send)
+    one_attempt(store, purpose, Some(key), limit, send)
 }
 
 /// Releases a hold. The reply says whether the store still had it.
 pub(crate) async fn release(store: &Arc<ClientStore>, key: &Key, op: Op, limit: Duration) -> Result<Reply> {
-    let Answer { value: reply, unanswered } = apply(store, Purpose::Release, key, op, limit).await?;
+    let Answer { value: reply, first_send_error } = apply(store, Purpose::Release, key, op, limit).await?;
     // This outcome says that the request held the lock until this release.
     let has_ended_hold = reply.outcome == Outcome::NotHeld { was: Role::Holder };
-    match unanswered {
+    match first_send_error {
         // The first release got no reply, so it was sent again, and the second one found no hold. We cannot tell whether the first
         // release has ended the hold, or the store had lost it. So the caller gets the first error, which says that this is unknown.
         Some(first_error) if !has_ended_hold => Err(first_error),
@@ -110,7 +110,7 @@ pub(crate) fn read_or_write<'a, T: Send + 'static>(
         }
     };
     Box::pin(async move {
-        let answer = once(store, purpose, Some(key), limit, send).await?;
+        let answer = one_attempt(store, purpose, Some(key), limit, send).await?;
         Ok(answer.value)
     })
 }
@@ -129,6 +129,6 @@ where
     let send = move |inner| under_limits_of_store(list(inner));
     // A listing is not about one lock.
     let no_key = None;
-    let answer = once(store, Purpose::Listing, no_key, LISTING_LIMIT_FACTOR * limit, send).await?;
+    let answer = one_attempt(store, Purpose::Listing, no_key, LISTING_LIMIT_FACTOR * limit, send).await?;
     Ok(answer.value)
 }

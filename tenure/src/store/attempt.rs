@@ -102,7 +102,7 @@ pub(crate) struct Answer<T> {
     pub(crate) value: T,
     /// If the operation was sent twice, this is the error of the first time. It is only set if the store may have carried out that
     /// first operation, or may still do so.
-    pub(crate) unanswered: Option<Error>,
+    pub(crate) first_send_error: Option<Error>,
 }
 
 /// Carries out an attempt: waits for room, sends the operations, waits for the answer, and records the node's health.
@@ -121,7 +121,7 @@ where
     F: Future<Output = Result<T>> + Send + 'static,
 {
     // The child of a fork must not use the connections of its parent.
-    if let Err(fork_error) = store.process.check() {
+    if let Err(fork_error) = store.process.check_not_forked() {
         return Ending::Failed(fork_error);
     }
     let Plan { purpose, key, operations, limit: usual_limit } = plan;
@@ -139,14 +139,15 @@ where
         None => store.env.now(),
     };
     // The limit is computed anew for each use, because it may grow during the wait.
-    let current_limit =
-        || if purpose.has_growing_limit() { store.health.limit(usual_limit, store.env.now()) } else { usual_limit };
+    let current_limit = || {
+        if purpose.has_growing_limit() { store.health.grown_limit(usual_limit, store.env.now()) } else { usual_limit }
+    };
     // The timer records in this health how long the answer takes.
     let health = if purpose.counts_for_health() { Some(&store.health) } else { None };
 
     let mut has_hung_up = false;
     // This keeps the error of the first send, if the store may have carried out that operation.
-    let mut unanswered = None;
+    let mut first_send_error = None;
     let timed = loop {
         let due = || sent + current_limit();
         match time_limit::wait(&store.env, health, due, send(count)).await {
@@ -155,7 +156,7 @@ where
             Timed::InTime(Err(error)) if error.is_hang_up() && !has_hung_up => {
                 has_hung_up = true;
                 if error.is_ambiguous() {
-                    unanswered = Some(error);
+                    first_send_error = Some(error);
                 }
             }
             timed => break timed,
@@ -163,7 +164,7 @@ where
     };
 
     let ending = match timed {
-        Timed::InTime(result) => match record_result(store, purpose, sent, result, unanswered) {
+        Timed::InTime(result) => match record_result(store, purpose, sent, result, first_send_error) {
             Ok(answer) => Ending::Answered(answer),
             Err(error) => Ending::Failed(error),
         },
@@ -173,7 +174,7 @@ where
             // This future only runs if the caller polls it. It then waits for the late answer, and records that too.
             let late = Box::pin(async move {
                 let result = answer.await;
-                record_result(&store, purpose, sent, result, unanswered)
+                record_result(&store, purpose, sent, result, first_send_error)
             });
             Ending::Overdue { error, late }
         }
@@ -188,7 +189,7 @@ where
 
 impl<T: Send + 'static> Ending<T> {
     /// The result for a caller that has no use for a late answer. The client still learns from that answer how slow the node is.
-    pub(crate) fn in_time(self, store: &ClientStore) -> Result<Answer<T>> {
+    pub(crate) fn into_timely_result(self, store: &ClientStore) -> Result<Answer<T>> {
         match self {
             Self::Answered(answer) => Ok(answer),
             Self::Failed(error) => Err(error),
@@ -198,7 +199,7 @@ impl<T: Send + 'static> Ending<T> {
                 let counts_for_health = error.is_ambiguous();
                 if counts_for_health {
                     // A background task waits for the late answer.
-                    store.straggler.await_answer(&store.env, store.executor(), late);
+                    store.late_answer_waiter.wait_in_background(&store.env, store.executor(), late);
                 }
                 Err(error)
             }
@@ -210,34 +211,34 @@ impl<T: Send + 'static> Ending<T> {
 /// and its own time limit had not passed yet.
 ///
 /// Returns an error if the store is to blame: if it is down, or if a working store would have answered by now.
-pub(crate) fn cut_off(store: &ClientStore, sent: Moment) -> Option<Error> {
+pub(crate) fn record_unanswered_at_timeout(store: &ClientStore, sent: Moment) -> Option<Error> {
     /// A request may take several round trips.
     const ROUND_TRIPS: u32 = 3;
     /// The round trip that is assumed before the first answer.
     const ASSUMED_ROUND_TRIP: Duration = Duration::from_millis(50);
     let waited = whole_millis(store.env.now() - sent);
-    let usual_round_trip = store.health.usual().unwrap_or(ASSUMED_ROUND_TRIP);
+    let usual_round_trip = store.health.longest_usual_answer().unwrap_or(ASSUMED_ROUND_TRIP);
     let has_waited_long = waited >= ROUND_TRIPS * usual_round_trip;
     let error = record_overdue(store, Purpose::Request, sent, waited);
     if store.health.is_down() || has_waited_long { Some(error) } else { None }
 }
 
-/// Records in the node's health how it has answered, and returns the result for the caller. `unanswered` is the ambiguous error of the
-/// first send, if the operation was sent twice.
+/// Records in the node's health how it has answered, and returns the result for the caller. `first_send_error` is ambiguous, and
+/// is only set if the operation was sent twice.
 fn record_result<T>(
     store: &ClientStore,
     purpose: Purpose,
     sent: Moment,
     result: Result<T>,
-    unanswered: Option<Error>,
+    first_send_error: Option<Error>,
 ) -> Result<Answer<T>> {
     if purpose.counts_for_health() {
         store.record_health(sent, result.as_ref().err());
     }
     match result {
-        Ok(value) => Ok(Answer { value, unanswered }),
+        Ok(value) => Ok(Answer { value, first_send_error }),
         // If both sends have failed, the caller gets the ambiguous error, because the store may have carried out the operation.
-        Err(error) => Err(unanswered.unwrap_or(error)),
+        Err(error) => Err(first_send_error.unwrap_or(error)),
     }
 }
 
@@ -250,7 +251,7 @@ fn record_overdue(store: &ClientStore, purpose: Purpose, sent: Moment, limit: Du
     let kind = if is_ambiguous { ErrorKind::NoReply } else { ErrorKind::Unavailable };
     let ambiguity_hint = if is_ambiguous { "; it may have done what was asked" } else { "" };
     let problem = format!("did not answer within {limit:?}{ambiguity_hint}");
-    let slowest = store.health.slowest(store.env.now());
+    let slowest = store.health.slowest_recent_answer(store.env.now());
     // If a recent answer has come, but took longer than this limit, a longer limit would help.
     let is_only_slow = slowest > limit && !store.health.is_down();
     let message = if is_only_slow {
@@ -258,7 +259,7 @@ fn record_overdue(store: &ClientStore, purpose: Purpose, sent: Moment, limit: Du
     } else {
         format!("the store {problem}")
     };
-    let error = Error::new(kind, message).because(Cause::Silent);
+    let error = Error::new(kind, message).with_cause(Cause::Silent);
     if purpose.counts_for_health() {
         store.record_health(sent, Some(&error));
     }

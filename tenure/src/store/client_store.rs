@@ -13,7 +13,7 @@ use crate::base::error::{Error, Result};
 use crate::base::health::{Health, NodeChange};
 use crate::base::key::Key;
 use crate::base::process::Process;
-use crate::base::time_limit::Straggler;
+use crate::base::time_limit::LateAnswerWaiter;
 use crate::record::{Op, Reply};
 use crate::store::admission::{Admission, Admitted, Lane};
 use crate::store::builtin::properties;
@@ -35,7 +35,7 @@ pub(crate) struct ClientStore {
     pub(crate) telemetry: Arc<Telemetry>,
     pub(crate) health: Arc<Health>,
     /// Waits in the background for one overdue answer, to learn how slow the node is.
-    pub(crate) straggler: Straggler,
+    pub(crate) late_answer_waiter: LateAnswerWaiter,
     /// The note that says which jobs were changed.
     pub(crate) note_watch: Arc<NoteWatch>,
     /// The latest reading of the store's wall clock for a job: the store's time, and when the client has read it.
@@ -54,18 +54,17 @@ impl ClientStore {
         Self {
             kind,
             properties: properties(&*inner),
-            // This remembers the present process, so that the client notices a fork.
-            process: Process::default(),
+            // With this, the client notices a fork.
+            process: Process::current(),
             inner,
             env,
             telemetry,
             health: Arc::default(),
-            straggler: Straggler::default(),
+            late_answer_waiter: LateAnswerWaiter::default(),
             note_watch: Arc::default(),
             wall_clock: tokio::sync::watch::Sender::new(None),
             admission: Admission::default(),
-            // This remembers the caller's subscriber of `tracing`, without a span.
-            trace: Trace::detached(),
+            trace: Trace::of_current_subscriber(),
             reported_members: AtomicU64::default(),
         }
     }
@@ -85,7 +84,7 @@ impl ClientStore {
     ) -> Started<T> {
         // With `None`, the work runs in the caller's runtime. That also happens if tenure's own thread cannot start.
         let runtime_of_thread = match self.executor() {
-            Executor::Thread => Executor::Thread.runtime(),
+            Executor::OwnThread => Executor::OwnThread.runtime(),
             Executor::Caller => None,
         };
         env::start_on(runtime_of_thread, work)
@@ -99,7 +98,7 @@ impl ClientStore {
 
     /// Lets the store end its background work and close its connections, unless another client or a hold needs them.
     pub(crate) async fn close(&self) {
-        self.straggler.give_up();
+        self.late_answer_waiter.give_up();
         self.inner.flush().await;
     }
 
@@ -129,10 +128,10 @@ impl ClientStore {
         // An error that is only about what was asked comes from a node that works, so it counts as an answer.
         let failure = error.filter(|error| is_failure_of_node(error));
         let change = match failure {
-            None => self.health.answered(sent, now),
+            None => self.health.record_answer(sent, now),
             Some(error) => {
                 let got_no_reply = error.is_ambiguous();
-                self.health.failed(sent, now, got_no_reply)
+                self.health.record_failure(sent, now, got_no_reply)
             }
         };
         #[cfg(feature = "metrics")]
@@ -153,7 +152,7 @@ impl ClientStore {
         // The metrics of a node say nothing about holds.
         let holds = 0;
         let soonest_deadline = None;
-        vec![self.health.health(self.kind.to_owned(), holds, soonest_deadline)]
+        vec![self.health.snapshot(self.kind.to_owned(), holds, soonest_deadline)]
     }
 
     /// Reports that the node is down after that failure, or that it is up again.
@@ -164,7 +163,7 @@ impl ClientStore {
             (NodeChange::Down, Some(error)) => EventKind::NodeDown { error: error.to_string() },
             _ => EventKind::NodeUp,
         };
-        self.telemetry.send(&node, &self.trace, event);
+        self.telemetry.send_event(&node, &self.trace, event);
     }
 
     /// Reports a change of the store's members, which the store notices while it is used.
@@ -184,7 +183,7 @@ impl ClientStore {
         // The event is named after the kind of the store. A kind that is no valid name gets no event.
         let Ok(store_name) = Key::new(capabilities.kind) else { return };
         let members = self.inner.nodes().into_iter().map(|health| health.node).collect();
-        self.telemetry.send(&store_name, &self.trace, EventKind::MembersChanged { members });
+        self.telemetry.send_event(&store_name, &self.trace, EventKind::MembersChanged { members });
     }
 }
 

@@ -58,7 +58,7 @@ pub(crate) use self::note_watch::NoteWatch;
 #[cfg(any(feature = "redis", feature = "postgres", feature = "etcd"))]
 pub use self::shared::Password;
 pub(crate) use self::shared::WallClock;
-pub(crate) use self::shared::commit::collection;
+pub(crate) use self::shared::commit::collection_type_of;
 pub use self::shared::{Capabilities, HoldListener, Hub, Note, NoteStore, Properties, Snapshot, Store, Wakeup, Watch};
 /// For the stores of this project.
 #[doc(hidden)]

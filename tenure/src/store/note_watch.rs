@@ -44,7 +44,7 @@ impl NoteWatch {
     /// Calls `read` once in each `interval`, and passes the note on to the subscribers. It never returns.
     ///
     /// Many tasks may run this at once. In each interval, only one of them reads.
-    pub(crate) async fn poll<F>(&self, env: &Env, interval: Duration, read: impl Fn() -> F) -> Infallible
+    pub(crate) async fn keep_reading<F>(&self, env: &Env, interval: Duration, read: impl Fn() -> F) -> Infallible
     where
         F: Future<Output = Result<Option<Note>>>,
     {

@@ -102,7 +102,7 @@ impl CallbackQueue {
         let (sender, events) = sync_channel::<Event>(MOST_QUEUED_EVENTS);
         let (handled_sender, handled) = watch::channel(0);
         // This remembers our caller's subscriber of `tracing`, so that the new thread logs to the same one.
-        let trace = Trace::detached();
+        let trace = Trace::of_current_subscriber();
         let call_for_each = move || {
             for event in events {
                 call_catching_panic(&callback, &event, &trace);

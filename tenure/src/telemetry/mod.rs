@@ -32,7 +32,7 @@ pub(crate) mod span;
 
 /// The options of a client's metrics.
 #[derive(Clone)]
-pub(crate) struct Export {
+pub(crate) struct MetricsOptions {
     pub(crate) enabled: bool,
     pub(crate) prefix: String,
     /// The exporter, if it is not the one that is installed for the program.
@@ -43,7 +43,7 @@ pub(crate) struct Export {
     pub(crate) max_names: usize,
 }
 
-impl Default for Export {
+impl Default for MetricsOptions {
     fn default() -> Self {
         Self {
             enabled: true,
@@ -68,7 +68,7 @@ pub(crate) struct Telemetry {
 
 impl Telemetry {
     /// Checks the prefix of the metrics. With a `callback`, it also starts the thread that calls it.
-    pub(crate) fn new(callback: Option<Callback>, export: Export) -> Result<Self> {
+    pub(crate) fn new(callback: Option<Callback>, export: MetricsOptions) -> Result<Self> {
         let prefix = export.prefix.clone();
         if !is_valid_prefix(&prefix) {
             return Err(invalid("the metrics prefix is invalid: give letters, digits and _, and no digit first"));
@@ -87,12 +87,12 @@ impl Telemetry {
     pub(crate) fn report(&self, name: &Key, permits: Permits, span: &Trace, event: EventKind) {
         metrics::measure(&event, |measurement| self.record(name, permits, measurement));
         span::record(span, &event);
-        self.send(name, span, event);
+        self.send_event(name, span, event);
     }
 
     /// Sends an event to the log and the listeners, without measuring it. That is enough for what happened to a node, or to a
     /// transaction of another crate. If the callback misses the event, the metric `events_dropped` counts that.
-    pub(crate) fn send(&self, name: &Key, span: &Trace, event: EventKind) {
+    pub(crate) fn send_event(&self, name: &Key, span: &Trace, event: EventKind) {
         let delivery = self.listeners.send(name, span, event);
         if delivery == Delivery::MissedByCallback && self.has_metrics {
             self.metrics.lock().events_dropped += 1;
@@ -102,7 +102,7 @@ impl Telemetry {
     }
 
     /// Changes how many holds or waiting tasks there are now.
-    pub(crate) fn add(&self, name: &Key, permits: Permits, gauge: Gauge, change: i64) {
+    pub(crate) fn change_gauge(&self, name: &Key, permits: Permits, gauge: Gauge, change: i64) {
         self.record(name, permits, Measurement::Change(gauge, change));
     }
 

@@ -16,7 +16,7 @@ use crate::base::health::NodeHealth;
 use crate::base::key::Key;
 use crate::base::sync::Mutex;
 use crate::record::Permits;
-use crate::telemetry::Export;
+use crate::telemetry::MetricsOptions;
 use crate::telemetry::lock_kind::LockKind;
 use crate::telemetry::metrics::{
     COUNTERS, Counter::PassedOn, Definition, EVENTS_DROPPED, GAUGES, HANDED_ON, Measurement, TIMERS,
@@ -73,8 +73,8 @@ struct NodeGauges {
 
 impl Recorder {
     /// Describes all metrics to the exporter, and registers the handles for each kind of lock.
-    pub(super) fn new(export: Export) -> Self {
-        let Export { enabled, prefix, exporter, max_names } = export;
+    pub(super) fn new(export: MetricsOptions) -> Self {
+        let MetricsOptions { enabled, prefix, exporter, max_names } = export;
         // Disabled metrics need an exporter that ignores them, because `None` would mean the one that the program has installed.
         let exporter: Option<Exporter> = if enabled { exporter } else { Some(Arc::new(metrics::NoopRecorder)) };
         let registrar = Registrar { exporter, prefix };

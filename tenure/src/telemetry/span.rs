@@ -57,7 +57,7 @@ impl LockSpan {
     }
 
     /// Begins the span of the hold that was granted. It is a child of the caller's span, and follows from the span of the acquisition.
-    pub(crate) fn hold(&self, name: &Key, permits: Permits, fence: Fence) -> HoldSpan {
+    pub(crate) fn begin_hold_span(&self, name: &Key, permits: Permits, fence: Fence) -> HoldSpan {
         let caller = span_id(&self.caller);
         let Some(lock_span) = self.span.span() else {
             // The subscriber ignores our spans, so the hold gets none. It still gets a copy of our `Trace`, because that carries the
@@ -99,7 +99,7 @@ impl HoldSpan {
 }
 
 /// Whether any thread may have a subscriber.
-pub(crate) fn is_on() -> bool {
+pub(crate) fn may_have_subscriber() -> bool {
     LevelFilter::current() > LevelFilter::OFF
 }
 

@@ -11,7 +11,7 @@ use tenure::{Client, Lease};
 use crate::shared::clock::{self, timestamp};
 use crate::shared::duration;
 use crate::shared::exit::{Failure, Result, STORE};
-use crate::shared::store::{Choice, op_timeout};
+use crate::shared::store::{StoreChoice, op_timeout};
 
 /// How long `extend` and `release` try again while the store fails.
 const OUTAGE: Duration = Duration::from_secs(10);
@@ -21,7 +21,7 @@ const PAUSE: Duration = Duration::from_millis(250);
 const SLOW_REPLY: Duration = Duration::from_secs(8);
 
 /// Parses the value of `--for`.
-pub(crate) fn term(text: &str) -> Result<Duration, String> {
+pub(crate) fn parse_term(text: &str) -> Result<Duration, String> {
     let valid = Duration::from_millis(10)..=Duration::from_secs(7 * 86_400);
     let term = duration::parse(text)?;
     if valid.contains(&term) { Ok(term) } else { Err("give 10ms to 7d".to_owned()) }
@@ -29,7 +29,10 @@ pub(crate) fn term(text: &str) -> Result<Duration, String> {
 
 /// Opens the store, runs `action` with a client, and closes the client. It repeats both the opening and `action` during a short
 /// outage, such as a failover.
-pub(crate) async fn repeat<T>(store: &Choice, mut action: impl AsyncFnMut(&Client) -> tenure::Result<T>) -> Result<T> {
+pub(crate) async fn run_with_retries<T>(
+    store: &StoreChoice,
+    mut action: impl AsyncFnMut(&Client) -> tenure::Result<T>,
+) -> Result<T> {
     let opened = retry_during_outage(async |_| store.open_existing().await).await?;
     // `None` is a SQLite file that does not exist.
     let Some(opened) = opened else {
@@ -45,8 +48,7 @@ pub(crate) async fn repeat<T>(store: &Choice, mut action: impl AsyncFnMut(&Clien
             Try::First => op_timeout::DEFAULT,
             Try::Later => SLOW_REPLY,
         };
-        // A limit from `--op-timeout` wins over `default_limit`.
-        let client = Client::builder(opened.store().clone()).op_timeout(op_timeout::or(default_limit)).build()?;
+        let client = Client::builder(opened.store().clone()).op_timeout(op_timeout::given_or(default_limit)).build()?;
         let result = action(&client).await;
         clients.push(client);
         result
@@ -83,6 +85,6 @@ async fn retry_during_outage<T>(mut attempt: impl AsyncFnMut(Try) -> tenure::Res
 }
 
 /// The lease as JSON.
-pub(crate) fn about(lease: &Lease) -> Value {
+pub(crate) fn describe_as_json(lease: &Lease) -> Value {
     json!({ "name": lease.name(), "fence": lease.fence().get(), "until": timestamp(clock::wall() + lease.remaining()) })
 }

@@ -57,7 +57,7 @@ pub(crate) fn is_probe(lock: &LockInfo) -> bool {
 async fn apply(client: &Client, ticket: &Ticket, op: Op) -> Result<Outcome> {
     // The fence and the owner identify the lease. The key takes at most 32 characters of the owner.
     let key = Key::new(format!("{PREFIX}{}:{:.32}", ticket.fence(), ticket.owner()))?;
-    let limit = op_timeout::or(SLOW_REPLY);
+    let limit = op_timeout::given_or(SLOW_REPLY);
     let Some(reply) = clock::timeout(limit, client.store().apply(&key, &op)).await else {
         return Err(because(Error::new(ErrorKind::NoReply, "the store does not answer"), Cause::Silent));
     };

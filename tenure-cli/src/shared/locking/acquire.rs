@@ -13,11 +13,11 @@ use crate::shared::clock::{self, ms};
 use crate::shared::duration;
 use crate::shared::exit::{End, Failure, Result, STORE};
 use crate::shared::process::signals::Signals;
-use crate::shared::store::{Choice, op_timeout};
+use crate::shared::store::{StoreChoice, op_timeout};
 use crate::shared::view::lock::holders;
 
 /// How long we try to leave the queue, or to ask who holds the lock, before we exit.
-pub(crate) const LAST_WORDS: Duration = Duration::from_millis(500);
+pub(crate) const LAST_REQUEST_LIMIT: Duration = Duration::from_millis(500);
 /// How long we try to release a lock while the store fails.
 pub(crate) const RELEASE_LIMIT: Duration = Duration::from_secs(10);
 /// The store gets at least this long to accept a connection, however short --wait is.
@@ -68,7 +68,7 @@ pub(crate) async fn unless_signalled<T>(signals: &mut Signals, future: impl Futu
 /// - With zero, we make one attempt.
 /// - With another limit, we try again after each temporary failure, until the limit has passed.
 /// - Without a limit, we only try again if the store may be slow, and only for a minute. A misspelt host must not hang for ever.
-pub(crate) async fn open(store: &Choice, wait: Option<Duration>, reporter: Reporter<'_>) -> Result<Client> {
+pub(crate) async fn open(store: &StoreChoice, wait: Option<Duration>, reporter: Reporter<'_>) -> Result<Client> {
     reporter.say(&Event::Store(store.name()));
     // This warns if no store is configured, because the lock then only covers this machine.
     reporter.warn_if_local(store);
@@ -127,7 +127,7 @@ async fn report_if_back(client: &Client, reporter: Reporter<'_>) {
 }
 
 /// How much of `wait` is left after connecting has taken `spent`, but at least [`MIN_TIME_FOR_GRANT`]. A shorter `wait` stays as it is.
-pub(crate) fn left(wait: Option<Duration>, spent: Duration) -> Option<Duration> {
+pub(crate) fn remaining_wait(wait: Option<Duration>, spent: Duration) -> Option<Duration> {
     let wait = wait?;
     let at_least = wait.min(MIN_TIME_FOR_GRANT);
     Some(wait.saturating_sub(spent).max(at_least))
@@ -210,7 +210,7 @@ pub(crate) async fn wait_for<T>(
     // client would have to connect again.
     let mut held_by = Vec::new();
     if miss.is_busy_or_timeout()
-        && let Some(Ok(holders)) = clock::timeout(LAST_WORDS + extra_time, holders(client, name)).await
+        && let Some(Ok(holders)) = clock::timeout(LAST_REQUEST_LIMIT + extra_time, holders(client, name)).await
     {
         held_by = holders;
     }
@@ -297,7 +297,7 @@ fn time_to_withdraw(client: &Client, miss: &Miss, wait: Option<Duration>) -> Dur
 /// Closes the client, which takes back each request that the store may have queued or granted. If we exited without this, a late
 /// grant would leave the lock held for its ttl. Returns whether the store has confirmed that, and prints a warning if not.
 ///
-/// It first waits for the short time [`LAST_WORDS`], and then for `extra_time`. A signal only ends the second wait.
+/// It first waits for the short time [`LAST_REQUEST_LIMIT`], and then for `extra_time`. A signal only ends the second wait.
 pub(crate) async fn withdraw(
     client: &Client,
     ttl: Duration,
@@ -307,7 +307,7 @@ pub(crate) async fn withdraw(
 ) -> bool {
     let mut close = pin!(client.close());
     // We ignore signals during the first wait. timeout(1) sends each signal twice, and the second one must not cut this short.
-    let mut is_confirmed = clock::timeout(LAST_WORDS, &mut close).await.is_some();
+    let mut is_confirmed = clock::timeout(LAST_REQUEST_LIMIT, &mut close).await.is_some();
     if !is_confirmed {
         let second_wait = unless_signalled(signals, clock::timeout(extra_time, close)).await;
         // `Err` stands for a signal, and `Ok(None)` for the end of `extra_time`.

@@ -14,8 +14,8 @@ use serde::Serialize;
 use super::request::Request;
 use crate::shared::duration;
 use crate::shared::output::Output;
-use crate::shared::store::{Choice, StoreName};
-use crate::shared::view::lock::by;
+use crate::shared::store::{StoreChoice, StoreName};
+use crate::shared::view::lock::by_holders;
 
 #[derive(Debug, Serialize)]
 #[serde(tag = "event", rename_all = "kebab-case")]
@@ -157,7 +157,7 @@ impl<'a> Reporter<'a> {
 
     /// Warns if no store is configured. Cron lacks the variables of the shell, and its commands often have -q, so -q does not
     /// hide this.
-    pub(crate) fn warn_if_local(self, store: &Choice) {
+    pub(crate) fn warn_if_local(self, store: &StoreChoice) {
         if store.is_default() {
             let ignored = store.ignored().map(str::to_owned);
             self.say(&Event::MachineOnly { ignored, advice: store.how_to_choose() });
@@ -244,8 +244,8 @@ impl Event {
             }
             Event::Free => format!("{name} is free"),
             Event::Busy { held_by } if held_by.is_empty() => format!("{name} is busy"),
-            // `by` gives a text such as " by a, b and 3 others", with a space at its beginning.
-            Event::Busy { held_by } => format!("{name} is busy: held{}", by(held_by)),
+            // `by_holders` gives a text such as " by a, b and 3 others", with a space at its beginning.
+            Event::Busy { held_by } => format!("{name} is busy: held{}", by_holders(held_by)),
             Event::Waiting { held_by, held_ms, ahead } => {
                 let position = if *ahead == 0 { "we are next".to_owned() } else { format!("{ahead} ahead of us") };
                 let held_for =
@@ -253,7 +253,7 @@ impl Event {
                 if held_by.is_empty() {
                     format!("waiting for {name}: {position}, and nobody holds it")
                 } else {
-                    format!("waiting for {name}: {position}, held{held_for}{}", by(held_by))
+                    format!("waiting for {name}: {position}, held{held_for}{}", by_holders(held_by))
                 }
             }
             Event::Nested { fence } => format!(

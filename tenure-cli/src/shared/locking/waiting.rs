@@ -18,7 +18,7 @@ use crate::shared::exit::{Failure, Result};
 use crate::shared::identity;
 use crate::shared::lease::ticket;
 use crate::shared::output::{printable, unwrapped};
-use crate::shared::view::lock::who;
+use crate::shared::view::lock::describe_holder;
 
 /// When to begin, and how often to redraw the line on a terminal.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -37,7 +37,7 @@ pub(crate) fn inherited_fences() -> Vec<u64> {
 
 /// Fails if an outer `tenure` holds the lock `name`, because we could never get that lock. Without this error, a job would silently
 /// do nothing, and a leader would wait for ever.
-pub(crate) async fn refuse_own_name(client: &Client, name: &str) -> Result<()> {
+pub(crate) async fn fail_if_outer_tenure_holds(client: &Client, name: &str) -> Result<()> {
     let fences = inherited_fences();
     if fences.is_empty() {
         return Ok(());
@@ -138,7 +138,7 @@ fn waiting_event(info: &LockInfo) -> Event {
         |waiter: &Holder| waiter.pid == Some(std::process::id()) && waiter.host.as_ref() == Some(&identity::host());
     // If the store does not list us yet, all waiters are ahead of us.
     let ahead = info.waiters.iter().position(is_ours).unwrap_or(info.waiters.len());
-    Event::Waiting { held_by: info.holders.iter().map(who).collect(), held_ms, ahead }
+    Event::Waiting { held_by: info.holders.iter().map(describe_holder).collect(), held_ms, ahead }
 }
 
 /// Cuts a long name, to leave room for the rest of the message in a line of 80 columns.

@@ -110,7 +110,7 @@ pub(crate) fn this_program() -> io::Result<std::path::PathBuf> {
 }
 
 /// Names the files that may be missing if [`this_program`] did not start.
-pub(crate) fn explain_own_start(error: io::Error) -> io::Error {
+pub(crate) fn explain_failed_start_of_helper(error: io::Error) -> io::Error {
     let is_missing = cfg!(target_os = "linux") && error.kind() == ErrorKind::NotFound;
     if is_missing { io::Error::other("tenure needs /proc and /dev/null. Mount /proc and /dev") } else { error }
 }

@@ -8,7 +8,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-use crate::shared::store::Choice;
+use crate::shared::store::StoreChoice;
 
 static GIVEN: OnceLock<Given> = OnceLock::new();
 
@@ -21,7 +21,7 @@ struct Given {
 /// Saves the path of our working directory for the whole process, so that each later command starts at that path.
 ///
 /// Returns `store` with absolute paths in its URL, so that the URL names the same store after the link has moved.
-pub(crate) fn follow(store: &Choice) -> Choice {
+pub(crate) fn follow_from_now_on(store: &StoreChoice) -> StoreChoice {
     // A store of several nodes may name a SQLite file by a relative path. We save no path then, because each release would get its
     // own files, and so its own locks.
     if !store.has_relative_nodes()

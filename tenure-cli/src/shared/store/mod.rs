@@ -16,7 +16,9 @@ use std::time::Duration;
 
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 use serde::Serialize;
-use tenure::internals::{Layout, Node, has_secrets, needed_files, short, with_absolute_files, without_secrets};
+use tenure::internals::{
+    Layout, Node, has_secrets, needed_files, shorten_for_message, with_absolute_files, without_secrets,
+};
 use tenure::store::Store;
 use tenure::{Client, ErrorKind};
 
@@ -27,7 +29,7 @@ use crate::shared::output::{self, Output};
 
 /// A store that was chosen and is not open yet.
 #[derive(Debug)]
-pub(crate) struct Choice {
+pub(crate) struct StoreChoice {
     /// May contain a password.
     url: String,
     source: Source,
@@ -84,7 +86,7 @@ impl fmt::Display for StoreName {
     }
 }
 
-impl Choice {
+impl StoreChoice {
     fn new(url: String, source: Source) -> Self {
         Self { url, source, is_pinned: false }
     }
@@ -440,7 +442,7 @@ async fn open(url: &str) -> tenure::Result<Client> {
     } else {
         op_timeout::connect(|| tenure::store::open(url)).await?
     };
-    op_timeout::client(store).build()
+    op_timeout::client_builder(store).build()
 }
 
 fn is_kubernetes(url: &str) -> bool {
@@ -471,7 +473,7 @@ pub(crate) fn without_password(word: &str) -> String {
     } else {
         word.to_owned()
     };
-    short(&safe_word)
+    shorten_for_message(&safe_word)
 }
 
 /// A path, encoded for a URL.
@@ -511,7 +513,7 @@ fn folder(named: Option<OsString>, home: Option<OsString>, usual: &str) -> Optio
 }
 
 /// Opens the store to read it. A file that does not exist yet is as good as an empty one.
-pub(crate) async fn open_to_read(store: &Choice, out: Output) -> Result<Client> {
+pub(crate) async fn open_to_read(store: &StoreChoice, out: Output) -> Result<Client> {
     if let Some(client) = store.open_existing().await? {
         return Ok(client);
     }
@@ -545,7 +547,7 @@ mod tests {
             ("postgres://al@db1/shop?sslmode=disable&sslrootcert=missing", false),
             ("postgres://al@%2Frun/shop?sslmode=verify-full&sslrootcert=missing", false),
         ] {
-            assert_eq!(Choice::new(url.to_owned(), Source::Option).check().is_err(), is_missing, "{url}");
+            assert_eq!(StoreChoice::new(url.to_owned(), Source::Option).check().is_err(), is_missing, "{url}");
         }
     }
 
@@ -559,7 +561,7 @@ mod tests {
             ("ring:?node=redis%3A%2F%2F%3Ahunter2%40a&node=redis%3A%2F%2Fb", "ring:redis://a,redis://b"),
             ("hunter2@db1", "an invalid URL"),
         ] {
-            let named = |by| Choice::new(url.to_owned(), by).name().to_string();
+            let named = |by| StoreChoice::new(url.to_owned(), by).name().to_string();
             assert_eq!(named(Source::Option), format!("{expected} (from --store)"));
             let file = Source::File { path: "/etc/tenure/config.toml".into(), is_public: true, skipped: None };
             assert_eq!(named(file), format!("{expected} (from /etc/tenure/config.toml)"));
@@ -568,7 +570,7 @@ mod tests {
 
     #[test]
     fn the_command_gets_the_store_without_the_password() {
-        let url_for_command = |url: &str, by| Choice::new(url.to_owned(), by).url_for_command();
+        let url_for_command = |url: &str, by| StoreChoice::new(url.to_owned(), by).url_for_command();
         for (url, expected) in [
             ("redis://db1", "redis://db1"),
             (
@@ -591,7 +593,7 @@ mod tests {
             assert_eq!(url_for_command(url, Source::Option).as_deref(), Some(expected));
             assert_eq!(url_for_command(url, Source::Variable).as_deref(), Some(url), "unchanged");
             let source = Source::File { path: PathBuf::new(), is_public: true, skipped: None };
-            let is_public = Choice::new(url.to_owned(), source).public_password().is_some();
+            let is_public = StoreChoice::new(url.to_owned(), source).public_password().is_some();
             assert_eq!(is_public, url.contains("hunter"), "{url}");
         }
         let here = std::env::current_dir().unwrap();

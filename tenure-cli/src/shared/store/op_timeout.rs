@@ -53,7 +53,7 @@ fn read_variable() -> Result<Option<Duration>> {
 }
 
 /// The limit that the user has given, or else `usual`.
-pub(crate) fn or(usual: Duration) -> Duration {
+pub(crate) fn given_or(usual: Duration) -> Duration {
     GIVEN.get().copied().unwrap_or(usual)
 }
 
@@ -63,14 +63,14 @@ pub(crate) fn variable<'a>() -> Option<(&'a str, String)> {
 }
 
 /// A client with the limit.
-pub(crate) fn client(store: Arc<dyn Store>) -> ClientBuilder {
-    Client::builder(store).op_timeout(or(DEFAULT))
+pub(crate) fn client_builder(store: Arc<dyn Store>) -> ClientBuilder {
+    Client::builder(store).op_timeout(given_or(DEFAULT))
 }
 
 /// Connects to a server with `attempt`. If the user has given a limit, a server that may only be slow is tried again for that long.
 /// Otherwise there is one attempt.
 pub(crate) async fn connect<T, F: Future<Output = tenure::Result<T>>>(attempt: impl Fn() -> F) -> tenure::Result<T> {
-    let give_up_at = clock::now() + or(Duration::ZERO);
+    let give_up_at = clock::now() + given_or(Duration::ZERO);
     let tries_again = |error: &tenure::Error, took| {
         let failure = Failure::from(error.clone());
         may_be_slow(&failure, took) && clock::now() < give_up_at

@@ -30,9 +30,9 @@ use crate::shared::locking::acquire::RELEASE_LIMIT;
 use crate::shared::locking::report::{Event, Level, Reporter};
 use crate::shared::locking::waiting;
 use crate::shared::process::child::{Child, Setup, cannot_start};
-use crate::shared::process::exec::explain_own_start;
+use crate::shared::process::exec::explain_failed_start_of_helper;
 use crate::shared::process::signals::{OnLost, Signals};
-use crate::shared::store::Choice;
+use crate::shared::store::StoreChoice;
 
 /// The store gets at least this long to answer a release.
 const SHORTEST_RELEASE: Duration = Duration::from_millis(200);
@@ -42,7 +42,7 @@ const SHORTEST_RELEASE: Duration = Duration::from_millis(200);
 pub(crate) async fn run_command(
     client: &Client,
     guard: &Guard,
-    store: &Choice,
+    store: &StoreChoice,
     options: &Supervision,
     reporter: Reporter<'_>,
     signals: &mut Signals,
@@ -95,14 +95,19 @@ fn variables_of_lock(guard: &Guard) -> [(&'static str, String); 6] {
 }
 
 /// Only `--on-lost kill` has a watchdog. If it does not start, we report that, and the command runs without one.
-fn start_watchdog(store: &Choice, guard: &Guard, options: &Supervision, reporter: Reporter<'_>) -> Option<Watchdog> {
+fn start_watchdog(
+    store: &StoreChoice,
+    guard: &Guard,
+    options: &Supervision,
+    reporter: Reporter<'_>,
+) -> Option<Watchdog> {
     if options.on_lost != OnLost::Kill {
         return None;
     }
     match Watchdog::start(store, guard, options.is_daemon) {
         Ok(watchdog) => Some(watchdog),
         Err(error) => {
-            reporter.say(&Event::NoWatchdog { error: explain_own_start(error).to_string() });
+            reporter.say(&Event::NoWatchdog { error: explain_failed_start_of_helper(error).to_string() });
             None
         }
     }

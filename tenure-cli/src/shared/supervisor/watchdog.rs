@@ -24,7 +24,7 @@ use crate::shared::clock;
 use crate::shared::exit::{Failure, SYSTEM};
 use crate::shared::process::exec::this_program;
 use crate::shared::process::processes::Processes;
-use crate::shared::store::{Choice, kubernetes, op_timeout};
+use crate::shared::store::{StoreChoice, kubernetes, op_timeout};
 
 /// The name of the hidden subcommand.
 pub(crate) const NAME: &str = "__watchdog";
@@ -43,7 +43,7 @@ pub(crate) struct Watchdog {
 
 impl Watchdog {
     /// Starts the watchdog's process. Its variables tell it which lock to release, and how to recognize the command's processes.
-    pub(crate) fn start(store: &Choice, guard: &Guard, is_daemon: bool) -> io::Result<Self> {
+    pub(crate) fn start(store: &StoreChoice, guard: &Guard, is_daemon: bool) -> io::Result<Self> {
         let mut process = Command::new(this_program()?)
             .arg0("tenure")
             .arg(NAME)
@@ -229,7 +229,7 @@ async fn release(left: Duration) -> Option<()> {
     let request = std::env::var(REQUEST).ok()?;
     let id = RequestId::parse(&request)?;
     // This finds the store in TENURE_STORE, which `Watchdog::start` has set.
-    let store = Choice::configured_or_default().ok()?;
+    let store = StoreChoice::configured_or_default().ok()?;
     let may_be_slow = |error: &tenure::Error, took| op_timeout::may_be_slow(&Failure::from(error.clone()), took);
     let opened = op_timeout::connect_while(|| store.open_existing(), may_be_slow).await;
     // `Ok(None)` is a SQLite file that does not exist.

@@ -9,7 +9,7 @@ use tenure::{Client, Fence, Holder, LockInfo};
 use crate::shared::clock::timestamp;
 use crate::shared::duration;
 use crate::shared::identity::{ACQUIRE, Program};
-use crate::shared::output::{BOLD, RED, brief, count, fields, paint, printable, table};
+use crate::shared::output::{BOLD, RED, count, cut_if_long, fields, paint, printable, table};
 use crate::shared::store::StoreName;
 
 #[derive(Serialize)]
@@ -95,7 +95,7 @@ fn host_and_pid(holder: &Holder) -> Option<String> {
 }
 
 /// A holder or waiter in a few words: `OWNER user@host:pid program (purpose)`, as far as they are known.
-pub(crate) fn who(holder: &Holder) -> String {
+pub(crate) fn describe_holder(holder: &Holder) -> String {
     let Program { user, program } = Program::of(holder);
     let user_prefix = user.map(|user| format!("{user}@")).unwrap_or_default();
     let process = host_and_pid(holder).map(|host_and_pid| format!("{user_prefix}{host_and_pid}"));
@@ -105,10 +105,10 @@ pub(crate) fn who(holder: &Holder) -> String {
     let owner = if is_lease { None } else { holder.owner.clone() };
     let known_parts: Vec<String> = [owner, process, program, purpose].into_iter().flatten().collect();
     if !known_parts.is_empty() {
-        brief(&known_parts.join(" "))
+        cut_if_long(&known_parts.join(" "))
     } else if !holder.meta.is_empty() {
         // The holder uses another library, or has metadata of its own.
-        brief(&String::from_utf8_lossy(&holder.meta))
+        cut_if_long(&String::from_utf8_lossy(&holder.meta))
     } else {
         holder.id.to_string()
     }
@@ -116,11 +116,11 @@ pub(crate) fn who(holder: &Holder) -> String {
 
 /// The holders of a lock, for messages.
 pub(crate) async fn holders(client: &Client, name: &str) -> tenure::Result<Vec<String>> {
-    Ok(client.info(name).await?.holders.iter().map(who).collect())
+    Ok(client.info(name).await?.holders.iter().map(describe_holder).collect())
 }
 
 /// ` by a, b and 3 others`, or nothing.
-pub(crate) fn by(holders: &[String]) -> String {
+pub(crate) fn by_holders(holders: &[String]) -> String {
     match holders {
         [] => String::new(),
         [one] => format!(" by {one}"),
@@ -179,9 +179,9 @@ pub(crate) fn row(info: &LockInfo) -> Vec<String> {
     let latest_expiry = info.holders.iter().filter_map(|holder| holder.until).max();
     let held_by = match info.holders.as_slice() {
         // A lock that cannot be read has no holders. This cell then says why it cannot be read.
-        [] => info.unreadable.as_deref().map(brief),
-        [one] => Some(who(one)),
-        [one, others @ ..] => Some(format!("{} and {}", who(one), count(others.len(), "other"))),
+        [] => info.unreadable.as_deref().map(cut_if_long),
+        [one] => Some(describe_holder(one)),
+        [one, others @ ..] => Some(format!("{} and {}", describe_holder(one), count(others.len(), "other"))),
     };
     let held_for = earliest_grant.map(|grant| duration_text_between(grant, info.read_at));
     let expires_in = latest_expiry.map(|expiry| duration_text_between(info.read_at, expiry));
@@ -225,7 +225,7 @@ pub(crate) fn details(info: &LockInfo) -> String {
 /// The lines about one holder or waiter. `read_at` is the time at which the lock was read, and stands for the present.
 fn holder_details(holder: &Holder, read_at: SystemTime) -> String {
     let permits = if holder.permits == Permits::ALL { "all".to_owned() } else { holder.permits.to_string() };
-    let meta = brief(&String::from_utf8_lossy(&holder.meta));
+    let meta = cut_if_long(&String::from_utf8_lossy(&holder.meta));
     let since =
         holder.since.map(|since| format!("{} ({} ago)", timestamp(since), duration_text_between(since, read_at)));
     let expires = match holder.until {
@@ -233,7 +233,7 @@ fn holder_details(holder: &Holder, read_at: SystemTime) -> String {
         None => "never".to_owned(),
     };
     fields([
-        ("who", Some(who(holder))),
+        ("who", Some(describe_holder(holder))),
         ("fence", holder.fence.map(|fence| fence.to_string())),
         ("permits", Some(permits)),
         ("since", since),

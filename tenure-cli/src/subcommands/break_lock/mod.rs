@@ -11,8 +11,8 @@ use crate::shared::help::help;
 use crate::shared::identity;
 use crate::shared::lock_names::lock_names;
 use crate::shared::output::{Output, json, print, printable};
-use crate::shared::store::{Choice, op_timeout, open_to_read};
-use crate::shared::view::lock::{HolderJson, by, holders, who};
+use crate::shared::store::{StoreChoice, op_timeout, open_to_read};
+use crate::shared::view::lock::{HolderJson, by_holders, describe_holder, holders};
 
 /// Take a lock away from its holders
 #[derive(Debug, Args)]
@@ -27,7 +27,7 @@ pub(crate) struct Break {
 }
 
 /// Asks the user to confirm unless --yes is given, breaks the lock, and prints who has held it. Returns the exit code.
-pub(crate) async fn break_lock(store: &Choice, options: &Break, out: Output) -> Result<u8> {
+pub(crate) async fn break_lock(store: &StoreChoice, options: &Break, out: Output) -> Result<u8> {
     let name = &options.name;
     out.say(&format!("using {}", store.name()));
     let reading_client = open_to_read(store, out).await?;
@@ -42,7 +42,7 @@ pub(crate) async fn break_lock(store: &Choice, options: &Break, out: Output) -> 
     }
     // Each holder gets a notification that names the `purpose` of the breaking client. So we build a second client, with the user's
     // --op-timeout, whose purpose is the name of our user.
-    let client = op_timeout::client(reading_client.store().clone()).purpose(identity::user()).build()?;
+    let client = op_timeout::client_builder(reading_client.store().clone()).purpose(identity::user()).build()?;
     let broken_holders = client.break_lock(name).await?;
     if was_held && broken_holders.is_empty() {
         // Either the holders have released the lock meanwhile, or we cannot break their hold.
@@ -58,9 +58,8 @@ pub(crate) async fn break_lock(store: &Choice, options: &Break, out: Output) -> 
     if broken_holders.is_empty() {
         out.say(&format!("nobody holds {name}"));
     } else {
-        let former_holders: Vec<String> = broken_holders.iter().map(who).collect();
-        // `by` returns a text such as " by a and b".
-        out.say(&format!("broke {name}, held{}", by(&former_holders)));
+        let former_holders: Vec<String> = broken_holders.iter().map(describe_holder).collect();
+        out.say(&format!("broke {name}, held{}", by_holders(&former_holders)));
     }
     Ok(0)
 }
@@ -70,7 +69,7 @@ fn ask_to_confirm(name: &str, held_by: &[String]) -> Result<bool> {
     if !stdin().is_terminal() {
         return Err(Failure::usage("cannot ask for confirmation without a terminal: give --yes to break the lock"));
     }
-    let question = printable(&format!("Break the lock {name}, held{}?", by(held_by)));
+    let question = printable(&format!("Break the lock {name}, held{}?", by_holders(held_by)));
     let _ = write!(stderr(), "{question} [y/N] ");
     let mut answer = String::new();
     let Ok(_) = stdin().read_line(&mut answer) else { return Ok(false) };
@@ -79,7 +78,7 @@ fn ask_to_confirm(name: &str, held_by: &[String]) -> Result<bool> {
 
 /// The failure for holders whose lock the store did not let us break.
 fn cannot_break(client: &Client, name: &str, held_by: &[String]) -> Failure {
-    let still_held = format!("{name} is still held{}", by(held_by));
+    let still_held = format!("{name} is still held{}", by_holders(held_by));
     if tenure::internals::verifies_transactions(&**client.store()) {
         // In such a store, a database transaction can hold a lock until the transaction ends. The description of that holder in
         // `still_held` already says how to end it.

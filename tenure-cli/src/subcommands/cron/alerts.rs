@@ -17,7 +17,7 @@ use super::log::Log;
 use super::process;
 use crate::shared::clock;
 use crate::shared::hook::FailedAttempt;
-use crate::shared::store::Choice;
+use crate::shared::store::StoreChoice;
 
 /// How many jobs report at once. After an outage, all lines of a file may have missed slots.
 const PARALLEL: usize = 8;
@@ -33,7 +33,7 @@ enum Duty {
 }
 
 pub(super) struct Alerts<'a> {
-    store: &'a Choice,
+    store: &'a StoreChoice,
     log: &'a Log,
     new_duties: RefCell<Vec<Duty>>,
     /// It is notified when [`take_futures`](Self::take_futures) has something new.
@@ -48,7 +48,7 @@ pub(super) struct Alerts<'a> {
 }
 
 impl<'a> Alerts<'a> {
-    pub(super) fn new(store: &'a Choice, log: &'a Log) -> Self {
+    pub(super) fn new(store: &'a StoreChoice, log: &'a Log) -> Self {
         Self {
             store,
             log,

@@ -26,10 +26,10 @@ use super::reload_socket::{Request, Socket};
 use super::runner::Runner;
 use super::signals::{self, Received, Signals};
 use crate::shared::exit::{Failure, Result};
-use crate::shared::locking::acquire::LAST_WORDS;
+use crate::shared::locking::acquire::LAST_REQUEST_LIMIT;
 use crate::shared::output::{Output, count};
 use crate::shared::process::{folder, systemd};
-use crate::shared::store::Choice;
+use crate::shared::store::StoreChoice;
 use crate::shared::{clock, duration};
 
 /// The pause before we connect again.
@@ -59,7 +59,7 @@ pub(super) async fn run(options: &Cron, root: &clap::Command, store_option: Opti
     chosen_store.warn_of_other_settings(out);
     // Our working directory may be a link such as `current`, which each deployment moves to a new folder. From now on, the whole process
     // follows that link. We get the store back with its paths resolved, so that its URL means the same store after each deployment.
-    let resolved_store = folder::follow(&chosen_store);
+    let resolved_store = folder::follow_from_now_on(&chosen_store);
     let log = Log::start(out, options.quiet).map_err(|error| Failure::system("cannot start a thread", error))?;
     // `tenure cron --reload` connects to this socket.
     let socket = Socket::listen(&log);
@@ -155,12 +155,12 @@ async fn serve(
     }
     stop(scheduled_jobs, options.grace, log, signals).await;
     // Closing the client takes back any request that is still under way, so that no lock stays behind. We only wait briefly for that.
-    clock::timeout(LAST_WORDS, client.close()).await;
+    clock::timeout(LAST_REQUEST_LIMIT, client.close()).await;
     Ok(())
 }
 
 /// Warns if the jobs will not be shared with other machines, or will not follow a deployment.
-fn log_warnings(store: &Choice, log: &Log) {
+fn log_warnings(store: &StoreChoice, log: &Log) {
     if store.is_default() {
         let why = store.ignored().map(|why| format!(", because {why}")).unwrap_or_default();
         let advice = store.how_to_choose();
@@ -192,7 +192,7 @@ async fn next_order(signals: &mut Signals, socket: &Socket, log: &Log) -> Order 
 /// Opens the store, reports our start to systemd, and waits for the store as long as it is down.
 ///
 /// From the second attempt on, it sends the message of each failure to `failures`.
-async fn open(store: &Choice, log: &Log, failures: &watch::Sender<String>, out: Output) -> Result<Client> {
+async fn open(store: &StoreChoice, log: &Log, failures: &watch::Sender<String>, out: Output) -> Result<Client> {
     // A store that is down is no error here, because systemd would take an error for a failed start.
     let first_attempt = async {
         match store.open().await {

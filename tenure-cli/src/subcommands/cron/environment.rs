@@ -15,7 +15,7 @@ use nix::unistd::{Uid, User};
 use super::crontab::Job;
 use super::reload_socket;
 use crate::shared::process::{folder, systemd};
-use crate::shared::store::{Choice, kubernetes, op_timeout};
+use crate::shared::store::{StoreChoice, kubernetes, op_timeout};
 
 pub(super) const DEFAULT_SHELL: &str = "/bin/sh";
 /// We put this before the name of a variable that is for the command, and that `tenure run` must not use.
@@ -30,7 +30,7 @@ pub(super) fn remove_service_variables(command: &mut Command) {
 /// those that the daemon lacks.
 ///
 /// So the hook runs even if the crontab's HOME or SHELL, or the folder of the release, is missing.
-pub(super) fn set_from_daemon(hook: &mut Command, job: &Job, store: &Choice) {
+pub(super) fn set_from_daemon(hook: &mut Command, job: &Job, store: &StoreChoice) {
     let login_variables = missing_login_variables();
     if let Some(folder) = default_folder(&login_variables)
         && folder.is_dir()
@@ -51,7 +51,7 @@ pub(super) fn set_from_daemon(hook: &mut Command, job: &Job, store: &Choice) {
 /// Sets the folder and the variables of the job's line.
 ///
 /// Returns the words that start the line's shell, such as `/bin/sh -c`. The caller adds the text to run as the next word.
-pub(super) fn set_from_line(run: &mut Command, job: &Job, store: &Choice) -> io::Result<Vec<String>> {
+pub(super) fn set_from_line(run: &mut Command, job: &Job, store: &StoreChoice) -> io::Result<Vec<String>> {
     let login_variables = missing_login_variables();
     if let Some(folder) = folder_of(job, &login_variables)? {
         run.current_dir(folder);
@@ -91,7 +91,7 @@ enum ForCommand<'a> {
 /// The two need different values. `tenure run` must use the daemon's store, with its password, so no variable of the crontab may redirect
 /// it. But the command must get the crontab's variables. So we pass such a variable under a temporary name, and the script gives it its
 /// real name back. The script contains no values, because other users can read the arguments of a process.
-fn set_variables(run: &mut Command, job: &Job, store: &Choice) -> String {
+fn set_variables(run: &mut Command, job: &Job, store: &StoreChoice) -> String {
     // This URL has the password.
     let url = store.absolute_url();
     // This one may lack the password. It is `None` if the command finds the store by itself, as in a configuration file.

@@ -23,9 +23,9 @@ use super::log::{Announcement, Log, Stream};
 use crate::shared::attempt::Began;
 use crate::shared::clock;
 use crate::shared::hook::{self, FailedAttempt};
-use crate::shared::process::exec::{explain_own_start, this_program};
+use crate::shared::process::exec::{explain_failed_start_of_helper, this_program};
 use crate::shared::process::signals::KILL_COMMAND;
-use crate::shared::store::Choice;
+use crate::shared::store::StoreChoice;
 
 /// After the order to kill its command, a run has this long to record that and to release its lock.
 const LAST_STEPS: Duration = Duration::from_secs(4);
@@ -50,7 +50,7 @@ pub(super) struct Ended {
 /// Runs the attempt to its end, and logs its start and its end. Each new value of `signals` is sent to its command.
 pub(super) async fn run(
     order: &Order,
-    store: &Choice,
+    store: &StoreChoice,
     log: &Log,
     signals: watch::Receiver<Option<Signal>>,
 ) -> io::Result<Ended> {
@@ -64,7 +64,7 @@ pub(super) async fn run(
     // The `Command` owns our copies of the pipes. It is dropped with this statement, so that the pipes close when the run ends.
     let spawned =
         tenure_run_command(order, store)?.stdin(stdin_with(&job.input)?).stdout(stdout).stderr(stderr).spawn();
-    let child = spawned.map_err(explain_own_start)?;
+    let child = spawned.map_err(explain_failed_start_of_helper)?;
     let status = wait_and_forward_signals(child, sigchld, signals).await?;
     match announcement.await.ok() {
         Some(Announcement::Attempt { began, at }) => {
@@ -128,7 +128,7 @@ async fn sleep_until_or_forever(moment: Option<Instant>) {
 /// Runs the line's `--on-failure`, if it has one. The error is the cause of the hook's own failure.
 ///
 /// If the future is dropped, the hook goes on without its time limit.
-pub(super) async fn hook(job: &Job, failed: &FailedAttempt, store: &Choice, log: &Log) -> Result<(), String> {
+pub(super) async fn hook(job: &Job, failed: &FailedAttempt, store: &StoreChoice, log: &Log) -> Result<(), String> {
     let Some(script) = &job.options.on_failure else { return Ok(()) };
     // `hook::run` creates the `Command`, and calls this closure to complete it.
     let prepare = |hook: &mut Command| {
@@ -148,7 +148,7 @@ pub(super) async fn hook(job: &Job, failed: &FailedAttempt, store: &Choice, log:
 ///
 /// A hook from the comment above the job's line gets the same shell, folder and variables as the job's command, if that shell and that
 /// folder exist. Otherwise, and for the `--on-failure` of `tenure cron` itself, the hook gets the daemon's environment.
-fn set_hook_environment(hook: &mut Command, job: &Job, store: &Choice) -> Vec<String> {
+fn set_hook_environment(hook: &mut Command, job: &Job, store: &StoreChoice) -> Vec<String> {
     // We can only check a shell that is given by its absolute path.
     let is_shell_missing =
         job.variable("SHELL").is_some_and(|shell| shell.starts_with('/') && !Path::new(shell).is_file());
@@ -164,7 +164,7 @@ fn set_hook_environment(hook: &mut Command, job: &Job, store: &Choice) -> Vec<St
 }
 
 /// Builds the command line and the environment of the `tenure run` that makes the attempt.
-fn tenure_run_command(order: &Order, store: &Choice) -> io::Result<Command> {
+fn tenure_run_command(order: &Order, store: &StoreChoice) -> io::Result<Command> {
     let Order { job, zone, slot, is_triggered } = order;
     let slot_micros = slot.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros().to_string();
     let mut run = Command::new(this_program()?);

@@ -14,15 +14,15 @@ use super::reload_socket::Request;
 use crate::shared::exit::{Failure, Result};
 use crate::shared::output::count;
 use crate::shared::process::folder;
-use crate::shared::store::Choice;
+use crate::shared::store::StoreChoice;
 
 /// Chooses the store: the configured one, or else that in the crontab, or else the user's default file. `store_option` is `--store`.
 ///
 /// It fails if the crontab names another store than the configuration. Under the system's cron, the crontab's TENURE_STORE would be the
 /// store of its jobs, so we must not ignore it.
-pub(super) fn store_of(crontab: &Crontab, store_option: Option<&str>, options: &Cron) -> Result<Choice> {
+pub(super) fn store_of(crontab: &Crontab, store_option: Option<&str>, options: &Cron) -> Result<StoreChoice> {
     let file = options.file().display();
-    let configured = Choice::configured(store_option)?;
+    let configured = StoreChoice::configured(store_option)?;
     let Some(StoreVariable { url, line }) = &crontab.store else {
         // The crontab names no store. If it has an empty TENURE_STORE, its author has meant some store, so the default would be wrong.
         let has_empty_variable = crontab.jobs.iter().any(|job| job.variable("TENURE_STORE") == Some(""));
@@ -31,11 +31,11 @@ pub(super) fn store_of(crontab: &Crontab, store_option: Option<&str>, options: &
             None if has_empty_variable => Err(Failure::usage(format!(
                 "{file}: TENURE_STORE is empty, and no store is configured. Write the store's URL there"
             ))),
-            None => Choice::default_file(),
+            None => StoreChoice::default_file(),
         };
     };
     let error_at_line = |message: String| Failure::usage(format!("{file}:{line}: {message}"));
-    let in_crontab = Choice::of(Some(url)).map_err(|failure| error_at_line(failure.message))?;
+    let in_crontab = StoreChoice::of(Some(url)).map_err(|failure| error_at_line(failure.message))?;
     let Some(configured) = configured else { return Ok(in_crontab) };
     // These names are the URLs without their passwords.
     let name_in_crontab = in_crontab.name().store;
@@ -55,9 +55,9 @@ pub(super) struct Reloader<'a> {
     /// The value of `--store`.
     pub(super) store_option: Option<&'a str>,
     /// The store as it was chosen at the start.
-    pub(super) chosen_store: &'a Choice,
+    pub(super) chosen_store: &'a StoreChoice,
     /// The same store as the jobs get it, with a URL that means the same in each working directory.
-    pub(super) resolved_store: &'a Choice,
+    pub(super) resolved_store: &'a StoreChoice,
     /// TENURE_STORE in the crontab whose jobs we keep.
     pub(super) url_in_crontab: Option<String>,
 }

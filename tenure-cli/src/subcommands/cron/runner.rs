@@ -31,8 +31,8 @@ use super::room::Room;
 use crate::shared::attempt::Began;
 use crate::shared::exit::{STORE, USAGE};
 use crate::shared::hook::FailedAttempt;
-use crate::shared::locking::waiting::refuse_own_name;
-use crate::shared::store::Choice;
+use crate::shared::locking::waiting::fail_if_outer_tenure_holds;
+use crate::shared::store::StoreChoice;
 use crate::shared::supervisor::Ending;
 use crate::shared::{clock, identity};
 
@@ -50,7 +50,7 @@ type UnfinishedRun<'a> = LocalBoxFuture<'a, ()>;
 /// Runs the jobs, and has the things that all of them use.
 pub(super) struct Runner<'a> {
     client: Client,
-    store: &'a Choice,
+    store: &'a StoreChoice,
     pub(super) log: &'a Log,
     pub(super) alerts: Alerts<'a>,
     parallel_limit: Room<'a>,
@@ -62,7 +62,7 @@ pub(super) struct Runner<'a> {
 }
 
 impl<'a> Runner<'a> {
-    pub(super) fn new(client: Client, store: &'a Choice, log: &'a Log, parallel: u16) -> Self {
+    pub(super) fn new(client: Client, store: &'a StoreChoice, log: &'a Log, parallel: u16) -> Self {
         Self {
             client,
             store,
@@ -229,7 +229,7 @@ impl<'a> Runner<'a> {
     /// never get that lock.
     async fn choose_zone_and_check_lock(&self, job: &Rc<Job>) -> tenure::Result<(String, Schedule)> {
         let (zone, schedule) = self.choose_zone(job).await;
-        if let Err(failure) = refuse_own_name(&self.client, &job.name).await {
+        if let Err(failure) = fail_if_outer_tenure_holds(&self.client, &job.name).await {
             return Err(tenure::Error::new(ErrorKind::Invalid, failure.message));
         }
         Ok((zone, schedule))

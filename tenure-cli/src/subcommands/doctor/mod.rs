@@ -46,10 +46,10 @@ use crate::shared::exit::{FOUND, Failure, Result, STORE};
 use crate::shared::help::help;
 use crate::shared::output::Output;
 use crate::shared::schema;
-use crate::shared::store::{Choice, op_timeout};
+use crate::shared::store::{StoreChoice, op_timeout};
 
 struct Doctor<'a> {
-    store: &'a Choice,
+    store: &'a StoreChoice,
     options: &'a Options,
     findings: Findings,
     /// The Redis servers that have been checked so far.
@@ -66,7 +66,7 @@ struct CheckedServer {
 }
 
 /// Checks the store, prints the findings, and returns the exit code.
-pub(crate) async fn doctor(store: &Choice, options: &Options, out: Output) -> Result<u8> {
+pub(crate) async fn doctor(store: &StoreChoice, options: &Options, out: Output) -> Result<u8> {
     let layout = Layout::of(store.url())?;
     let mut doctor =
         Doctor { store, options, findings: Findings::default(), servers: Vec::new(), has_reached_store: false };

@@ -76,8 +76,7 @@ pub(super) fn report_failure(error: &Error, findings: &mut Findings) {
 
 /// Warns if the slowest answer took more than half of the time that a client waits for one.
 fn check_speed(slowest: Duration, findings: &mut Findings) {
-    // This is the user's --op-timeout, or else the default.
-    let limit = op_timeout::or(op_timeout::DEFAULT);
+    let limit = op_timeout::given_or(op_timeout::DEFAULT);
     if slowest > limit / 2 {
         let found = format!(
             "the store is slow: an answer took {}, and the limit is {}",
@@ -112,7 +111,7 @@ async fn take_and_release(store: &dyn Store, key: &Key, ttl: Duration) -> Result
         Ok(acquire_took.max(release_took))
     };
     // Each of the two operations may take as long as the user's --op-timeout, or its default.
-    let limit = LIMIT.max(2 * op_timeout::or(op_timeout::DEFAULT));
+    let limit = LIMIT.max(2 * op_timeout::given_or(op_timeout::DEFAULT));
     let Some(ended) = clock::timeout(limit, trial).await else {
         let limit = duration::text(limit);
         let message = format!("lock {key:?}: no answer within {limit}. Look for what blocks the server's writes");

@@ -26,7 +26,7 @@ use crate::shared::help::help;
 use crate::shared::http::{Request, Response, Server, message, respond, wrong_method};
 use crate::shared::output::Output;
 use crate::shared::reader::{Plan, Reader};
-use crate::shared::store::Choice;
+use crate::shared::store::StoreChoice;
 
 const PAGE: &str = "<!doctype html><title>tenure exporter</title>\n\
                     <h1>tenure exporter</h1><p><a href=\"/metrics\">Metrics</a></p>\n";
@@ -95,7 +95,7 @@ fn prefix(text: &str) -> Result<String, &'static str> {
 }
 
 /// Serves the metrics until the process is interrupted.
-pub(crate) async fn exporter(store: &Choice, options: &Exporter, out: Output) -> Result<u8> {
+pub(crate) async fn exporter(store: &StoreChoice, options: &Exporter, out: Output) -> Result<u8> {
     let server = Server::bind(options.listen).await?;
     let max_read = options.max_read.unwrap_or(usize::MAX);
     // The plan says what the reader reads, and how often.

@@ -13,7 +13,7 @@ use crate::shared::duration;
 use crate::shared::exit::{Failure, Result};
 use crate::shared::help::help;
 use crate::shared::output::Output;
-use crate::shared::store::{Choice, open_to_read};
+use crate::shared::store::{StoreChoice, open_to_read};
 
 /// The most names that are suggested for an unknown one.
 const SUGGESTIONS: usize = 3;
@@ -77,7 +77,7 @@ enum Action {
 }
 
 /// Runs `--check` or the given action, or else lists the jobs. Returns the exit code.
-pub(crate) async fn jobs(store: &Choice, options: &Jobs, out: Output) -> Result<u8> {
+pub(crate) async fn jobs(store: &StoreChoice, options: &Jobs, out: Output) -> Result<u8> {
     if options.check && options.action.is_some() {
         return Err(Failure::usage("--check looks at all jobs: give it without a subcommand"));
     }

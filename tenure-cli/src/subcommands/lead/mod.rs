@@ -24,14 +24,14 @@ use crate::shared::exit::{End, Failure, LOST, Result};
 use crate::shared::identity;
 use crate::shared::locking::acquire::{self, Stop, queue_ttl};
 use crate::shared::locking::report::{Reporter, start_writer};
-use crate::shared::locking::waiting::{refuse_own_name, report_outages};
+use crate::shared::locking::waiting::{fail_if_outer_tenure_holds, report_outages};
 use crate::shared::output::Output;
 use crate::shared::process::child::Setup;
 use crate::shared::process::signals::{Signals, has_terminal};
 use crate::shared::process::{folder, orphans};
-use crate::shared::store::{Choice, op_timeout};
+use crate::shared::store::{StoreChoice, op_timeout};
 use crate::shared::supervisor::{Ending, KnownLoss, Supervision, release, run_command};
-use crate::shared::view::lock::who;
+use crate::shared::view::lock::describe_holder;
 
 /// A candidate that has waited for this long says who leads.
 const STANDBY: Duration = Duration::from_secs(1);
@@ -40,11 +40,11 @@ const STANDBY: Duration = Duration::from_secs(1);
 const LATE_CTRL_C: Duration = Duration::from_millis(500);
 
 /// Campaigns and runs the program, until a signal ends us.
-pub(crate) async fn lead(store: &Choice, options: &Lead, out: Output) -> Result<End> {
+pub(crate) async fn lead(store: &StoreChoice, options: &Lead, out: Output) -> Result<End> {
     let supervision = options.supervision()?;
     // Our working directory may be a link such as `current`. From now on, each term starts the program where that link leads then.
     // We get the same store back, with absolute paths in its URL.
-    let store = &folder::follow(store);
+    let store = &folder::follow_from_now_on(store);
     // From now on, orphans become our children, so that we can end them after each term.
     orphans::adopt();
     let mut signals =
@@ -65,7 +65,7 @@ pub(crate) async fn lead(store: &Choice, options: &Lead, out: Output) -> Result<
 
 /// Opens the store, leads until a signal or an error ends us, and closes the client.
 async fn campaign_and_withdraw(
-    store: &Choice,
+    store: &StoreChoice,
     supervision: &Supervision,
     report: Report<'_>,
     signals: &mut Signals,
@@ -83,22 +83,22 @@ async fn campaign_and_withdraw(
 }
 
 /// Opens the store, and waits for it however long it is down. Returns a client with the settings of this candidate.
-async fn open(store: &Choice, options: &Lead, reporter: Reporter<'_>) -> Result<Client> {
+async fn open(store: &StoreChoice, options: &Lead, reporter: Reporter<'_>) -> Result<Client> {
     let opened = acquire::open(store, Some(Duration::MAX), reporter).await?;
     // We build a second client on the same store. Its entry in the lock's queue expires no later than its hold would.
-    let mut builder = op_timeout::client(opened.store().clone()).queue_ttl(queue_ttl(&opened, options.ttl));
+    let mut builder = op_timeout::client_builder(opened.store().clone()).queue_ttl(queue_ttl(&opened, options.ttl));
     if let Some(purpose) = identity::purpose(options.purpose.as_deref()) {
         builder = builder.purpose(purpose);
     }
     // This fails if we run inside another `tenure` that holds the same lock, because we could never lead then.
-    refuse_own_name(&opened, &options.name).await?;
+    fail_if_outer_tenure_holds(&opened, &options.name).await?;
     Ok(builder.build()?)
 }
 
 /// Leads as often as we win the lock. It only returns `Ok` if a signal has told us to end while we led.
 async fn lead_repeatedly(
     client: &Client,
-    store: &Choice,
+    store: &StoreChoice,
     supervision: &Supervision,
     report: Report<'_>,
     signals: &mut Signals,
@@ -184,7 +184,7 @@ async fn report_standby(client: &Client, pause: Duration, last_fence: Option<Fen
         clock::sleep(STANDBY).await;
         // If the store fails, we find no holder, and try again.
         let holders = client.info(&report.options.name).await.map(|info| info.holders).unwrap_or_default();
-        let held_by: Vec<_> = holders.iter().filter(|holder| !is_our_last_term(holder)).map(who).collect();
+        let held_by: Vec<_> = holders.iter().filter(|holder| !is_our_last_term(holder)).map(describe_holder).collect();
         if !held_by.is_empty() {
             report.say(&Change::StandingBy { held_by });
             return std::future::pending().await;

@@ -8,7 +8,7 @@ use futures_util::TryStreamExt;
 use crate::shared::exit::Result;
 use crate::shared::help::help;
 use crate::shared::output::{Output, json, print};
-use crate::shared::store::{Choice, open_to_read};
+use crate::shared::store::{StoreChoice, open_to_read};
 use crate::shared::view::lock::{LockJson, list_of_rows, row};
 
 /// List all locks that are held or waited for
@@ -19,7 +19,7 @@ pub(crate) struct Ls;
 /// Prints all locks as a table or as a JSON array.
 ///
 /// It turns each lock into text as soon as it is read, to save memory. It prints at the end, so that an error leaves no partial list.
-pub(crate) async fn ls(store: &Choice, out: Output) -> Result<u8> {
+pub(crate) async fn ls(store: &StoreChoice, out: Output) -> Result<u8> {
     let store_name = store.name();
     out.say(&format!("using {store_name}"));
     let client = open_to_read(store, out).await?;

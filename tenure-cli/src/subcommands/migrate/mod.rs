@@ -11,7 +11,7 @@ use crate::shared::exit::{Failure, Result};
 use crate::shared::help::help;
 use crate::shared::output::{Output, print};
 use crate::shared::schema::{self, Difference};
-use crate::shared::store::Choice;
+use crate::shared::store::StoreChoice;
 
 const NO_TABLES: &str = "only a Postgres store has a table to create: give its URL with --store postgres://HOST/DB";
 
@@ -35,7 +35,7 @@ struct Differences {
 
 /// Prints the SQL for `--print`. Otherwise it calls `choose_store`, migrates that store, and says what has changed.
 pub(crate) async fn migrate(
-    choose_store: impl FnOnce() -> Result<Choice>,
+    choose_store: impl FnOnce() -> Result<StoreChoice>,
     options: &Migrate,
     out: Output,
 ) -> Result<u8> {
@@ -67,7 +67,7 @@ pub(crate) async fn migrate(
 }
 
 /// Reports the differences that are left: as a message if they only make locks slow, and otherwise as an error.
-fn report_unrepaired(store: &Choice, differences: &[Difference], out: Output) -> Result<()> {
+fn report_unrepaired(store: &StoreChoice, differences: &[Difference], out: Output) -> Result<()> {
     let fixes = schema::fixes(differences).join("; and ");
     let message = format!("{} was not repaired: {}. To repair it, {fixes}", store.name(), schema::text(differences));
     if differences.iter().all(|difference| difference.is_only_slow) {
@@ -78,7 +78,7 @@ fn report_unrepaired(store: &Choice, differences: &[Difference], out: Output) ->
 }
 
 /// Repairs the tables of a SQLite file.
-async fn repair_file(store: &Choice, path: &Path) -> Result<Differences> {
+async fn repair_file(store: &StoreChoice, path: &Path) -> Result<Differences> {
     // We first open the file as a store, which checks that nobody has removed its write-ahead log. Without that log, merely reading
     // the tables would do harm.
     if let Err(error) = store.open_existing().await {
@@ -99,7 +99,7 @@ async fn repair_file(store: &Choice, path: &Path) -> Result<Differences> {
 }
 
 /// Creates the tables for locks in a Postgres database.
-async fn create_tables(store: &Choice, options: &Migrate) -> Result<Differences> {
+async fn create_tables(store: &StoreChoice, options: &Migrate) -> Result<Differences> {
     if !store.url().to_ascii_lowercase().starts_with("postgres") {
         return Err(Failure::usage(NO_TABLES));
     }

@@ -10,7 +10,7 @@ use tenure::store::{ChangeStep, Members, NodeStatus, Quorum};
 use crate::shared::exit::{Failure, Result};
 use crate::shared::help::help;
 use crate::shared::output::{Output, table};
-use crate::shared::store::{Choice, op_timeout};
+use crate::shared::store::{StoreChoice, op_timeout};
 
 /// Show or change the members of a quorum or a ring
 #[derive(Debug, Subcommand)]
@@ -46,7 +46,7 @@ pub(crate) enum Action {
 }
 
 /// Carries out the `action`, and then prints the status of the members.
-pub(crate) async fn quorum(store: &Choice, action: &Action, out: Output) -> Result<u8> {
+pub(crate) async fn quorum(store: &StoreChoice, action: &Action, out: Output) -> Result<u8> {
     let is_quorum_or_ring = store.is_group();
     if !is_quorum_or_ring {
         return Err(Failure::usage("only a redlock: or ring: store has members: give its URL with --store"));

@@ -13,9 +13,9 @@ use tenure::{Client, Key, Ticket};
 use crate::shared::clock;
 use crate::shared::exit::{Failure, LOST, Result};
 use crate::shared::help::help;
-use crate::shared::lease::{receipt, repeat, ticket};
+use crate::shared::lease::{receipt, run_with_retries, ticket};
 use crate::shared::output::Output;
-use crate::shared::store::{Choice, op_timeout};
+use crate::shared::store::{StoreChoice, op_timeout};
 
 /// Release the lock of a ticket
 #[derive(Debug, Args)]
@@ -27,9 +27,9 @@ pub(crate) struct Release {
 }
 
 /// Releases the lease of the ticket. It succeeds if the lease was released before, and fails if the lease was lost.
-pub(crate) async fn release(store: &Choice, options: &Release, out: Output) -> Result<u8> {
+pub(crate) async fn release(store: &StoreChoice, options: &Release, out: Output) -> Result<u8> {
     let ticket = ticket::read(options.ticket_file.as_deref())?;
-    // `repeat` calls `try_once` again during a short outage. A try may release the lease and then lose the store's answer. So
+    // `run_with_retries` calls `try_once` again during a short outage. A try may release the lease and then lose the store's answer. So
     // `was_held` tells all later tries that one of our tries has found the lease.
     let mut was_held = false;
     let try_once = async |client: &Client| match release_if_held(client, &ticket, &mut was_held).await {
@@ -37,7 +37,7 @@ pub(crate) async fn release(store: &Choice, options: &Release, out: Output) -> R
         Err(error) if error.is_lost() => ending_of_missing_lease(client, &ticket, was_held).await,
         Err(error) => Err(error),
     };
-    let ending = repeat(store, try_once).await?;
+    let ending = run_with_retries(store, try_once).await?;
     if ending == Ending::Lost {
         let why = "it expired, somebody broke it, or it is in another store. Others may have held it meanwhile";
         return Err(Failure::new(LOST, format!("lost the lock {:?} before it was released: {why}", ticket.name())));
@@ -74,8 +74,7 @@ async fn ending_of_missing_lease(client: &Client, ticket: &Ticket, was_held: boo
     // next holder until we release the lease there too. We ignore the result, because the lease expires there anyway.
     let key = Key::new(ticket.name())?;
     let release_the_rest = Op::Release(record::Release::new(ticket.id()));
-    // This is the user's --op-timeout, or else the default.
-    let time_limit = op_timeout::or(op_timeout::DEFAULT);
+    let time_limit = op_timeout::given_or(op_timeout::DEFAULT);
     clock::timeout(time_limit, client.store().apply(&key, &release_the_rest)).await;
 
     if was_held {

@@ -26,7 +26,7 @@ use crate::shared::clock;
 use crate::shared::hook::{self, FailedAttempt};
 use crate::shared::locking::report::{Event, Reporter};
 use crate::shared::process::signals::Signals;
-use crate::shared::store::Choice;
+use crate::shared::store::StoreChoice;
 
 /// After this time, a round leaves further alerts to later runs, so that this one can end.
 pub(super) const ROUND_LIMIT: Duration = Duration::from_secs(10);
@@ -55,7 +55,7 @@ struct FollowedJob {
 pub(super) struct Hook<'a> {
     name: &'a str,
     script: &'a OsStr,
-    store: &'a Choice,
+    store: &'a StoreChoice,
     reporter: Reporter<'a>,
     /// `None` until the store is open.
     followed: watch::Sender<Option<FollowedJob>>,
@@ -70,7 +70,7 @@ pub(super) struct Hook<'a> {
 }
 
 impl<'a> Hook<'a> {
-    pub(super) fn new(name: &'a str, script: &'a OsStr, store: &'a Choice, reporter: Reporter<'a>) -> Self {
+    pub(super) fn new(name: &'a str, script: &'a OsStr, store: &'a StoreChoice, reporter: Reporter<'a>) -> Self {
         Self {
             name,
             script,

@@ -40,11 +40,11 @@ use crate::shared::exit::{End, Failure, LOST, Result};
 use crate::shared::identity;
 use crate::shared::locking::acquire::{self, Stop, lock_with_time_left, unless_signalled};
 use crate::shared::locking::report::{self, Event, Reporter};
-use crate::shared::locking::waiting::refuse_own_name;
+use crate::shared::locking::waiting::fail_if_outer_tenure_holds;
 use crate::shared::output::Output;
 use crate::shared::process::child::{Setup, Streams, cannot_start};
 use crate::shared::process::signals::{OnLost, Signals};
-use crate::shared::store::Choice;
+use crate::shared::store::StoreChoice;
 use crate::shared::supervisor::{Ending, KnownLoss, Supervision, Verdict, release, run_command};
 
 /// How long we wait for the store to explain a loss.
@@ -54,12 +54,12 @@ const EXPLAIN_LOSS_LIMIT: Duration = Duration::from_millis(200);
 const RECORD_CAUSE_LIMIT: Duration = Duration::from_secs(2);
 
 /// Runs the command under the lock.
-pub(crate) async fn run(store: &Choice, Run { options }: &Run, out: Output) -> Result<End> {
+pub(crate) async fn run(store: &StoreChoice, Run { options }: &Run, out: Output) -> Result<End> {
     lock_and_run(store, options, out).await.or_else(Stop::end)
 }
 
 /// Runs the command if the lock is free. Without a command, it only says whether the lock is free.
-pub(crate) async fn try_run(store: &Choice, Try { mut options }: Try, out: Output) -> Result<End> {
+pub(crate) async fn try_run(store: &StoreChoice, Try { mut options }: Try, out: Output) -> Result<End> {
     options.request.no_wait = true;
     if options.command().is_empty() {
         return probe(store, &options.request, out).await.map(End::Code);
@@ -68,7 +68,7 @@ pub(crate) async fn try_run(store: &Choice, Try { mut options }: Try, out: Outpu
 }
 
 /// Prepares the steps of the run, and runs the hook of `--on-failure` beside them.
-async fn lock_and_run(store: &Choice, options: &Options, out: Output) -> Result<End, Stop> {
+async fn lock_and_run(store: &StoreChoice, options: &Options, out: Output) -> Result<End, Stop> {
     options.check()?;
     let timing = Timing::of(options)?;
     let signals = listen_for_signals(options)?;
@@ -157,7 +157,7 @@ impl Timing {
 
 /// One run. Each step of [`work`](Self::work) may stop it, and [`finish`](Self::finish) is the only way out.
 struct Steps<'a> {
-    store: &'a Choice,
+    store: &'a StoreChoice,
     options: &'a Options,
     supervision: Supervision,
     timing: Timing,
@@ -202,7 +202,7 @@ impl Steps<'_> {
         if let Some(plan) = &plan {
             let name = self.options.request.name.as_str();
             // This fails if we run inside another `tenure run` that holds the same lock. The first `?` is for a signal.
-            unless_signalled(&mut self.signals, refuse_own_name(&client, name)).await??;
+            unless_signalled(&mut self.signals, fail_if_outer_tenure_holds(&client, name)).await??;
             if let Some(hook) = self.hook {
                 // From now on, the hook can run for this job's alerts.
                 hook.follow(plan.clone(), client.job(name));
@@ -266,7 +266,7 @@ impl Steps<'_> {
         let open = acquire::open(self.store, self.timing.wait_for_store, self.reporter);
         let client = unless_signalled(&mut self.signals, open).await??;
         let spent = clock::now() - self.timing.start;
-        self.timing.wait = acquire::left(self.timing.wait, spent);
+        self.timing.wait = acquire::remaining_wait(self.timing.wait, spent);
         Ok(client)
     }
 

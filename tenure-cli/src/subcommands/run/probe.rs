@@ -8,18 +8,19 @@ use crate::shared::exit::{Failure, Result};
 use crate::shared::locking::report::{Event, Reporter};
 use crate::shared::locking::request::Request;
 use crate::shared::output::{self, Output, print};
-use crate::shared::store::Choice;
-use crate::shared::view::lock::who;
+use crate::shared::store::StoreChoice;
+use crate::shared::view::lock::describe_holder;
 
 /// Reports whether the lock is free, and returns the exit code.
-pub(super) async fn probe(store: &Choice, request: &Request, out: Output) -> Result<u8> {
+pub(super) async fn probe(store: &StoreChoice, request: &Request, out: Output) -> Result<u8> {
     let reporter = Reporter::new(request, out);
     reporter.warn_if_local(store);
     // A file that does not exist yet has no locks, like an empty store in memory.
     let client = store.open_existing().await?.unwrap_or_else(|| tenure::Client::new(tenure::store::Memory::new()));
     let info = client.info(&request.name).await?;
     let is_free = is_free(&info, request)?;
-    let event = if is_free { Event::Free } else { Event::Busy { held_by: info.holders.iter().map(who).collect() } };
+    let event =
+        if is_free { Event::Free } else { Event::Busy { held_by: info.holders.iter().map(describe_holder).collect() } };
     // With --json, the answer is a result, so it goes to stdout. The reporter would write it to stderr.
     if out.json && !request.quiet {
         let mut answer = json!(event);

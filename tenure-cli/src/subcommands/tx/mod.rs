@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
-use tenure::internals::short;
+use tenure::internals::shorten_for_message;
 use tenure_fence::FenceTable;
 use tenure_transactions::journal::{Journal, PostgresJournal, open_journal};
 use tenure_transactions::participant::PostgresParticipant;
@@ -149,7 +149,7 @@ fn migration(dialect: Dialect) -> String {
 
 fn no_record(journal: &dyn Journal, id: &str) -> Failure {
     // A URL in place of the id may have a password, so we do not repeat it.
-    let id = if id.contains("://") { "that id".to_owned() } else { short(id) };
+    let id = if id.contains("://") { "that id".to_owned() } else { shorten_for_message(id) };
     Failure::usage(format!("{} has no record of {id}", journal.location()))
 }
 

@@ -15,7 +15,7 @@ use tenure::{Client, Holder, LockInfo};
 use super::history::Log;
 use super::runs::{Entry, Runs};
 use crate::shared::reader::{Contents, Sample, is_troubled};
-use crate::shared::view::lock::who;
+use crate::shared::view::lock::describe_holder;
 
 /// Of each sample, the history keeps the waits for this many locks: those with the most waiters.
 const CONTENDED: usize = 30;
@@ -143,7 +143,7 @@ impl From<LockInfo> for Lock {
         // A lock has a leader if it is used for an election.
         let leader = Leader::of(&info);
         // A search finds the lock by the description of each holder and waiter, and by the leader's address.
-        let mut words: Vec<String> = info.holders.iter().chain(&info.waiters).map(who).collect();
+        let mut words: Vec<String> = info.holders.iter().chain(&info.waiters).map(describe_holder).collect();
         if let Some(leader) = &leader
             && let Some(address) = &leader.address
         {
@@ -165,7 +165,10 @@ impl Lock {
     }
 
     pub(super) fn hold(&self, holder: &Holder) -> Hold {
-        Hold { who: who(holder).chars().take(WHO_MAX).collect(), held: self.age(holder).unwrap_or_default() }
+        Hold {
+            who: describe_holder(holder).chars().take(WHO_MAX).collect(),
+            held: self.age(holder).unwrap_or_default(),
+        }
     }
 }
 

@@ -9,7 +9,7 @@ use tenure::{Client, ErrorKind, Fence, Holder};
 
 use crate::shared::output::Output;
 use crate::shared::store::op_timeout;
-use crate::shared::view::lock::who;
+use crate::shared::view::lock::describe_holder;
 use crate::shared::{clock, duration, identity};
 
 /// How long a change may take. A trigger waits about 10 s for a machine. The page waits a little longer.
@@ -80,12 +80,12 @@ impl Change {
                 // The holder gets a notification that names the `purpose` of the breaking client. So we build a second client, with the
                 // user's --op-timeout, whose purpose says who we are.
                 let purpose = format!("tenure ui of {}", identity::user());
-                let client = op_timeout::client(client.store().clone()).purpose(purpose).build()?;
+                let client = op_timeout::client_builder(client.store().clone()).purpose(purpose).build()?;
                 let is_broken = client.break_holder(name, holder).await?;
                 if !is_broken {
                     return Ok(Applied::Conflict(GONE));
                 }
-                Ok(Applied::Done(format!("Took the lock “{name}” away from {}.", who(holder))))
+                Ok(Applied::Done(format!("Took the lock “{name}” away from {}.", describe_holder(holder))))
             }
             Self::Trigger => {
                 let run = client.job(name).trigger().await?;
@@ -113,9 +113,10 @@ impl Change {
     /// Prints to stderr that the change was made.
     fn log(&self, name: &str, out: Output) {
         let (mut event, text) = match self {
-            Self::Break(holder) => {
-                (json!({ "event": "broken", "holder": who(holder) }), format!("broke {name}, held by {}", who(holder)))
-            }
+            Self::Break(holder) => (
+                json!({ "event": "broken", "holder": describe_holder(holder) }),
+                format!("broke {name}, held by {}", describe_holder(holder)),
+            ),
             Self::Trigger => (json!({ "event": "triggered" }), format!("triggered {name}")),
             Self::Retry { .. } => (json!({ "event": "retry-allowed" }), format!("allowed a retry of {name}")),
             Self::Pause { reason, .. } => {

@@ -34,7 +34,7 @@ use crate::shared::http::Server;
 use crate::shared::output::Output;
 use crate::shared::process::systemd;
 use crate::shared::reader::{Plan, Reader};
-use crate::shared::store::Choice;
+use crate::shared::store::StoreChoice;
 use crate::shared::{clock, duration};
 
 /// The store is read for this long after the last request for data.
@@ -76,7 +76,7 @@ pub(crate) struct Ui {
 }
 
 /// Serves the page until the process is interrupted.
-pub(crate) async fn ui(store: &Choice, options: &Ui, out: Output) -> Result<u8> {
+pub(crate) async fn ui(store: &StoreChoice, options: &Ui, out: Output) -> Result<u8> {
     // `read_interval` returns its argument, or a longer time if the store is Kubernetes.
     let interval = options.interval.unwrap_or_else(|| store.read_interval(Duration::from_secs(1)));
     if interval.is_zero() {

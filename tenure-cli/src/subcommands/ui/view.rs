@@ -17,10 +17,10 @@ use super::history::{Entry, WINDOW};
 use super::runs::Runs;
 use crate::shared::clock::{self, ms, timestamp};
 use crate::shared::exit::Failure;
-use crate::shared::output::brief;
+use crate::shared::output::cut_if_long;
 use crate::shared::reader::is_troubled;
 use crate::shared::view::job::{GapJson, JobJson, RunJson, latest_slot};
-use crate::shared::view::lock::{kind_text, who};
+use crate::shared::view::lock::{describe_holder, kind_text};
 
 /// The most rows of a list.
 pub(super) const MAX_ROWS: usize = 1_000;
@@ -167,7 +167,7 @@ fn lock_json(lock: &Lock, entries: usize) -> Value {
         json!({
             // The page names a holder by this hash, because the holder's real id would be enough to release its lock.
             "handle": handle(entry),
-            "who": who(entry),
+            "who": describe_holder(entry),
             "since": entry.since.map(timestamp),
             "age": lock.age(entry).map(ms),
             "expires_in": entry.until.map(|until| ms(until.duration_since(info.read_at).unwrap_or_default())),
@@ -180,7 +180,7 @@ fn lock_json(lock: &Lock, entries: usize) -> Value {
         // A semaphore is shown as "2 of 5 permits". Other commands say "slots", but on the page that word means the times of jobs.
         "kind": kind_text(info, "permits"),
         "address": leader.as_ref().and_then(|leader| leader.address.as_ref()),
-        "unreadable": info.unreadable.as_deref().map(brief),
+        "unreadable": info.unreadable.as_deref().map(cut_if_long),
         "holders": list(&info.holders, entries, entry_json),
         "waiters": list(&info.waiters, entries, entry_json),
     })

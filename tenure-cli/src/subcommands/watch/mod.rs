@@ -17,8 +17,8 @@ use crate::shared::exit::{Failure, Result};
 use crate::shared::help::help;
 use crate::shared::lock_names::lock_names;
 use crate::shared::output::{Output, print, printable, unwrapped};
-use crate::shared::store::{Choice, open_to_read};
-use crate::shared::view::lock::{HolderJson, details, list, who};
+use crate::shared::store::{StoreChoice, open_to_read};
+use crate::shared::view::lock::{HolderJson, describe_holder, details, list};
 
 // Control sequences for the terminal.
 const GO_TO_TOP_LEFT: &str = "\x1b[H";
@@ -38,7 +38,7 @@ pub(crate) struct Watch {
 }
 
 /// Follows the store until the process is interrupted. If the store goes down, says so once and waits.
-pub(crate) async fn watch(store: &Choice, options: &Watch, out: Output) -> Result<u8> {
+pub(crate) async fn watch(store: &StoreChoice, options: &Watch, out: Output) -> Result<u8> {
     let name = options.name.as_deref();
     // `read_interval` returns its argument, or a longer time if the store is Kubernetes.
     let interval = options.interval.unwrap_or_else(|| store.read_interval(Duration::from_millis(500)));
@@ -81,7 +81,7 @@ pub(crate) async fn watch(store: &Choice, options: &Watch, out: Output) -> Resul
 
 /// Reads the lock `name`, or all locks. If there is no `client` yet, it first opens the store and sets `client`.
 async fn open_and_read(
-    store: &Choice,
+    store: &StoreChoice,
     client: &mut Option<Client>,
     name: Option<&str>,
 ) -> tenure::Result<Vec<LockInfo>> {
@@ -190,7 +190,7 @@ impl Entry {
         }
         let at = &timestamp(at);
         let fence = self.holder.fence.map(|fence| format!(", fence {fence}")).unwrap_or_default();
-        let text = printable(&format!("{at} {name} {change}: {}{fence}", who(&self.holder)));
+        let text = printable(&format!("{at} {name} {change}: {}{fence}", describe_holder(&self.holder)));
         out.print(&Change { change, at, name, holder: HolderJson::from(&self.holder) }, &text)
     }
 }

@@ -58,8 +58,8 @@ impl Drop for DelaysExit {
 
 /// The deadline of a hold, beyond which a process that exits does not wait. The default value sets no limit and notes no loss.
 ///
-/// [Lift](Self::lift) it when the hold has ended well. Otherwise a drop near its deadline or after it counts as a loss, because
-/// the program may be about to exit for that reason.
+/// [Remove the deadline](Self::remove_deadline) when the hold has ended well. Otherwise a drop near its deadline or after it counts as
+/// a loss, because the program may be about to exit for that reason.
 #[derive(Debug, Default)]
 pub(crate) struct ExitLimit(Option<Entry>);
 
@@ -81,15 +81,15 @@ impl ExitLimit {
         Self(Some(Entry { exit, key }))
     }
 
-    pub(crate) fn move_to(&self, deadline: Moment) {
+    pub(crate) fn set_deadline(&self, deadline: Moment) {
         if let Some(entry) = self.entry() {
             entry.exit.deadlines()[entry.key] = deadline;
         }
     }
 
     /// Removes the limit, so that it neither ends the wait of an exit nor counts as a loss when it is dropped.
-    pub(crate) fn lift(&self) {
-        self.move_to(NEVER);
+    pub(crate) fn remove_deadline(&self) {
+        self.set_deadline(NEVER);
     }
 
     /// Notes that the hold was lost. The process no longer waits when it exits.
@@ -101,7 +101,7 @@ impl ExitLimit {
 
     /// `None` for the default value, and in the child of a fork. The entry is the parent's there, and its mutex may be locked for ever.
     fn entry(&self) -> Option<&Entry> {
-        self.0.as_ref().filter(|entry| !entry.exit.process.is_inherited())
+        self.0.as_ref().filter(|entry| !entry.exit.process.has_forked())
     }
 }
 
@@ -110,7 +110,7 @@ impl Drop for ExitLimit {
         let Some(entry) = self.entry() else { return };
         let mut deadlines = entry.exit.deadlines();
         let deadline = deadlines.remove(entry.key);
-        // A hold that has ended well has lifted its limit. Any other hold counts as lost if its deadline has passed, or would pass
+        // A hold that has ended well has removed its deadline. Any other hold counts as lost if its deadline has passed, or would pass
         // during the wait of an exit.
         let counts_as_lost = deadline <= Env::system().now() + LONGEST_WAIT;
         if counts_as_lost {
@@ -128,14 +128,14 @@ impl Drop for ExitLimit {
 /// # Errors
 ///
 /// [`ErrorKind::Closed`] if the process is still there after that wait. An exit hook of the program may be waiting for the caller.
-pub(crate) async fn unless_exiting<T>(granted: T) -> Result<T> {
+pub(crate) async fn keep_unless_process_exits<T>(granted: T) -> Result<T> {
     if !EXIT.get().has_begun.load(SeqCst) {
         return Ok(granted);
     }
     drop(granted);
     // The process normally ends during this sleep, which is longer than the wait of the exit. The sleep runs on tenure's own thread,
     // and begins at the `await` below.
-    let sleep_future = Executor::Thread.run(async {
+    let sleep_future = Executor::OwnThread.run(async {
         Env::system().sleep(2 * LONGEST_WAIT).await;
         Ok(())
     });
@@ -171,7 +171,7 @@ impl Exit {
 extern "C" fn wait_at_exit() {
     const PAUSE: Duration = Duration::from_millis(1);
     let exit = EXIT.get();
-    // From now on, `unless_exiting` hands out no further lock.
+    // From now on, `keep_unless_process_exits` hands out no further lock.
     exit.has_begun.store(true, SeqCst);
     let give_up_at = Env::system().now() + LONGEST_WAIT;
     while exit.unfinished_releases.load(Relaxed) > 0 {

@@ -53,7 +53,9 @@ impl<T> Future for Started<T> {
 }
 
 /// Splits `work` into two futures. The first one does the work, and the caller has to spawn it. The second one waits for the result.
-pub(crate) fn with_result<T>(work: impl Future<Output = Result<T>>) -> (impl Future<Output = ()>, Started<T>) {
+pub(crate) fn split_into_task_and_result<T>(
+    work: impl Future<Output = Result<T>>,
+) -> (impl Future<Output = ()>, Started<T>) {
     let (mut sender, receiver) = oneshot::channel();
     let task = async move {
         tokio::select! {
@@ -86,13 +88,12 @@ pub(crate) fn start_on<T: Send + 'static>(
     work: impl Future<Output = Result<T>> + Send + 'static,
 ) -> Started<T> {
     let Some(runtime) = thread else {
-        let (task, result) = with_result(Trace::carry_with_span(work).boxed());
-        // This polls the task once, and then spawns it in the caller's runtime.
-        super::start(task);
+        let (task, result) = split_into_task_and_result(Trace::with_current_span(work).boxed());
+        super::poll_once_and_spawn(task);
         return result;
     };
     let queue = new_queue_sender(&runtime);
-    let work = AssertUnwindSafe(Trace::carry_with_span(work)).catch_unwind();
+    let work = AssertUnwindSafe(Trace::with_current_span(work)).catch_unwind();
     // Each operation that is under way owns one sender of the queue, so the number of senders shows how busy the thread is.
     let is_thread_busy = queue.strong_count() > FEW_OPERATIONS;
     // `async_task` calls this whenever the work is woken. Tenure's thread then takes the step from the queue.
@@ -153,7 +154,7 @@ mod tests {
     async fn work_that_ends_at_once_lets_other_tasks_run() {
         let other = tokio::spawn(async {});
         for _ in 0..1_000 {
-            start_on(Executor::Thread.runtime(), async { Ok(()) }).await.unwrap();
+            start_on(Executor::OwnThread.runtime(), async { Ok(()) }).await.unwrap();
         }
         assert!(other.is_finished());
     }
@@ -168,9 +169,9 @@ mod tests {
         }
         let value = Panics;
         let panics_when_dropped = std::future::pending().map(|()| Ok(value));
-        drop(start_on(Executor::Thread.runtime(), panics_when_dropped));
+        drop(start_on(Executor::OwnThread.runtime(), panics_when_dropped));
 
         let needs_the_thread = yield_now().map(|()| Ok(7));
-        assert_eq!(start_on(Executor::Thread.runtime(), needs_the_thread).await.unwrap(), 7);
+        assert_eq!(start_on(Executor::OwnThread.runtime(), needs_the_thread).await.unwrap(), 7);
     }
 }

@@ -1,8 +1,8 @@
 //! tenure's own thread. It runs the renewals and the connections of all clients of a process.
 //!
 //! *The program* is the user's code, which calls this crate. It may block its runtimes, let them rest, or end them, and this thread
-//! goes on. Nothing on this thread may block, so [`call_program`], [`unblock`] and [`log`] move the program's callbacks, the use of
-//! files and the log to other threads.
+//! goes on. Nothing on this thread may block, so [`run_user_callback`], [`run_blocking_work`] and [`log`] move the program's callbacks,
+//! the use of files and the log to other threads.
 //!
 //! The thread starts with the first connection. It sleeps while nothing is due, and does not keep the process from
 //! ending.
@@ -22,7 +22,7 @@ use tokio::task::JoinHandle;
 use tracing::level_filters::LevelFilter;
 use tracing::{Level, Span};
 
-use super::start::with_result;
+use super::start::split_into_task_and_result;
 use super::{Trace, spawn_thread};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::process::PerProcess;
@@ -47,7 +47,7 @@ thread_local! {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Executor {
     /// On tenure's own thread.
-    Thread,
+    OwnThread,
     /// In the runtime of the caller. The program's own connections and stores may need that runtime, or its paused clock.
     Caller,
 }
@@ -56,21 +56,21 @@ impl Executor {
     /// The runtime; `None` if the caller has none, or the thread cannot start.
     pub(crate) fn runtime(self) -> Option<Handle> {
         match self {
-            Self::Thread => own_runtime().ok().cloned(),
+            Self::OwnThread => own_runtime().ok().cloned(),
             Self::Caller => super::runtime(),
         }
     }
 
     /// Spawns a task, which logs to the caller's subscriber. `None` without a [runtime](Self::runtime).
     pub(crate) fn spawn(self, future: impl Future<Output = ()> + Send + 'static) -> Option<JoinHandle<()>> {
-        Some(self.runtime()?.spawn(Trace::carry(future)))
+        Some(self.runtime()?.spawn(Trace::with_current_subscriber(future)))
     }
 
     /// Awaits `future`, and enters the runtime of this executor for each poll. So the timers of `future` belong to that runtime.
     ///
     /// Use it for a future that the caller begins, and that a task of this executor may have to finish. The caller's runtime may be
     /// blocked or have ended by then.
-    pub(crate) async fn bind<F: Future>(self, future: F) -> F::Output {
+    pub(crate) async fn with_own_timers<F: Future>(self, future: F) -> F::Output {
         let is_in_executor_already = self == Self::Caller || IS_OWN_THREAD.get();
         // If tenure's thread cannot start, the future stays in the caller's runtime.
         let runtime_to_enter = if is_in_executor_already { None } else { own_runtime().ok() };
@@ -85,7 +85,7 @@ impl Executor {
 
     /// Runs `work` on this executor, and returns its result.
     ///
-    /// With [`Executor::Thread`], the first poll moves the work to tenure's thread, where it goes on without further polls. The
+    /// With [`Executor::OwnThread`], the first poll moves the work to tenure's thread, where it goes on without further polls. The
     /// sockets and timers that the work creates then belong to that thread.
     ///
     /// # Cancel safety
@@ -100,7 +100,7 @@ impl Executor {
             return work.await;
         }
         // `task` does the work and logs to the caller's subscriber. `result` is a future for the work's result.
-        let (task, result) = with_result(Trace::carry(work));
+        let (task, result) = split_into_task_and_result(Trace::with_current_subscriber(work));
         own_runtime()?.spawn(task);
         result.await
     }
@@ -109,7 +109,9 @@ impl Executor {
 /// Calls `work`, which may block, for example because it uses a file. If the caller is on tenure's thread, which must never block,
 /// the work runs on a new thread. Any other caller does the work itself.
 #[allow(dead_code, reason = "only stores with files or servers use it")]
-pub(crate) async fn unblock<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
+pub(crate) async fn run_blocking_work<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T> + Send + 'static,
+) -> Result<T> {
     static THREAD_LIMIT: PerProcess<OnceLock<Semaphore>> = PerProcess::new();
     if !IS_OWN_THREAD.get() {
         return work();
@@ -169,15 +171,15 @@ fn no_thread_error(error: io::Error) -> Error {
 /// Call this before something that may block. In tests, it panics if the caller is on tenure's thread.
 #[allow(dead_code, reason = "only stores with files or servers use it")]
 #[track_caller]
-pub(crate) fn check_may_block() {
-    debug_assert!(!IS_OWN_THREAD.get(), "this may block tenure's thread: call it through `env::unblock`");
+pub(crate) fn debug_assert_may_block() {
+    debug_assert!(!IS_OWN_THREAD.get(), "this may block tenure's thread: call it through `env::run_blocking_work`");
 }
 
 /// Runs `work`, which is a callback of the user, such as a password provider.
 ///
 /// A callback may block. So if the caller is on tenure's thread, the callback gets a thread of its own, and its panic becomes an error.
 /// The tasks that it spawns there run in the runtime of [`block_on`](super::block_on).
-pub(crate) async fn call_program<T: Send + 'static>(
+pub(crate) async fn run_user_callback<T: Send + 'static>(
     work: impl Future<Output = Result<T>> + Send + 'static,
 ) -> Result<T> {
     static THREAD_LIMIT: PerProcess<OnceLock<Semaphore>> = PerProcess::new();
@@ -185,7 +187,7 @@ pub(crate) async fn call_program<T: Send + 'static>(
         return work.await;
     }
     // `task` does the work and logs to the caller's subscriber. `result` is a future for the work's result, and panics if the work does.
-    let (task, result) = with_result(Trace::carry(work));
+    let (task, result) = split_into_task_and_result(Trace::with_current_subscriber(work));
     let thread_limit = THREAD_LIMIT.get().get_or_init(|| Semaphore::new(MOST_CALLBACK_THREADS));
     spawn_thread_within(thread_limit, "tenure-call", || super::block_on(task)).await.map_err(no_thread_error)?;
     match AssertUnwindSafe(result).catch_unwind().await {
@@ -195,7 +197,7 @@ pub(crate) async fn call_program<T: Send + 'static>(
 }
 
 #[derive(Default)]
-struct OwnThread {
+struct ThreadState {
     runtime: OnceLock<Handle>,
     /// Locked while a caller starts the thread, so that no other caller starts a second one.
     starting: Mutex<()>,
@@ -203,7 +205,7 @@ struct OwnThread {
 
 /// The runtime of tenure's thread. The first call starts the thread. If that fails, the next call tries again.
 fn own_runtime() -> Result<&'static Handle> {
-    static THREAD: PerProcess<OwnThread> = PerProcess::new();
+    static THREAD: PerProcess<ThreadState> = PerProcess::new();
     let thread = THREAD.get();
     if let Some(runtime) = thread.runtime.get() {
         return Ok(runtime);
@@ -326,12 +328,12 @@ async fn files_that_hang_keep_no_name_from_being_looked_up() {
         let (end, ended) = sync_channel::<()>(0);
         let began = began.clone();
         ends.push(end);
-        Executor::Thread.spawn(async move {
+        Executor::OwnThread.spawn(async move {
             let read = move || {
                 began.send(()).unwrap();
                 Ok(ended.recv())
             };
-            let _ = unblock(read).await;
+            let _ = run_blocking_work(read).await;
         });
         reads.recv().await.unwrap();
     }

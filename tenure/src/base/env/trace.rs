@@ -63,17 +63,18 @@ impl Trace {
     }
 
     /// The subscriber of this thread, for work in the background. It keeps no span of the caller open.
-    pub(crate) fn detached() -> Self {
+    pub(crate) fn of_current_subscriber() -> Self {
         Self::begin(Span::none)
     }
 
     /// Lets a task log to the subscriber of this thread, wherever it runs.
-    pub(crate) fn carry<F: Future>(task: F) -> impl Future<Output = F::Output> {
-        Traced { future: Some(task), trace: Self::detached(), kind: FutureKind::TaskOfTenure }
+    pub(crate) fn with_current_subscriber<F: Future>(task: F) -> impl Future<Output = F::Output> {
+        Traced { future: Some(task), trace: Self::of_current_subscriber(), kind: FutureKind::TaskOfTenure }
     }
 
-    /// Like [`carry`](Self::carry), for work that its caller awaits. The work also stays within the caller's span.
-    pub(crate) fn carry_with_span<F: Future>(task: F) -> impl Future<Output = F::Output> {
+    /// Like [`with_current_subscriber`](Self::with_current_subscriber), for work that its caller awaits. The work also stays within the
+    /// caller's span.
+    pub(crate) fn with_current_span<F: Future>(task: F) -> impl Future<Output = F::Output> {
         Traced { future: Some(task), trace: Self::begin(Span::current), kind: FutureKind::TaskOfTenure }
     }
 
@@ -127,7 +128,7 @@ impl Trace {
     }
 
     /// Polls and drops `future` within the span. The events of `future` still go to the subscriber of the thread that polls it.
-    pub fn around<F: Future>(self, future: F) -> impl Future<Output = F::Output> {
+    pub fn instrument<F: Future>(self, future: F) -> impl Future<Output = F::Output> {
         // The future only gets the span, so a trace without one is of no use to it.
         let trace = if self.span().is_some() { self } else { Self::default() };
         Traced { future: Some(future), trace, kind: FutureKind::OfProgram }

@@ -29,7 +29,7 @@ use std::time::Duration;
 use self::report::Report;
 use crate::acquire::ClientCore;
 use crate::base::backoff::Backoff;
-use crate::base::duration::within;
+use crate::base::duration::check_range;
 use crate::base::error::{Error, ErrorKind, Result, invalid};
 use crate::client::client::Client;
 use crate::client::guard::{Guard, Guards};
@@ -197,13 +197,13 @@ impl Transaction {
         let mut report = Report::begin(&self);
         let txid = self.txid.clone();
         let tracing_span = report.span.clone();
-        let verdict = tracing_span.around(self.send_to_store()).await;
+        let verdict = tracing_span.instrument(self.send_to_store()).await;
         report.verdict = Some(verdict.clone());
         drop(report);
         // A release that fails does not change the outcome, and goes on in the background.
         let _ = guards.release().await;
         match verdict {
-            Ok(verdict) => match verdict.refusal() {
+            Ok(verdict) => match verdict.why_not_committed() {
                 // The store did not refuse the transaction, so it is committed.
                 None => Ok(()),
                 Some((kind, _metric_label, why)) => {
@@ -225,7 +225,7 @@ impl Transaction {
     /// marks that hold as lost.
     async fn send_to_store(self) -> Result<Verdict> {
         let Self { txid, client, holds, steps, retention, .. } = self;
-        within("outcome_retention", retention, RETENTION_LIMITS)?;
+        check_range("outcome_retention", retention, RETENTION_LIMITS)?;
         check_has_commits(&client.store)?;
         let now = client.store.env.now();
         // The store has to refuse a commit that arrives after its hold has ended, so it must learn of that end at once. Therefore
@@ -298,7 +298,7 @@ impl Client {
     ///
     /// As [`lock_all`](Self::lock_all).
     pub fn begin_transaction(&self, locks: &[Lock]) -> Wait<Transaction> {
-        Transaction::take_locks(self.client.clone(), locks.to_vec())
+        Transaction::take_locks(self.core.clone(), locks.to_vec())
     }
 
     /// Returns whether a transaction was committed. If it is not decided yet, this rolls it back, and the store refuses
@@ -328,7 +328,7 @@ impl Client {
     ///
     /// The transaction may have been rolled back.
     pub async fn resolve(&self, txid: &Txid) -> Result<bool> {
-        let store = &self.client.store;
+        let store = &self.core.store;
         check_has_commits(store)?;
         match ask_for_verdict(store, self.options.op_timeout, Question::Resolve(txid.clone())).await? {
             // The time for which the store keeps the outcome is over.
@@ -374,9 +374,9 @@ async fn ask_for_verdict(store: &Arc<ClientStore>, op_timeout: Duration, questio
     let mut earlier_no_reply = None;
     loop {
         let no_reply_error = match ask_once(store, op_timeout, question.clone()).await {
-            Ok(Answer { value: verdict, unanswered }) => {
-                // `ask_once` sends the question a second time if the store hangs up. `unanswered` is then the error of the first time.
-                let any_no_reply = earlier_no_reply.or(unanswered);
+            Ok(Answer { value: verdict, first_send_error }) => {
+                // `ask_once` sends the question a second time if the store hangs up.
+                let any_no_reply = earlier_no_reply.or(first_send_error);
                 // `TooLate` says that the store no longer keeps the outcome. If an attempt got no reply, that attempt may have
                 // committed the transaction, so the outcome stays unknown.
                 return match any_no_reply {
@@ -392,7 +392,7 @@ async fn ask_for_verdict(store: &Arc<ClientStore>, op_timeout: Duration, questio
                 None => return Err(error),
             },
         };
-        let delay = backoff.failed(&store.env);
+        let delay = backoff.next_jittered_delay(&store.env);
         if store.env.now() + delay >= give_up_at {
             return Err(no_reply_error);
         }
@@ -403,7 +403,7 @@ async fn ask_for_verdict(store: &Arc<ClientStore>, op_timeout: Duration, questio
 
 async fn ask_once(store: &Arc<ClientStore>, op_timeout: Duration, question: Arc<Question>) -> Result<Answer<Verdict>> {
     let no_key = None;
-    ask::once(store, Purpose::Commit, no_key, op_timeout, move |store| question.clone().send(store)).await
+    ask::one_attempt(store, Purpose::Commit, no_key, op_timeout, move |store| question.clone().send(store)).await
 }
 
 /// Fails with [`ErrorKind::Unsupported`] if the store has no fenced commits.

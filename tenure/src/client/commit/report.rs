@@ -56,8 +56,8 @@ impl Drop for Report {
                 let cause = if error.kind() == ErrorKind::Invalid { "refused" } else { "store" };
                 EventKind::RolledBack { txid, took, cause, message: error.to_string() }
             }
-            // The store has decided. `refusal` is `None` if it has committed the transaction.
-            Some(Ok(verdict)) => match verdict.refusal() {
+            // The store has decided.
+            Some(Ok(verdict)) => match verdict.why_not_committed() {
                 None => EventKind::Committed { txid, took },
                 Some((_error_kind, cause, message)) => EventKind::RolledBack { txid, took, cause, message },
             },

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::Transaction;
-use crate::store::{CommitStep, collection};
+use crate::store::{CommitStep, collection_type_of};
 
 /// The most arguments that may follow a key in one command.
 const MAX_ARGS: usize = 250;
@@ -104,7 +104,7 @@ impl Transaction {
         if let Some(CommitStep::Write { command: last_command, key: last_key, args: last_args }) = self.steps.last_mut()
         {
             // Only the commands for hashes, lists, sets and sorted sets take several items.
-            let takes_several_items = collection(command).is_some();
+            let takes_several_items = collection_type_of(command).is_some();
             let is_same_command_and_key = *last_command == command && *last_key == key;
             let has_room = last_args.len() + args.len() <= MAX_ARGS;
             if takes_several_items && is_same_command_and_key && has_room {

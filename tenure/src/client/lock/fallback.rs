@@ -15,7 +15,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 
 use crate::acquire::held_lock::HeldLock;
-use crate::base::env::{Trace, unless_exiting};
+use crate::base::env::{Trace, keep_unless_process_exits};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::client::guard::Guard;
 use crate::client::lock::Lock;
@@ -64,7 +64,7 @@ pub(crate) fn fall_back<'a>(
         match ask_handler(lock, error).await? {
             Fallback::Unlocked => {
                 // A process that is exiting gets no further guard. This call returns at once unless the exit has begun.
-                unless_exiting(()).await?;
+                keep_unless_process_exits(()).await?;
                 report(lock, EventKind::Degraded { locked: false, error: error.to_string() });
                 let without_lock = HeldLock::unlocked(lock.client.clone(), lock.request.terms.clone());
                 Ok(Some(Guard::new(without_lock)))

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::acquire::request::Retries;
-use crate::base::duration::within;
+use crate::base::duration::check_range;
 use crate::base::error::{Result, invalid};
 use crate::base::margin::certain_for;
 use crate::client::codec::Encoded;
@@ -59,20 +59,19 @@ impl Options {
 
     /// Refuses invalid options. The message names the option, its value, and what is valid.
     pub(crate) fn validate(&self) -> Result<()> {
-        // `within` fails unless the value lies between a shortest and a longest time.
-        within("ttl", self.ttl, TTL)?;
-        within("queue_ttl", self.queue_ttl, Waiting::QUEUE_TTL)?;
-        within("op_timeout", self.op_timeout, Self::OP_TIMEOUT)?;
+        check_range("ttl", self.ttl, TTL)?;
+        check_range("queue_ttl", self.queue_ttl, Waiting::QUEUE_TTL)?;
+        check_range("op_timeout", self.op_timeout, Self::OP_TIMEOUT)?;
         // Zero turns `keep_for` off. Any other value serves as the first ttl of a hold, so it has to be a valid ttl.
         if !self.keep_for.is_zero() {
             let (shortest_ttl, _) = TTL;
-            within("keep_for", self.keep_for, (shortest_ttl, self.ttl))?;
+            check_range("keep_for", self.keep_for, (shortest_ttl, self.ttl))?;
         }
         if let Renewal::Every(interval) = self.renewal {
             let shortest = self.ttl / 100;
             // The client trusts a hold for its ttl minus a margin for clock drift. The renewal has to begin before that time is over.
             let longest = certain_for(self.ttl) - Duration::from_millis(1);
-            within("watchdog_interval", interval, (shortest, longest))?;
+            check_range("watchdog_interval", interval, (shortest, longest))?;
         }
         if let Some(max_hold) = self.max_hold
             && max_hold < Duration::from_millis(1)

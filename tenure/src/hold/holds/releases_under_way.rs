@@ -50,13 +50,13 @@ impl ReleasesUnderWay {
         let id = ReleaseId { key: key.clone(), number: releases.last_number };
         releases.ids.insert(id.clone());
         // A process that exits only waits for releases on tenure's own thread. The caller's runtime may have ended by then.
-        let delays_exit = if executor == Executor::Thread { Some(DelaysExit::new()) } else { None };
+        let delays_exit = if executor == Executor::OwnThread { Some(DelaysExit::new()) } else { None };
         ReleaseUnderWay { all: self.clone(), id, _delays_exit: delays_exit }
     }
 
     /// Completes when the releases of this lock that are under way now have succeeded or failed. It does not wait for later
     /// ones. `None` if no release of this lock is under way.
-    pub(crate) fn answered(self: &Arc<Self>, key: &Key) -> Option<impl Future<Output = ()> + Send + use<>> {
+    pub(crate) fn until_answered(self: &Arc<Self>, key: &Key) -> Option<impl Future<Output = ()> + Send + use<>> {
         let releases = self.releases.lock();
         // This shortcut saves cloning the key.
         if releases.ids.is_empty() {

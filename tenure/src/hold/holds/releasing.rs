@@ -87,11 +87,11 @@ pub(super) fn release_without_report(holds: &Arc<Holds>, hold: &Hold) {
 /// runtime of the renewal task. If that is not possible, or many releases are pending, the renewal task sends it.
 pub(crate) fn release(holds: &Arc<Holds>, mut release: PendingRelease) {
     // In the child of a fork, the request belongs to the parent process.
-    if holds.store.process.is_inherited() {
+    if holds.store.process.has_forked() {
         return;
     }
     // From here on, the client's new requests for this lock wait for the first attempt of the release.
-    release.under_way = Some(holds.first_attempts.begin(&release.terms.key, holds.store.executor()));
+    release.under_way = Some(holds.releases_under_way.begin(&release.terms.key, holds.store.executor()));
     let mut schedule = holds.schedule();
     let now = holds.store.env.now();
     schedule.pending_releases += 1;
@@ -116,7 +116,7 @@ pub(crate) fn release(holds: &Arc<Holds>, mut release: PendingRelease) {
 fn runtime_to_send_at_once(schedule: &Schedule) -> Option<Handle> {
     let task = schedule.task.as_ref()?;
     // A runtime that is about to end finishes a new renewal task at once. Sending a request in that runtime would panic.
-    let is_usable = !task.handle.is_finished() && env::can_start(task.executor);
+    let is_usable = !task.handle.is_finished() && env::can_spawn_on(task.executor);
     if is_usable && schedule.pending_releases <= MAX_SENT_BY_CALLERS { Some(task.runtime.clone()) } else { None }
 }
 
@@ -133,8 +133,8 @@ fn send_at_once(holds: &Arc<Holds>, release: PendingRelease, runtime: &Handle) {
         let due = schedule.next_due();
         holds.unlock_and_wake_task_by(schedule, due);
     };
-    // `start` polls the future once on this thread, which sends the release, and then spawns it.
-    env::start(span.around(sending));
+    // The first poll, on this thread, sends the release.
+    env::poll_once_and_spawn(span.instrument(sending));
 }
 
 /// Waits until the store has answered all pending releases, or until the holds and requests that they are for have expired.
@@ -174,8 +174,8 @@ pub(super) async fn send(holds: &Holds, batch: Vec<PendingRelease>) {
             let ops = unanswered.batch[..room].iter().map(PendingRelease::key_and_op).collect();
             store.apply_many(ops)
         };
-        // `in_time` turns an answer that has missed its time limit into an error.
-        let replies = match attempt::carry_out(store, plan, send_some).await.in_time(store) {
+        // An answer that has missed its time limit becomes an error.
+        let replies = match attempt::carry_out(store, plan, send_some).await.into_timely_result(store) {
             Ok(answer) => answer.value,
             Err(error) => vec![Err(error); sent],
         };
@@ -199,8 +199,7 @@ pub(super) fn handle_reply(holds: &Holds, mut release: PendingRelease, reply: Re
     // A denied login, right or certificate is also retried, because somebody may be replacing it just now.
     let may_succeed_later = reply.as_ref().is_err_and(|error| error.is_transient() || error.is_denial());
     if may_succeed_later && now < release.retry_until {
-        // `failed` counts the failure, and returns the next delay.
-        let retry_at = now + release.backoff.failed(&store.env);
+        let retry_at = now + release.backoff.next_jittered_delay(&store.env);
         holds.schedule().add_release(retry_at, release);
         return;
     }
@@ -209,7 +208,7 @@ pub(super) fn handle_reply(holds: &Holds, mut release: PendingRelease, reply: Re
     // The hold's deadline no longer limits the wait of an exiting process. This is also so if the store did not have the hold any
     // more. That does not count as a loss, because an earlier attempt may have released it.
     if let Some(hold) = &release.hold {
-        hold.exit_limit.lift();
+        hold.exit_limit.remove_deadline();
     }
     // Without `held_for`, the release is not to be reported.
     if let Some(held) = release.held_for {

@@ -67,7 +67,7 @@ fn time_limit_of_batch(holds: &Holds, batch: &[Arc<SharedHold>], estimate: Estim
     let time_left = batch.iter().map(|hold| hold.deadline() - now).min().unwrap_or_default();
     // On a store that is known to be slow, an early second attempt would only get in the way of the first. So the limit grows
     // there, up to half of the time that is left.
-    let grown_limit = holds.store.health.limit(usual_limit, now).min(time_left / 2);
+    let grown_limit = holds.store.health.grown_limit(usual_limit, now).min(time_left / 2);
     grown_limit.max(usual_limit)
 }
 
@@ -78,7 +78,7 @@ fn time_limit_of_batch(holds: &Holds, batch: &[Arc<SharedHold>], estimate: Estim
 /// Those of the store. Without an error, the hold may still have been lost.
 pub(crate) async fn refresh(holds: &Arc<Holds>, hold: &Arc<SharedHold>) -> Result<()> {
     let store = &holds.store;
-    let limit = store.health.limit(hold.terms.op_timeout, store.env.now());
+    let limit = store.health.grown_limit(hold.terms.op_timeout, store.env.now());
     let attempt = begin(holds, hold, RenewalKind::Manual);
     let batch = vec![Renewal { attempt, hold: hold.clone() }];
     store.start(renew(holds.clone(), batch, limit).boxed()).await
@@ -93,8 +93,8 @@ async fn renew(holds: Arc<Holds>, batch: Vec<Renewal>, limit: Duration) -> Resul
     let send = |_room| call_store(store, &batch);
     match attempt::carry_out(store, plan, send).await {
         Ending::Answered(answer) => {
-            // `unanswered` is set if the batch was sent again after a hang-up, and its first copy got no reply.
-            if answer.unanswered.is_some() {
+            // `first_send_error` is set if the batch was sent again after a hang-up, and its first copy got no reply.
+            if answer.first_send_error.is_some() {
                 count_as_sent_twice(&holds, &batch);
             }
             for (renewal, reply) in batch.iter().zip(answer.value) {
@@ -199,8 +199,8 @@ impl Overdue {
                 None => {}
             }
         };
-        // `unanswered` is set if the batch was sent again after a hang-up, and its first copy got no reply.
-        if answer.unanswered.is_some() {
+        // `first_send_error` is set if the batch was sent again after a hang-up, and its first copy got no reply.
+        if answer.first_send_error.is_some() {
             count_as_sent_twice(&holds, &self.batch);
         }
         for (renewal, reply) in self.batch.iter().zip(answer.value) {
@@ -257,8 +257,7 @@ fn answer_from(reply: &Result<Reply>, hold: &SharedHold, store: &ClientStore) ->
         Err(error) => {
             let delays = if error.cause() == Cause::Silent { AFTER_SILENCE } else { Backoff::default() };
             let earlier_failures = u32::from(hold.read(State::failures));
-            // `failed` returns the delay that follows one more failure, with jitter.
-            let backoff = delays.after(earlier_failures).failed(&store.env);
+            let backoff = delays.after_failures(earlier_failures).next_jittered_delay(&store.env);
             Answer::Failed { may_reach_store: error.is_ambiguous(), backoff }
         }
     }
@@ -266,7 +265,7 @@ fn answer_from(reply: &Result<Reply>, hold: &SharedHold, store: &ClientStore) ->
 
 /// How long the answer to the next renewal of this hold may take before the renewal counts as failed and is repeated.
 fn time_limit_of_hold(hold: &SharedHold, estimate: Estimate, now: Moment) -> Duration {
-    hold.read(|state| estimate.limit(state.deadline() - now, state.failures(), hold.terms.op_timeout))
+    hold.read(|state| estimate.attempt_limit(state.deadline() - now, state.failures(), hold.terms.op_timeout))
 }
 
 /// Groups renewals into batches, and keeps their order. The renewals of a batch share its shortest time limit. So a renewal starts

@@ -67,11 +67,11 @@ async fn send_what_is_due(holds: &Arc<Holds>) {
         let max_under_way = store.properties.load.renewals;
         let all_work = holds.schedule().next_work(max_under_way);
         let estimate = store.health.estimate();
-        // A node that cannot keep up with the renewals gets no new requests for locks for a while. `estimate.silence` is how long
+        // A node that cannot keep up with the renewals gets no new requests for locks for a while. `allowed_silence` is how long
         // a working node may take without answering anything.
         let nodes_behind = holds.schedule().nodes_behind(store.env.now());
         for node in nodes_behind {
-            store.pause_requests(node, 2 * estimate.silence);
+            store.pause_requests(node, 2 * estimate.allowed_silence);
         }
         for work in all_work {
             add_batches(holds, work, estimate, &mut under_way);
@@ -106,8 +106,8 @@ fn add_batches<'a>(holds: &'a Arc<Holds>, work: Work, estimate: Estimate, under_
         let batch: Vec<_> = releases.drain(..operations).collect();
         let mut room = Room { holds, node, kind: Kind::Releases, operations };
         let span = span::releases(batch.iter().map(|release| release.span.clone()));
-        let sending = span.around(releasing::send(holds, batch));
-        under_way.push(Box::pin(async move { room.await_batch(sending, estimate.silence).await }));
+        let sending = span.instrument(releasing::send(holds, batch));
+        under_way.push(Box::pin(async move { room.await_batch(sending, estimate.allowed_silence).await }));
     }
 }
 
@@ -127,8 +127,8 @@ impl Room<'_> {
         let shortest_ttl = batch.iter().map(|hold| hold.terms.ttl).min().unwrap_or(Duration::MAX);
         let pause_after_failure = PAUSE_AFTER_FAILED_RETRY.min(shortest_ttl / 10);
         let span = span::renewals(batch.iter().map(|hold| hold.span()));
-        let sending = span.around(renewing::send(self.holds, batch, estimate));
-        let result = self.await_batch(sending, estimate.silence).await;
+        let sending = span.instrument(renewing::send(self.holds, batch, estimate));
+        let result = self.await_batch(sending, estimate.allowed_silence).await;
         // A retry that has failed keeps its room for a moment. Otherwise the retries at a dead node would follow each other without a
         // pause, and leave no time for other nodes.
         let is_failed_retry = result.is_err() && self.kind == Kind::Retries;

@@ -1,6 +1,6 @@
 //! Shows the URL of any store without its secrets, and prepares it for another process. The command needs both.
 //!
-//! `url.options.left` has the options that no store has read yet. Here, no store reads any, so these are all options of the URL.
+//! No store takes any option here, so `url.options.not_taken` has all options of the URL.
 
 use std::path::{Path, PathBuf};
 
@@ -8,13 +8,13 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::{check, parse_url};
 use crate::store::shared::scheme::Target;
-use crate::store::shared::url::{NESTED, Pair, Url};
+use crate::store::shared::url::{OPTIONS_WITH_URLS, Pair, Url};
 
 /// A store's URL without its passwords, also those in options and in the URLs of nodes.
 pub fn without_secrets(url: &str) -> String {
     let Ok(url) = parse_url(url) else { return "an invalid URL".to_owned() };
     let mut shown = format!("{}:{}", url.scheme.name, location_without_secrets(&url));
-    let options: Vec<String> = url.options.left.iter().filter_map(option_without_secrets).collect();
+    let options: Vec<String> = url.options.not_taken.iter().filter_map(option_without_secrets).collect();
     if !options.is_empty() {
         shown.push('?');
         shown.push_str(&options.join("&"));
@@ -47,7 +47,7 @@ pub fn has_secrets(url: &str) -> bool {
     let Ok(url) = parse_url(url) else { return true };
     let login_has_password = url.login.is_some_and(|login| login.contains(':'));
     let is_secret_option = |option: &Pair<'_>| option.is_secret() || has_nested_secrets(option);
-    login_has_password || user_may_be_password(&url) || url.options.left.iter().any(is_secret_option)
+    login_has_password || user_may_be_password(&url) || url.options.not_taken.iter().any(is_secret_option)
 }
 
 /// Rewrites the URL `text` so that each option that names a file has an absolute path. A process in another folder can then use the
@@ -56,7 +56,7 @@ pub fn with_absolute_files(text: &str, folder: &Path) -> String {
     let mut changed = text.to_owned();
     let Ok(url) = parse_url(text) else { return changed };
     // We go through the options backwards, so that a replacement does not move those that are still to be replaced.
-    for option in url.options.left.iter().rev() {
+    for option in url.options.not_taken.iter().rev() {
         if !names_relative_file(option) {
             continue;
         }
@@ -91,14 +91,15 @@ pub fn needed_files(url: &str) -> Vec<(String, PathBuf)> {
         "sslrootcert" => needs_root_file(&url),
         _ => name.ends_with("password_file"),
     };
-    let options = url.options.left.iter().filter(|option| is_needed(&option.name) && !option.value.is_empty());
+    let options = url.options.not_taken.iter().filter(|option| is_needed(&option.name) && !option.value.is_empty());
     options.map(|option| (option.name.to_string(), PathBuf::from(&*option.value))).collect()
 }
 
 /// Whether a Postgres URL needs the file of `sslrootcert` to verify its server. A Unix socket never does, because it has no TLS.
 fn needs_root_file(url: &Url<'_>) -> bool {
     // If an option is given several times, the last one counts.
-    let option = |name: &str| url.options.left.iter().rfind(|pair| pair.name == name).map(|pair| pair.value.as_str());
+    let option =
+        |name: &str| url.options.not_taken.iter().rfind(|pair| pair.name == name).map(|pair| pair.value.as_str());
     // A URL names the folder of a socket by no host, by a percent-encoded one, or by the option `host`.
     let has_network_host = url.hosts.is_some_and(|hosts| !hosts.is_empty() && !hosts.contains('%'));
     let is_tcp = has_network_host && option("host").is_none();
@@ -109,13 +110,13 @@ fn needs_root_file(url: &Url<'_>) -> bool {
 /// Whether the URL is `scheme://word@host`, and that word may be a password instead of a user.
 fn user_may_be_password(url: &Url<'_>) -> bool {
     let login_is_one_word = url.login.is_some_and(|login| !login.is_empty() && !login.contains(':'));
-    let has_password_option = url.options.left.iter().any(|pair| pair.name.starts_with("password"));
+    let has_password_option = url.options.not_taken.iter().any(|pair| pair.name.starts_with("password"));
     url.scheme.family.dialect.user_may_be_password && login_is_one_word && !has_password_option
 }
 
 /// Whether the option's value is a URL with secrets of its own.
 fn has_nested_secrets(option: &Pair<'_>) -> bool {
-    NESTED.contains(&option.name.as_str()) && has_secrets(&option.value)
+    OPTIONS_WITH_URLS.contains(&option.name.as_str()) && has_secrets(&option.value)
 }
 
 /// The option as it may be shown. `None` if the whole option has to be left out.

@@ -92,14 +92,14 @@ impl CommitStep {
 impl fmt::Debug for CommitStep {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Write { command, key, .. } => write!(f, "{command} {:?}", Shown(key)),
-            Self::Expect { key, .. } => write!(f, "EXPECT {:?}", Shown(key)),
+            Self::Write { command, key, .. } => write!(f, "{command} {:?}", KeyForMessage(key)),
+            Self::Expect { key, .. } => write!(f, "EXPECT {:?}", KeyForMessage(key)),
         }
     }
 }
 
 /// The type of collection that a command changes, as `TYPE` returns it; `None` for other commands.
-pub(crate) fn collection(command: &str) -> Option<&'static str> {
+pub(crate) fn collection_type_of(command: &str) -> Option<&'static str> {
     match command {
         "HSET" | "HDEL" => Some("hash"),
         "LPUSH" | "RPUSH" => Some("list"),
@@ -150,8 +150,8 @@ pub enum Verdict {
 impl Verdict {
     /// Why nothing was written: the kind of error, the value of the metrics' label `outcome`, and the error's message. `None` if the
     /// transaction was committed.
-    pub(crate) fn refusal(&self) -> Option<(ErrorKind, &'static str, String)> {
-        let about_key = |key, problem| format!("the key {:?} {problem}", Shown(key));
+    pub(crate) fn why_not_committed(&self) -> Option<(ErrorKind, &'static str, String)> {
+        let about_key = |key, problem| format!("the key {:?} {problem}", KeyForMessage(key));
         match self {
             Self::Committed => None,
             Self::NotHeld { lock } => {
@@ -171,7 +171,8 @@ impl Verdict {
                 Some((ErrorKind::Invalid, "refused", message))
             }
             Self::Denied { command, key } => {
-                let message = format!("the store does not allow this user to run {command} on {:?}", Shown(key));
+                let message =
+                    format!("the store does not allow this user to run {command} on {:?}", KeyForMessage(key));
                 Some((ErrorKind::Denied, "refused", message))
             }
             // Somebody has called `resolve` first, which rolls back a transaction that is not decided yet.
@@ -188,9 +189,9 @@ impl Verdict {
 }
 
 /// The beginning of a key, as text.
-pub(crate) struct Shown<'a>(pub(crate) &'a [u8]);
+pub(crate) struct KeyForMessage<'a>(pub(crate) &'a [u8]);
 
-impl fmt::Debug for Shown<'_> {
+impl fmt::Debug for KeyForMessage<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         const MOST_BYTES: usize = 80;
         let Self(key) = self;

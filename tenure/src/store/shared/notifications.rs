@@ -92,7 +92,7 @@ impl Hub {
     }
 
     /// A listener that passes on to all listeners of this hub, also to later ones. A store over other stores gives it to them.
-    pub(crate) fn relay(&self) -> Weak<dyn HoldListener> {
+    pub(crate) fn as_hold_listener(&self) -> Weak<dyn HoldListener> {
         let shared: Weak<Shared> = Arc::downgrade(&self.0);
         shared
     }
@@ -142,7 +142,7 @@ impl Hub {
 
     /// Whether all clients of the store are closed and hold nothing, so that the store may close its connections.
     #[allow(dead_code, reason = "only stores on a network use it")]
-    pub(crate) fn is_done(&self) -> bool {
+    pub(crate) fn are_all_clients_done(&self) -> bool {
         self.0.is_done()
     }
 }
@@ -263,7 +263,7 @@ impl Watch {
     }
 
     /// Watches at several stores that decide together. `fence` gets the fence of the latest grant.
-    pub(crate) fn at_all(watches: Arc<Watches>, fence: Arc<AtomicU64>) -> Self {
+    pub(crate) fn over_several_stores(watches: Arc<Watches>, fence: Arc<AtomicU64>) -> Self {
         Self(Source::Stores { watches, latest_fence: fence })
     }
 

@@ -89,7 +89,7 @@ impl Properties {
     /// Whether the client renews and releases on tenure's own thread, so that locks outlast a blocked runtime. The store must then
     /// never block, and must not depend on the program's runtime. By default the client uses the runtime of its caller.
     pub fn own_thread(self, uses_it: bool) -> Self {
-        Self { executor: if uses_it { Executor::Thread } else { Executor::Caller }, ..self }
+        Self { executor: if uses_it { Executor::OwnThread } else { Executor::Caller }, ..self }
     }
 }
 

@@ -28,7 +28,7 @@ const MAX_URL_BYTES: usize = 64 * 1024;
 /// How often the URL of a node may contain further nodes.
 const MOST_LEVELS: usize = 8;
 /// Options whose value is a URL, which may have secrets of its own.
-pub(crate) const NESTED: [&str; 2] = ["node", "listen_url"];
+pub(crate) const OPTIONS_WITH_URLS: [&str; 2] = ["node", "listen_url"];
 
 /// The parts of a URL, as they were written.
 pub(crate) struct Url<'a> {
@@ -238,11 +238,11 @@ impl fmt::Display for Address {
     }
 }
 
-/// The options of a URL. A store takes those that it knows, and [`finish`](Self::finish) refuses the rest.
+/// The options of a URL. A store takes those that it knows, and [`refuse_unknown`](Self::refuse_unknown) refuses the rest.
 pub(crate) struct Options<'a> {
     scheme: Scheme,
     /// The options that the store has not taken yet.
-    pub(crate) left: Vec<Pair<'a>>,
+    pub(crate) not_taken: Vec<Pair<'a>>,
     /// The names that the store has asked for.
     known: Vec<&'static str>,
 }
@@ -287,7 +287,7 @@ impl<'a> Options<'a> {
             };
             // The value of some options is a URL itself, such as that of a quorum's node. That URL may have nodes again, and each
             // `?node=` in it begins a further level.
-            let is_url = NESTED.contains(&pair.name.as_str());
+            let is_url = OPTIONS_WITH_URLS.contains(&pair.name.as_str());
             if is_url && pair.value.matches("?node=").count() > MOST_LEVELS {
                 return Err(invalid(format!(
                     "the store's URL has nodes within nodes more than {MOST_LEVELS} times: use fewer levels"
@@ -299,15 +299,15 @@ impl<'a> Options<'a> {
             }
             pairs.push(pair);
         }
-        Ok(Self { scheme, left: pairs, known: Vec::new() })
+        Ok(Self { scheme, not_taken: pairs, known: Vec::new() })
     }
 
-    /// Removes an option from `left`, and returns all its decoded values in their order. The name counts as known from now on.
+    /// Removes an option from `not_taken`, and returns all its decoded values in their order. The name counts as known from now on.
     pub(crate) fn take_all(&mut self, name: &'static str) -> Vec<String> {
         if !self.known.contains(&name) {
             self.known.push(name);
         }
-        self.left.extract_if(.., |pair| pair.name == name).map(|pair| pair.value).collect()
+        self.not_taken.extract_if(.., |pair| pair.name == name).map(|pair| pair.value).collect()
     }
 
     /// Takes the value of an option that may be given once.
@@ -324,7 +324,7 @@ impl<'a> Options<'a> {
 
     /// Takes an option that may be given once, and converts its value with `read`. The error quotes the value, so do not use
     /// this for secrets.
-    pub(crate) fn read<T>(
+    pub(crate) fn take_parsed<T>(
         &mut self,
         name: &'static str,
         expected: &str,
@@ -338,20 +338,24 @@ impl<'a> Options<'a> {
     }
 
     /// An option that has one of a few values.
-    pub(crate) fn choice<T: Copy>(&mut self, name: &'static str, values: &[(&str, T)]) -> Result<Option<T>> {
+    pub(crate) fn take_choice<T: Copy>(&mut self, name: &'static str, values: &[(&str, T)]) -> Result<Option<T>> {
         let expected = values.iter().map(|(word, _)| *word).collect::<Vec<_>>().join(" or ");
         let value_of = |text: &str| {
             let (_, value) = values.iter().find(|(word, _)| word.eq_ignore_ascii_case(text))?;
             Some(*value)
         };
-        self.read(name, &expected, value_of)
+        self.take_parsed(name, &expected, value_of)
     }
 
     /// An option that is a time within `range`.
-    pub(crate) fn duration(&mut self, name: &'static str, range: (Duration, Duration)) -> Result<Option<Duration>> {
-        let time = self.read(name, "a time such as 500ms or 2s", |text| duration::parse(text).ok())?;
+    pub(crate) fn take_duration(
+        &mut self,
+        name: &'static str,
+        range: (Duration, Duration),
+    ) -> Result<Option<Duration>> {
+        let time = self.take_parsed(name, "a time such as 500ms or 2s", |text| duration::parse(text).ok())?;
         if let Some(time) = time {
-            duration::within(name, time, range)?;
+            duration::check_range(name, time, range)?;
         }
         Ok(time)
     }
@@ -361,37 +365,37 @@ impl<'a> Options<'a> {
         let mut seen_names = HashSet::new();
         let mut kept = Vec::new();
         // The loop goes backwards, so the first value that it sees of each name is the last one in the URL.
-        for pair in self.left.drain(..).rev() {
+        for pair in self.not_taken.drain(..).rev() {
             let is_last_of_name = seen_names.insert(pair.name.clone());
             if is_last_of_name {
                 kept.push(pair);
             }
         }
         kept.reverse();
-        self.left = kept;
+        self.not_taken = kept;
     }
 
     /// The options that were not taken, as they were written, with their secrets.
-    pub(crate) fn rest(&self) -> String {
-        self.left.iter().map(|pair| pair.written).collect::<Vec<_>>().join("&")
+    pub(crate) fn not_taken_as_query(&self) -> String {
+        self.not_taken.iter().map(|pair| pair.written).collect::<Vec<_>>().join("&")
     }
 
     /// Refuses an option that was not taken, and names the one that was probably meant.
-    pub(crate) fn finish(&self) -> Result<()> {
-        self.finish_with(&self.known.join(", "))
+    pub(crate) fn refuse_unknown(&self) -> Result<()> {
+        self.refuse_unknown_and_list(&self.known.join(", "))
     }
 
-    /// Like [`finish`](Self::finish), but the error describes the valid options with the text `known`.
-    pub(crate) fn finish_with(&self, known: &str) -> Result<()> {
+    /// Like [`refuse_unknown`](Self::refuse_unknown), but the error describes the valid options with the text `known`.
+    pub(crate) fn refuse_unknown_and_list(&self, known: &str) -> Result<()> {
         // The store has taken all options that it knows, so any option that is left is unknown.
-        let Some(Pair { name, may_be_part_of_password, .. }) = self.left.first() else { return Ok(()) };
+        let Some(Pair { name, may_be_part_of_password, .. }) = self.not_taken.first() else { return Ok(()) };
         let option = match self.similar_name(name) {
             Some(similar) => format!("{name:?}. Did you mean {similar}?"),
             // The message must not show a name that may be a piece of a password.
             None if *may_be_part_of_password => {
                 "of that name (not shown: percent-encode ? and & in passwords).".to_owned()
             }
-            None => format!("{:?}.", short(name)),
+            None => format!("{:?}.", shorten_for_message(name)),
         };
         let scheme = self.scheme.name;
         Err(invalid(format!("{scheme} URLs have no option {option} The options are {known}")))
@@ -399,7 +403,7 @@ impl<'a> Options<'a> {
 
     /// The known name that is nearest to `unknown`, if the difference is small enough for a typing error.
     fn similar_name(&self, unknown: &str) -> Option<&'static str> {
-        let typed = short(unknown).to_lowercase();
+        let typed = shorten_for_message(unknown).to_lowercase();
         let (edits, nearest) = self.known.iter().map(|known| (edit_distance(&typed, known), *known)).min()?;
         // One edit is allowed for each three bytes of the name, and two at most.
         let allowed_edits = (nearest.len() / 3).min(2);
@@ -414,7 +418,7 @@ pub(crate) fn wrong_value(name: &str, value: &str, expected: &str) -> Error {
         Some((_, after_at)) => format!("…@{after_at}"),
         None => value.to_owned(),
     };
-    invalid(format!("invalid option {name}={:?}: expected {expected}", short(&shown)))
+    invalid(format!("invalid option {name}={:?}: expected {expected}", shorten_for_message(&shown)))
 }
 
 /// Percent-decodes a part of a URL. `part` is its name in the error.
@@ -427,7 +431,7 @@ pub(crate) fn decode(text: &str, part: &str) -> Result<String> {
 
 /// As much of a user's input as a message should quote.
 #[cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports it"))]
-pub fn short(text: &str) -> String {
+pub fn shorten_for_message(text: &str) -> String {
     const MOST_CHARACTERS: usize = 200;
     match text.char_indices().nth(MOST_CHARACTERS) {
         Some((end, _)) => format!("{}…", &text[..end]),

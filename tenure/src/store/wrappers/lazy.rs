@@ -137,7 +137,7 @@ impl Lazy {
     async fn open(&self) -> Result<()> {
         let Some(opened) = Env::system().timeout(OPEN_TIMEOUT, (self.0.open)()).await else {
             let message = format!("the store did not open within {OPEN_TIMEOUT:?}");
-            return Err(Error::new(ErrorKind::Unavailable, message).because(Cause::Silent));
+            return Err(Error::new(ErrorKind::Unavailable, message).with_cause(Cause::Silent));
         };
         let store = match opened {
             Ok(store) => store,
@@ -146,8 +146,8 @@ impl Lazy {
             Err(error) if error.is_ambiguous() => return Err(error.with_kind(ErrorKind::Unavailable)),
             Err(error) => return Err(error),
         };
-        // The relay passes the store's notifications on to the holders that listen at our hub.
-        store.listen(self.0.hub.relay());
+        // The store's notifications are passed on to the holders that listen at our hub.
+        store.listen(self.0.hub.as_hold_listener());
         // Each request that is watched at our hub now gets a watch at the store. The mutex stays locked until the store is set. So no
         // request is missed: `Lazy::watch` either adds it before this loop, or finds the open store.
         let mut before_open = self.0.before_open.lock();

@@ -39,7 +39,7 @@ pub(in crate::store::builtin) const DRIVER: Driver = Driver {
         // After a conflict, an operation takes three times the usual round trips. It must still end within the default `op_timeout`.
         load: Load { operations: 64, reads: 32, renewals: 128, answer_within: Duration::from_secs(1) },
         waiting: Waiting::USUAL,
-        executor: Executor::Thread,
+        executor: Executor::OwnThread,
     },
     code: CODE,
 };

@@ -37,7 +37,7 @@ pub(super) fn says(error: &etcd_client::Error, text: &str) -> bool {
 /// The error for a server or a password provider that has not answered in time.
 pub(super) fn timeout_error(who: &str, limit: Duration) -> Error {
     Error::new(ErrorKind::Unavailable, format!("{who} did not answer within {limit:?} (connect_timeout)"))
-        .because(Cause::Silent)
+        .with_cause(Cause::Silent)
 }
 
 /// Turns an error of etcd into one of tenure, with a kind, a cause and advice. `server` and the keys' `prefix` go into the message.
@@ -89,5 +89,5 @@ pub(super) fn explain(server: &str, prefix: &str, error: etcd_client::Error, kin
         Code::PermissionDenied => Cause::NoRight,
         _ => Cause::Other,
     };
-    Error::with_source(kind, format!("{server}: {}. {advice}", status.message()), error).because(cause)
+    Error::with_source(kind, format!("{server}: {}. {advice}", status.message()), error).with_cause(cause)
 }

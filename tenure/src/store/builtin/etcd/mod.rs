@@ -179,7 +179,7 @@ impl fmt::Debug for Etcd {
 impl Store for Etcd {
     async fn apply(&self, key: &Key, op: &Op) -> Result<Reply> {
         // This fails in the child of a fork, which must not use its parent's connection.
-        self.0.connection.process.check()?;
+        self.0.connection.process.check_not_forked()?;
         let connection = self.connection().clone();
         let inbox = self.0.inbox.clone();
         let key = key.clone();
@@ -233,7 +233,7 @@ impl Store for Etcd {
 
     /// Stops the notifications and closes the connection, but only if all clients of this store are closed and hold nothing.
     async fn flush(&self) {
-        if self.0.hub.is_done() {
+        if self.0.hub.are_all_clients_done() {
             if let Some(task) = self.0.delivery.lock().take() {
                 task.abort();
             }

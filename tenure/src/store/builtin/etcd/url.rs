@@ -50,12 +50,11 @@ pub(crate) fn parse(text: &str) -> Result<Config> {
     };
     let options = &mut url.options;
     let unless_empty = |text: &str| if text.is_empty() { None } else { Some(text.to_owned()) };
-    // Each of these calls removes the options that it reads, and `finish` refuses any that are left.
-    let prefix = options.read("prefix", "a word such as tenure", unless_empty)?;
-    let connect_timeout = options.duration("connect_timeout", CONNECT_TIMEOUT_RANGE)?;
+    let prefix = options.take_parsed("prefix", "a word such as tenure", unless_empty)?;
+    let connect_timeout = options.take_duration("connect_timeout", CONNECT_TIMEOUT_RANGE)?;
     let password = Password::of_url(password_in_url, options)?;
     let tls = Tls::of_url(TLS_CONVENTIONS, options)?;
-    options.finish()?;
+    options.refuse_unknown()?;
     let default_tls = Tls::new(TLS_CONVENTIONS);
     let has_tls_options = tls != default_tls;
     if has_tls_options && !url.scheme.is_tls {

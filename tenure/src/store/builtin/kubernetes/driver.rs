@@ -41,7 +41,7 @@ pub(in crate::store::builtin) const DRIVER: Driver = Driver {
             poll: (Duration::from_millis(50), Duration::from_secs(1)),
             queue_ttl: Duration::from_secs(15),
         },
-        executor: Executor::Thread,
+        executor: Executor::OwnThread,
     },
     code: CODE,
 };

@@ -67,7 +67,7 @@ impl KubernetesUrl {
         E: Into<BoxError>,
     {
         let namespace = url::checked_namespace(self.0.namespace.as_deref().unwrap_or(default_namespace))?;
-        Ok(Kubernetes::new(Connection::over(send), namespace, self.0.skew, Executor::Thread))
+        Ok(Kubernetes::new(Connection::over(send), namespace, self.0.skew, Executor::OwnThread))
     }
 
     /// As [`Lazy::with`], but `open` runs on tenure's thread.
@@ -75,7 +75,7 @@ impl KubernetesUrl {
     where
         F: Future<Output = Result<Kubernetes>> + Send + 'static,
     {
-        Lazy::on(Executor::Thread, "kubernetes", open)
+        Lazy::on(Executor::OwnThread, "kubernetes", open)
     }
 }
 

@@ -21,8 +21,8 @@ use self::api::{Api, Decision, Priority};
 use self::connection::{BoxError, Connection, direct};
 use self::lease::{KIND_LABEL, Kind, Lease};
 use self::upkeep::Upkeep;
-use crate::base::duration::within;
-use crate::base::env::{Executor, unblock, with_result};
+use crate::base::duration::check_range;
+use crate::base::env::{Executor, run_blocking_work, split_into_task_and_result};
 use crate::base::error::{Cause, ErrorKind, Result};
 use crate::base::key::Key;
 use crate::base::process::Process;
@@ -105,9 +105,9 @@ impl Kubernetes {
         let config = url::parse(url)?;
         let skew = config.skew;
         // The pod fills in what the URL leaves out. That reads files, which may block.
-        let (namespace, endpoint) = unblock(move || config.complete(url::Pod::here)).await?;
+        let (namespace, endpoint) = run_blocking_work(move || config.complete(url::Pod::here)).await?;
         let server = endpoint.address.to_string();
-        let store = Self::new(direct::to(endpoint), namespace, skew, Executor::Thread);
+        let store = Self::new(direct::to(endpoint), namespace, skew, Executor::OwnThread);
         store.run_in_task(|inner| inner.first_ping(server)).await?;
         Ok(store)
     }
@@ -143,13 +143,13 @@ impl Kubernetes {
     ///
     /// [`ErrorKind::Invalid`] for more than ten minutes.
     pub fn with_skew(self, skew: Duration) -> Result<Self> {
-        within("skew", skew, url::SKEW)?;
+        check_range("skew", skew, url::SKEW)?;
         Ok(Self { skew, ..self })
     }
 
     fn new(connection: Connection, namespace: String, skew: Duration, executor: Executor) -> Self {
         let api = Api::new(connection, namespace);
-        let inner = Inner { api, upkeep: Upkeep::default(), executor, process: Process::default(), hub: Hub::new() };
+        let inner = Inner { api, upkeep: Upkeep::default(), executor, process: Process::current(), hub: Hub::new() };
         Self { inner: Arc::new(inner), skew }
     }
 
@@ -167,10 +167,10 @@ impl Kubernetes {
     {
         let work: BoxFuture<'static, _> = Box::pin(work(self.inner.clone()));
         // Nothing runs yet. Once it is spawned, `task` does the work, and `result` waits for its output.
-        let (task, result) = with_result(work);
+        let (task, result) = split_into_task_and_result(work);
         Box::pin(async move {
             // This fails in the child of a fork, which must not use its parent's connections.
-            self.inner.process.check()?;
+            self.inner.process.check_not_forked()?;
             self.inner.executor.spawn(task);
             result.await
         })
@@ -225,10 +225,11 @@ impl Inner {
     /// Checks that the server at that address answers within the time for connecting.
     async fn first_ping(self: Arc<Self>, server: String) -> Result<()> {
         let ping = Box::pin(async move { self.api.ping().await });
-        match KnownServer::named(&server).connect(CONNECT_TIMEOUT, ping).await {
+        match KnownServer::find_or_create(&server).connect(CONNECT_TIMEOUT, ping).await {
             Some(answered) => answered,
             None => {
-                Err(errors::unanswered(format!("{server} was silent for {CONNECT_TIMEOUT:?}")).because(Cause::Silent))
+                Err(errors::unanswered(format!("{server} was silent for {CONNECT_TIMEOUT:?}"))
+                    .with_cause(Cause::Silent))
             }
         }
     }

@@ -78,12 +78,12 @@ pub(super) fn parse(text: &str) -> Result<Config> {
         Some(name) => Some(checked_namespace(name)?),
     };
     let options = &mut url.options;
-    // Each of these calls removes the options that it reads, and `finish` refuses any that are left.
-    let server = options.read("server", "https://host:port, or http://host:port for `kubectl proxy`", parse_server)?;
-    let token_file = options.read("token_file", "the path of a file", |path| std::path::absolute(path).ok())?;
-    let skew = options.duration("skew", SKEW)?.unwrap_or(DEFAULT_SKEW);
+    let server =
+        options.take_parsed("server", "https://host:port, or http://host:port for `kubectl proxy`", parse_server)?;
+    let token_file = options.take_parsed("token_file", "the path of a file", |path| std::path::absolute(path).ok())?;
+    let skew = options.take_duration("skew", SKEW)?.unwrap_or(DEFAULT_SKEW);
     let tls = Tls::of_url(TLS_CONVENTIONS, options)?;
-    options.finish()?;
+    options.refuse_unknown()?;
     let default_tls = Tls::new(TLS_CONVENTIONS);
     let has_tls_options = tls != default_tls;
     let is_plain_http = server.as_ref().is_some_and(|server| !server.is_tls);

@@ -91,7 +91,7 @@ impl PostgresBuilder {
     /// A store that opens when it is first needed, so that the program can start while the server is down.
     pub fn lazy(self) -> Lazy {
         let executor = match self.source {
-            Source::Url(_) => Executor::Thread,
+            Source::Url(_) => Executor::OwnThread,
             Source::Client(_) => Executor::Caller,
         };
         Lazy::on(executor, "postgres", move || self.clone().open())

@@ -33,7 +33,7 @@ pub(in crate::store::builtin) const DRIVER: Driver = Driver {
         instead_of_commits: "Begin a transaction of the database, and call `guard.verify` in it",
         load: Load::USUAL,
         waiting: Waiting::USUAL,
-        executor: Executor::Thread,
+        executor: Executor::OwnThread,
     },
     code: CODE,
 };

@@ -8,14 +8,14 @@ use tokio_postgres::Error as Failure;
 use super::sqlstate;
 use crate::base::error::{Cause, Error, ErrorKind};
 use crate::base::key::Key;
-use crate::store::shared::url::short;
+use crate::store::shared::url::shorten_for_message;
 
 /// Explains an error of tokio-postgres after which nothing has changed in the database. `location` names the server in the message.
 pub(super) fn explain(location: &str, failure: Failure) -> Error {
     if let Some(answer) = failure.as_db_error() {
         let error = refused(location, answer.code().code(), answer.message());
         // This builds the same error again, with `failure` as its source.
-        return Error::with_source(error.kind(), error.to_string(), failure).because(error.cause());
+        return Error::with_source(error.kind(), error.to_string(), failure).with_cause(error.cause());
     }
     // The server has not answered. The underlying error, such as that of the socket, says more than the text of tokio-postgres.
     let why = match failure.source() {
@@ -28,7 +28,7 @@ pub(super) fn explain(location: &str, failure: Failure) -> Error {
     let socket_error = failure.source().and_then(|source| source.downcast_ref::<io::Error>());
     let has_timed_out = socket_error.is_some_and(|error| error.kind() == io::ErrorKind::TimedOut);
     let cause = if has_timed_out { Cause::Silent } else { Cause::Other };
-    Error::with_source(ErrorKind::Unavailable, message, failure).because(cause)
+    Error::with_source(ErrorKind::Unavailable, message, failure).with_cause(cause)
 }
 
 /// Explains why the server has refused a statement, which has therefore changed nothing. `code` is the SQLSTATE, and `text` is the
@@ -41,7 +41,7 @@ pub(super) fn refused(location: &str, code: &str, text: &str) -> Error {
         }
         sqlstate::INSUFFICIENT_PRIVILEGE => {
             let message = format!("{location} denies it ({code} {text}). {}", advice_on_rights(text));
-            return Error::new(ErrorKind::Denied, message).because(Cause::NoRight);
+            return Error::new(ErrorKind::Denied, message).with_cause(Cause::NoRight);
         }
         sqlstate::INVALID_DATABASE_NAME => {
             (ErrorKind::Missing, "has no such database: create it, or correct the URL or PGDATABASE")
@@ -101,7 +101,7 @@ pub(super) fn refused(location: &str, code: &str, text: &str) -> Error {
         }
         _ => (ErrorKind::Unsupported, "refused the statement"),
     };
-    Error::new(kind, format!("{location} {what} ({code} {text})")).because(cause(code, text))
+    Error::new(kind, format!("{location} {what} ({code} {text})")).with_cause(cause(code, text))
 }
 
 /// The cause of an error that the server answered.
@@ -146,10 +146,13 @@ pub(super) fn damaged(key: &Key) -> Error {
 pub(super) fn holders_elsewhere(key: &Key) -> Error {
     let what = "its holders are in the table tenure_request, and this user lacks the rights or the functions to read them. \
                 Run `tenure migrate` of this version as the owner of the tables";
-    Error::new(ErrorKind::Missing, format!("lock {key:?}: {what}")).because(Cause::NeedsMigration)
+    Error::new(ErrorKind::Missing, format!("lock {key:?}: {what}")).with_cause(Cause::NeedsMigration)
 }
 
 pub(super) fn unexpected(answer: &str) -> Error {
-    Error::new(ErrorKind::Corrupt, format!("unexpected answer of Postgres: {:?}. Run `tenure migrate`", short(answer)))
-        .because(Cause::NeedsMigration)
+    Error::new(
+        ErrorKind::Corrupt,
+        format!("unexpected answer of Postgres: {:?}. Run `tenure migrate`", shorten_for_message(answer)),
+    )
+    .with_cause(Cause::NeedsMigration)
 }

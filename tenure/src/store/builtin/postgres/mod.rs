@@ -18,7 +18,7 @@ use self::connection::database::Connections;
 use self::connection::pool::StatementClass;
 #[cfg(doc)]
 use crate::ErrorKind;
-use crate::base::env::unblock;
+use crate::base::env::run_blocking_work;
 use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::record::{Inbox, Notification, Op, Reply, RequestId};
@@ -150,7 +150,7 @@ impl Postgres {
     pub async fn connect(url: &str) -> Result<Self> {
         let url = url.to_owned();
         // Reading the URL may read files, such as a service file.
-        let builder = unblock(move || Self::builder(&url)).await?;
+        let builder = run_blocking_work(move || Self::builder(&url)).await?;
         Box::pin(builder.open()).await
     }
 
@@ -220,7 +220,7 @@ impl Inner {
     /// A store that no client uses keeps no connection open.
     fn set_used(&self, is_used: bool) {
         // If this process is the child of a fork, it has inherited the store, and the connections belong to the parent.
-        if self.database.process.is_inherited() {
+        if self.database.process.has_forked() {
             return;
         }
         if let Connections::Own(pool) = &self.database.connections {
@@ -306,7 +306,7 @@ impl Store for Postgres {
 
     async fn flush(&self) {
         // A client is done when it is closed and holds no lock.
-        let are_all_clients_done = self.0.hub.is_done();
+        let are_all_clients_done = self.0.hub.are_all_clients_done();
         self.0.set_used(!are_all_clients_done);
     }
 

@@ -66,7 +66,7 @@ impl Listener {
             let _ = session.client.batch_execute(&format!("UNLISTEN {inbox}")).await;
             return Ok(None);
         }
-        let task = Executor::Thread.spawn(listen(connector.clone(), inbox.clone(), hub, Some(session)));
+        let task = Executor::OwnThread.spawn(listen(connector.clone(), inbox.clone(), hub, Some(session)));
         Ok(Some(Self { inbox, connector, task: Mutex::new(task) }))
     }
 
@@ -81,7 +81,7 @@ impl Listener {
         if task.is_none() {
             let first_session = None;
             let listening = listen(self.connector.clone(), self.inbox.clone(), hub.clone(), first_session);
-            *task = Executor::Thread.spawn(listening);
+            *task = Executor::OwnThread.spawn(listening);
         }
     }
 }
@@ -150,7 +150,8 @@ async fn subscribe(connector: &Connector, session: &Session, inbox: &str) -> Res
     match Env::system().timeout(connector.time_limit(), session.client.batch_execute(&statement)).await {
         Some(reply) => reply.map_err(|error| explain(location, error)),
         None => {
-            Err(Error::new(ErrorKind::Unavailable, format!("{location} did not answer LISTEN")).because(Cause::Silent))
+            Err(Error::new(ErrorKind::Unavailable, format!("{location} did not answer LISTEN"))
+                .with_cause(Cause::Silent))
         }
     }
 }
@@ -174,8 +175,8 @@ async fn listen(connector: Arc<Connector>, inbox: Inbox, hub: Hub, mut first_ses
                     session
                 }
             };
-            // This makes all waiters ask the store again, because they may have missed a notification while nobody listened.
-            listener.began();
+            // All waiters have to ask the store again, because they may have missed a notification while nobody listened.
+            listener.confirm_and_wake_waiters();
             while let Some(text) = session.notifications.recv().await {
                 match request_to_wake(&text) {
                     Some(id) => hub.wake(id),

@@ -112,7 +112,7 @@ pub(super) fn choose(location: &str, rows: &[String], named: &[String]) -> Resul
     if tables.is_empty() {
         let what =
             "lacks the table for locks. If a restore is running, wait for its end. Otherwise run `tenure migrate`";
-        return Err(Error::new(ErrorKind::Missing, format!("{location} {what}")).because(Cause::NeedsMigration));
+        return Err(Error::new(ErrorKind::Missing, format!("{location} {what}")).with_cause(Cause::NeedsMigration));
     }
 
     // The rank of a table is the position of its schema among those in which the client looks. A table in any other schema has no

@@ -16,8 +16,8 @@ use super::members::stored::Membership;
 use super::node::{Node, Opener, check_node};
 use super::replica::{Finder, Replicas};
 use super::{Inner, Quorum};
-use crate::base::duration::within;
-use crate::base::env::{Env, Executor, call_program};
+use crate::base::duration::check_range;
+use crate::base::env::{Env, Executor, run_user_callback};
 use crate::base::error::{Result, invalid};
 use crate::base::sync::Mutex;
 use crate::store::shared::{Hub, Store};
@@ -139,7 +139,7 @@ impl QuorumBuilder {
         self.opener = Some(Arc::new(move |name| {
             let open = open.clone();
             // The user's function may block, so it must not run on tenure's own background thread.
-            Box::pin(call_program(async move { open(name).await }))
+            Box::pin(run_user_callback(async move { open(name).await }))
         }));
         self
     }
@@ -202,10 +202,10 @@ impl QuorumBuilder {
     /// Chooses tenure's thread for the background tasks, if all stores run there and this is no simulation.
     fn executor(&self) -> Executor {
         let uses_thread = |store: &Arc<dyn Store>| {
-            store.properties().is_some_and(|properties| properties.executor == Executor::Thread)
+            store.properties().is_some_and(|properties| properties.executor == Executor::OwnThread)
         };
         let all_use_thread = self.nodes.iter().filter_map(|(_, store)| store.as_ref()).all(uses_thread);
-        if all_use_thread && !self.env.is_simulated() { Executor::Thread } else { Executor::Caller }
+        if all_use_thread && !self.env.is_simulated() { Executor::OwnThread } else { Executor::Caller }
     }
 
     /// Fails without nodes, if two nodes have the same name, or if a store does not notice when its server lost data.
@@ -263,11 +263,10 @@ impl QuorumBuilder {
         let ten_minutes = Duration::from_secs(600);
         let hour = Duration::from_secs(3600);
         let day = 24 * hour;
-        // Each call fails if the option is outside of the range.
-        within("node_timeout", self.node_timeout, (millisecond, ten_minutes))?;
-        within("longest_ttl", self.longest_ttl, (millisecond, day))?;
-        within("retention", self.retention, (millisecond, day))?;
-        within("members_ttl", self.members_ttl, (millisecond, hour))
+        check_range("node_timeout", self.node_timeout, (millisecond, ten_minutes))?;
+        check_range("longest_ttl", self.longest_ttl, (millisecond, day))?;
+        check_range("retention", self.retention, (millisecond, day))?;
+        check_range("members_ttl", self.members_ttl, (millisecond, hour))
     }
 }
 

@@ -28,7 +28,7 @@ pub(in crate::store::builtin) const REDLOCK: Driver = Driver {
         instead_of_commits: INSTEAD_OF_COMMITS,
         load: LOAD,
         waiting: Waiting::USUAL,
-        executor: Executor::Thread,
+        executor: Executor::OwnThread,
     },
     code: CODE,
 };
@@ -50,7 +50,7 @@ pub(in crate::store::builtin) const RING: Driver = Driver {
         instead_of_commits: INSTEAD_OF_COMMITS,
         load: LOAD,
         waiting: Waiting::USUAL,
-        executor: Executor::Thread,
+        executor: Executor::OwnThread,
     },
     code: CODE,
 };

@@ -256,7 +256,7 @@ impl Inner {
         let usual = self.node_timeout;
         let now = self.env.now();
         // This limit is longer than the usual one if the node's recent answers were slow.
-        let extended = self.node(node).health.limit(usual, now);
+        let extended = self.node(node).health.grown_limit(usual, now);
         if extended == usual {
             return usual;
         }
@@ -269,7 +269,7 @@ impl Inner {
             }
         };
         let voters = self.view().voters(votes_in_group);
-        let is_quick = |node| self.node(node).is_well() && self.node(node).health.slowest(now) <= usual;
+        let is_quick = |node| self.node(node).is_well() && self.node(node).health.slowest_recent_answer(now) <= usual;
         let quick_nodes_are_enough = voters.agree(is_quick);
         if quick_nodes_are_enough { usual } else { extended }
     }
@@ -388,7 +388,7 @@ impl Store for Quorum {
         match reply {
             // A node has closed its connection during the operation, and a new connection may work. The cause `HungUp` makes the
             // caller send the operation again at once.
-            Err(error) if error.is_transient() && a_node_has_hung_up() => Err(error.because(Cause::HungUp)),
+            Err(error) if error.is_transient() && a_node_has_hung_up() => Err(error.with_cause(Cause::HungUp)),
             reply => reply,
         }
     }
@@ -409,7 +409,7 @@ impl Store for Quorum {
         request.watchers.retain(|watcher| watcher.strong_count() > 0);
         request.watchers.push(Arc::downgrade(&watches));
         // The result wakes its task at a notification from any node, and writes the fence of a notified grant into the request.
-        Watch::at_all(watches, request.notified_fence.clone())
+        Watch::over_several_stores(watches, request.notified_fence.clone())
     }
 
     async fn hand_over(&self, _key: &Key, id: RequestId) {
@@ -418,7 +418,7 @@ impl Store for Quorum {
 
     async fn flush(&self) {
         // Each client of this store is one of its listeners.
-        let all_clients_are_closed = self.0.listeners.is_done();
+        let all_clients_are_closed = self.0.listeners.are_all_clients_done();
         if all_clients_are_closed {
             // Nobody needs an overdue answer any more, and waiting for it would keep its connection open.
             for node in 0..self.0.node_count() {

@@ -20,7 +20,7 @@ use crate::base::env::{Env, Executor, Moment};
 use crate::base::error::{Cause, Error, ErrorKind, Result, invalid};
 use crate::base::health::{Health, NodeHealth};
 use crate::base::sync::Mutex;
-use crate::base::time_limit::{self, Straggler, Timed};
+use crate::base::time_limit::{self, LateAnswerWaiter, Timed};
 use crate::record::{Micros, micros};
 use crate::store::shared::{Hub, Store};
 
@@ -50,7 +50,7 @@ pub(super) struct Node {
     last_failure: Mutex<Option<Failure>>,
     pub(super) health: Arc<Health>,
     /// Goes on waiting for an answer that is overdue.
-    pub(super) late_answer_waiter: Straggler,
+    pub(super) late_answer_waiter: LateAnswerWaiter,
 }
 
 /// When a node failed, and why.
@@ -95,8 +95,8 @@ impl Node {
             failures: AtomicU32::new(0),
             rests_until: AtomicU64::new(NO_REST),
             last_failure: Mutex::default(),
-            health: Arc::new(Health::of_member()),
-            late_answer_waiter: Straggler::default(),
+            health: Arc::new(Health::for_quorum_member()),
+            late_answer_waiter: LateAnswerWaiter::default(),
         }
     }
 
@@ -127,8 +127,8 @@ impl Node {
             let opener = self.opener.as_ref().ok_or_else(|| no_opener_error(&self.name))?;
             let store = opener(self.name.to_string()).await?;
             check_node(&self.name, &store)?;
-            // The relay passes the store's notifications on to all listeners of the quorum, also to those that are added later.
-            store.listen(self.listeners.relay());
+            // The store's notifications are passed on to all listeners of the quorum, also to those that are added later.
+            store.listen(self.listeners.as_hold_listener());
             Ok(store)
         };
         match self.store.get_or_try_init(open).await {
@@ -183,8 +183,8 @@ impl Node {
             return Box::pin(self.query(env, limit(), query)).await;
         };
         let sent = self.begin_query(env, limit())?;
-        // A background task may have to finish this future, so `bind` puts its timers into the runtime of that task.
-        let future_answer = self.executor.bind(query(store.clone()));
+        // A background task may have to finish this future, so its timers must belong to the runtime of that task.
+        let future_answer = self.executor.with_own_timers(query(store.clone()));
         let due = || sent + limit();
         let answer = match time_limit::wait(env, Some(&self.health), due, future_answer).await {
             Timed::InTime(answer) => Some(answer),
@@ -205,7 +205,7 @@ impl Node {
     fn await_late_answer<T>(self: &Arc<Self>, env: &Env, answer: impl Future<Output = Result<T>> + Send + 'static) {
         let node = self.clone();
         let clock = env.clone();
-        self.late_answer_waiter.await_answer(env, self.executor, async move {
+        self.late_answer_waiter.wait_in_background(env, self.executor, async move {
             if answer.await.is_ok() {
                 node.record_late_answer(clock.now());
             }
@@ -244,7 +244,7 @@ impl Node {
     }
 
     fn record_answer(&self, env: &Env, sent: Moment) {
-        self.health.answered(sent, env.now());
+        self.health.record_answer(sent, env.now());
         self.failures.store(0, Relaxed);
         self.end_rest();
     }
@@ -259,11 +259,11 @@ impl Node {
     fn record_failure(&self, env: &Env, sent: Moment, error: Error) -> Error {
         if error.is_transient() {
             let got_no_reply = error.is_ambiguous();
-            self.health.failed(sent, env.now(), got_no_reply);
+            self.health.record_failure(sent, env.now(), got_no_reply);
             self.begin_rest(env, sent, &error);
         } else {
             // The node works, and has refused this query.
-            self.health.answered(sent, env.now());
+            self.health.record_answer(sent, env.now());
         }
         with_node_name(&self.name, error)
     }
@@ -284,7 +284,7 @@ impl Node {
             // Perhaps the node has just closed an idle connection, so the next request may try it at once.
             self.end_rest();
         } else {
-            let rest = REST.after(earlier_failures).next_delay();
+            let rest = REST.after_failures(earlier_failures).next_delay();
             let Moment(rest_ends) = now + env.jitter(rest);
             self.rests_until.store(rest_ends, Relaxed);
         }
@@ -304,7 +304,7 @@ impl Node {
         // The cause "hung up" makes the caller send the request again at once. That is useless during a rest, so it is replaced.
         let cause = if error.is_hang_up() { Cause::Other } else { error.cause() };
         let message = format!("{} (a moment ago)", without_address(&self.name, &error));
-        Error::with_source(ErrorKind::Unavailable, message, error).because(cause).at_node(&self.name)
+        Error::with_source(ErrorKind::Unavailable, message, error).with_cause(cause).at_node(&self.name)
     }
 
     /// Why this node does not count, as a part of an error [with reasons](error_with_reasons).
@@ -313,7 +313,7 @@ impl Node {
     }
 
     pub(super) fn health(&self, holds: usize) -> NodeHealth {
-        self.health.health(self.name.to_string(), holds, None)
+        self.health.snapshot(self.name.to_string(), holds, None)
     }
 
     /// How far an answer is to be trusted that the node gave at `now` by its own clock.
@@ -370,7 +370,7 @@ pub(super) fn no_opener_error(name: &str) -> Error {
 }
 
 fn no_answer_error(limit: Duration) -> Error {
-    Error::new(ErrorKind::NoReply, format!("no answer within {limit:?}")).because(Cause::Silent)
+    Error::new(ErrorKind::NoReply, format!("no answer within {limit:?}")).with_cause(Cause::Silent)
 }
 
 /// The error as that of a node: `name: why`.
@@ -404,7 +404,7 @@ pub(super) fn too_few_error(did: &str, voters: &Voters, errors: &[(usize, Error)
         return summary;
     }
     match lasting_errors().next() {
-        Some((_, error)) => summary.with_kind(error.kind()).because(error.cause()),
+        Some((_, error)) => summary.with_kind(error.kind()).with_cause(error.cause()),
         None => summary,
     }
 }
@@ -414,7 +414,7 @@ pub(super) fn error_with_reasons<'a>(what: &str, errors: impl IntoIterator<Item 
     // Nodes that failed for the same reason are named together. An error that belongs to no node adds no name.
     let mut reasons: Vec<Reason<'_>> = Vec::new();
     for error in errors.clone() {
-        let why = error.reason();
+        let why = error.message_without_node();
         let node_name: Option<&str> = error.node();
         match reasons.iter_mut().find(|reason| reason.why == why) {
             Some(same_reason) => same_reason.nodes.extend(node_name),
@@ -424,7 +424,7 @@ pub(super) fn error_with_reasons<'a>(what: &str, errors: impl IntoIterator<Item 
     let texts: Vec<String> = reasons.iter().map(Reason::text).collect();
     let details = texts.join("; ");
     let message = if details.is_empty() { what.to_owned() } else { format!("{what}: {details}") };
-    Error::new(ErrorKind::Unavailable, message).because(Cause::of_all(errors))
+    Error::new(ErrorKind::Unavailable, message).with_cause(Cause::most_hopeful_of(errors))
 }
 
 /// A reason for a failure, and the names of the nodes that failed for it.

@@ -113,7 +113,7 @@ fn parse(text: &str) -> Result<(QuorumBuilder, UrlOf)> {
     url.options.keep_last();
     let builder = if url.scheme.family.name() == "ring" { Quorum::ring() } else { Quorum::builder() };
     let mut builder = with_options(builder, &mut url.options)?;
-    let weights = url.options.read("weights", "a number for each node, such as 1,1,2", parse_weights)?;
+    let weights = url.options.take_parsed("weights", "a number for each node, such as 1,1,2", parse_weights)?;
     let all_use_replicas = take_read_option(&mut url.options)?;
     let has_hosts = url.hosts.is_some();
     let Nodes { names, url_of } = nodes_in(url, &listed_urls)?;
@@ -156,13 +156,15 @@ fn with_options(mut builder: QuorumBuilder, options: &mut Options<'_>) -> Result
         ("members_ttl", QuorumBuilder::members_ttl),
         ("retention", QuorumBuilder::retention),
     ];
-    // `read` returns `None` if the option is missing. Its second argument tells the user in an error what was expected.
+    // `take_parsed` returns `None` if the option is missing. Its second argument tells the user in an error what was expected.
     for (name, set) in times {
-        if let Some(time) = options.read(name, "a time such as 500ms, 2s or 1m", |text| duration::parse(text).ok())? {
+        if let Some(time) =
+            options.take_parsed(name, "a time such as 500ms, 2s or 1m", |text| duration::parse(text).ok())?
+        {
             builder = set(builder, time);
         }
     }
-    if let Some(votes) = options.read("votes", "a number of nodes", |text| text.parse().ok())? {
+    if let Some(votes) = options.take_parsed("votes", "a number of nodes", |text| text.parse().ok())? {
         builder = builder.votes(votes);
     }
     Ok(builder)
@@ -174,7 +176,7 @@ fn parse_weights(text: &str) -> Option<Vec<u32>> {
 
 /// Takes the option `read` out of the options, and returns whether it asks for replicas.
 fn take_read_option(options: &mut Options<'_>) -> Result<bool> {
-    let uses_replica = options.choice("read", &[("master", false), ("replica", true)])?;
+    let uses_replica = options.take_choice("read", &[("master", false), ("replica", true)])?;
     Ok(uses_replica.unwrap_or(false))
 }
 
@@ -187,7 +189,7 @@ fn nodes_in(url: Url<'_>, listed_urls: &[String]) -> Result<Nodes> {
         // The form `redlock:?node=URL&node=URL`.
         None if is_quorum_or_ring && url.path.is_empty() => {
             // Each node has its options in its own URL, so this fails if an option is left over.
-            url.options.finish()?;
+            url.options.refuse_unknown()?;
             nodes_of_urls(listed_urls)
         }
         _ => Err(invalid(
@@ -379,7 +381,7 @@ fn login(url: &Url<'_>) -> String {
 
 /// The part of the URL after its hosts: the path, the options that nobody has taken, a further option, and the fragment.
 fn after_hosts(url: &Url<'_>, further_option: &str) -> String {
-    let options = format!("{}&{further_option}", url.options.rest());
+    let options = format!("{}&{further_option}", url.options.not_taken_as_query());
     let options = options.trim_matches('&');
     let fragment = if url.is_insecure { "#insecure" } else { "" };
     if options.is_empty() { format!("{}{fragment}", url.path) } else { format!("{}?{options}{fragment}", url.path) }
@@ -415,7 +417,7 @@ fn name_of(text: &str) -> Result<String> {
     let url = parse_url(text)?;
     // Two mistakes would put a part of the password into the name. The first is a `?` in the password: the parser takes it for
     // the start of the options, so it finds no login, and the `@` ends up among the options.
-    let is_password_cut = url.login.is_none() && url.options.rest().contains('@');
+    let is_password_cut = url.login.is_none() && url.options.not_taken_as_query().contains('@');
     // The second is a missing `//`, which makes the login a part of the path. Only the URL of a file may have a path alone.
     let is_file = url.scheme.family.dialect.target == Target::File;
     let has_path_only = url.hosts.is_none() && !url.path.is_empty();

@@ -81,7 +81,7 @@ impl RedisBuilder {
     pub fn lazy(self) -> Result<Lazy> {
         let config = self.config()?;
         let connection = self.connection();
-        let executor = if connection.is_some() { Executor::Caller } else { Executor::Thread };
+        let executor = if connection.is_some() { Executor::Caller } else { Executor::OwnThread };
         Ok(Lazy::on(executor, "redis", move || Redis::open(config.clone(), connection.clone())))
     }
 

@@ -58,7 +58,8 @@ fn hidden_error(error: &ServerError) -> Option<Value> {
 pub(super) fn refused(server: &str, what: &str, error: &ServerError) -> Error {
     let (kind, problem) = kind_and_problem(error);
     let detail = error.details().unwrap_or_default();
-    Error::new(kind, format!("{what}: Redis at {server} {problem} ({} {detail})", error.code())).because(cause(error))
+    Error::new(kind, format!("{what}: Redis at {server} {problem} ({} {detail})", error.code()))
+        .with_cause(cause(error))
 }
 
 fn cause(error: &ServerError) -> Cause {
@@ -171,7 +172,7 @@ pub(super) fn unreachable(config: &Config, error: io::Error) -> Error {
         let limit = config.connect_timeout;
         let hint = if config.tls.is_some() { ". If it has no TLS, use redis:// instead of rediss://" } else { "" };
         let message = format!("Redis at {server} did not answer within {limit:?}{hint}");
-        return Error::new(ErrorKind::Unavailable, message).because(Cause::Silent);
+        return Error::new(ErrorKind::Unavailable, message).with_cause(Cause::Silent);
     }
     // Our socket reports a reply that it cannot parse as `InvalidData` without an inner error. TLS uses the same kind, but with an inner
     // error.
@@ -233,7 +234,7 @@ pub(super) fn check_greeting(config: &Config, password: Option<&str>, answer: &V
     } else {
         kind_and_problem(error)
     };
-    Err(Error::new(kind, format!("connecting: Redis at {server} {problem}")).because(cause(error)))
+    Err(Error::new(kind, format!("connecting: Redis at {server} {problem}")).with_cause(cause(error)))
 }
 
 /// Whether the answer to `HELLO 3` says that the server only speaks RESP2. `password` is the one that `HELLO` had.
@@ -266,13 +267,13 @@ pub(super) fn no_reply(server: &str, error: &io::Error) -> Error {
     // `NotConnected` means that the connection had ended before, so the command was not sent.
     if error.kind() == io::ErrorKind::NotConnected {
         return Error::new(ErrorKind::Unavailable, format!("the connection to Redis at {server} was lost. Try again"))
-            .because(Cause::HungUp);
+            .with_cause(Cause::HungUp);
     }
     let (cause, problem) = match error.kind() {
         io::ErrorKind::TimedOut => (Cause::Silent, format!("Redis at {server} sent no reply in time")),
         _ => (Cause::HungUp, format!("the connection to Redis at {server} was lost before the reply")),
     };
-    Error::new(ErrorKind::NoReply, problem).with_doubt(MAY_HAVE_RUN).because(cause)
+    Error::new(ErrorKind::NoReply, problem).with_ambiguity_hint(MAY_HAVE_RUN).with_cause(cause)
 }
 
 /// A command on a connection of the program got no reply.
@@ -285,7 +286,7 @@ pub(super) fn no_reply_to_user(server: &str, error: RedisError) -> Error {
         Cause::Other
     };
     let message = format!("Redis at {server} sent no reply: {error}");
-    Error::with_source(ErrorKind::NoReply, message, error).with_doubt(MAY_HAVE_RUN).because(cause)
+    Error::with_source(ErrorKind::NoReply, message, error).with_ambiguity_hint(MAY_HAVE_RUN).with_cause(cause)
 }
 
 const MAY_HAVE_RUN: &str = ". The command may have been carried out";

@@ -27,7 +27,7 @@ use super::url::{Config, PREFIX, Topology};
 use crate::base::error::{Result, invalid};
 use crate::base::key::Key;
 use crate::record::Txid;
-use crate::store::shared::commit::Shown;
+use crate::store::shared::commit::KeyForMessage;
 
 /// The keys of one store.
 #[derive(Clone, Debug)]
@@ -163,8 +163,8 @@ impl Keys {
         // The key of the outcome is always in the slot of the first lock.
         let slot_of_lock = slot_of(&keys[0]);
         let Some(stray_key) = keys.iter().find(|key| slot_of(key) != slot_of_lock) else { return Ok(()) };
-        let key = Shown(stray_key);
-        let lock = Shown(&keys[1]);
+        let key = KeyForMessage(stray_key);
+        let lock = KeyForMessage(&keys[1]);
         Err(invalid(format!(
             "the key {key:?} is not in the slot of the lock {lock:?}, and a cluster commits only in one slot. Put the lock's name in \
              braces into each key: \"balance:{{account-42}}\" for the lock \"account-42\""

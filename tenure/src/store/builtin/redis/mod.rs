@@ -278,7 +278,7 @@ impl Store for Redis {
     }
 
     async fn flush(&self) {
-        let are_all_clients_closed = self.0.hub.is_done();
+        let are_all_clients_closed = self.0.hub.are_all_clients_done();
         if are_all_clients_closed {
             self.0.servers.disconnect();
         }

@@ -63,7 +63,7 @@ impl Redis {
             let hub = Hub::new();
             let mut keys = Keys::of(&config);
             // A connection of the program works on the program's runtime. Our own connections work on tenure's thread.
-            let executor = if user_connection.is_some() { Executor::Caller } else { Executor::Thread };
+            let executor = if user_connection.is_some() { Executor::Caller } else { Executor::OwnThread };
             // The inbox is the channel on which this client gets its notifications. Random bits make its name unique.
             let inbox = Arc::<str>::from(keys.inbox(env.bits()));
             let connect_to_master = {

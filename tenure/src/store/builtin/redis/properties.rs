@@ -11,5 +11,5 @@ pub(super) const PROPERTIES: Properties = Properties {
     instead_of_commits: CHECK_THE_FENCE,
     load: Load::USUAL,
     waiting: Waiting::USUAL,
-    executor: Executor::Thread,
+    executor: Executor::OwnThread,
 };

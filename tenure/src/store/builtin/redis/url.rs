@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use redis::ConnectionAddr;
 
-use crate::base::duration::within;
+use crate::base::duration::check_range;
 use crate::base::error::{Error, ErrorKind, Result, invalid};
 use crate::base::system;
 pub(super) use crate::store::builtin::parse_url;
@@ -186,8 +186,7 @@ impl Config {
                 url.options.take_all(name);
             }
         }
-        // This fails if the URL has an option that nobody has taken.
-        url.options.finish()?;
+        url.options.refuse_unknown()?;
         Ok(config)
     }
 
@@ -196,7 +195,7 @@ impl Config {
         if let Some(prefix) = options.take("prefix")? {
             self.prefix = check_prefix(prefix)?;
         }
-        if let Some(is_plain) = options.choice("names", &[("prefixed", false), ("plain", true)])? {
+        if let Some(is_plain) = options.take_choice("names", &[("prefixed", false), ("plain", true)])? {
             self.has_plain_names = is_plain;
         }
         if let Some(limit) = timeout(options, "connect_timeout", "socket_connect_timeout")? {
@@ -206,16 +205,18 @@ impl Config {
             self.response_timeout = limit;
         }
         let parse_count = |text: &str| text.parse().ok().filter(|count| *count <= MAX_REPLICAS);
-        if let Some(count) = options.read("replicas", &format!("0 to {MAX_REPLICAS}"), parse_count)? {
+        if let Some(count) = options.take_parsed("replicas", &format!("0 to {MAX_REPLICAS}"), parse_count)? {
             self.replicas = count;
         }
         // The URL of a single server names no replica. So there we do not take the option `read`, and `parse` refuses it as unknown.
         let knows_replicas = !matches!(self.topology, Topology::Server(_));
-        if knows_replicas && let Some(is_replica) = options.choice("read", &[("master", false), ("replica", true)])? {
+        if knows_replicas
+            && let Some(is_replica) = options.take_choice("read", &[("master", false), ("replica", true)])?
+        {
             self.read_replica = is_replica;
         }
         let is_resp2_by_value = [("2", true), ("3", false), ("resp2", true), ("resp3", false)];
-        if let Some(is_resp2) = options.choice("protocol", &is_resp2_by_value)? {
+        if let Some(is_resp2) = options.take_choice("protocol", &is_resp2_by_value)? {
             self.is_resp2 = is_resp2;
         }
         Ok(())
@@ -369,7 +370,7 @@ fn login(url: &mut Url<'_>, database_in_path: Option<String>) -> Result<Login> {
 fn tls(url: &mut Url<'_>) -> Result<Option<Tls>> {
     // A scheme without TLS gives `None` instead of `Some(false)`, so that `redis://host?ssl=true` is no contradiction.
     let by_scheme = if url.scheme.is_tls { Some(true) } else { None };
-    let by_option = url.options.choice("ssl", &YES_NO)?;
+    let by_option = url.options.take_choice("ssl", &YES_NO)?;
     let uses_tls = agreed_value("the use of TLS", [by_scheme, by_option])?.unwrap_or(false);
     if !uses_tls {
         if url.is_insecure {
@@ -384,7 +385,7 @@ fn tls(url: &mut Url<'_>) -> Result<Option<Tls>> {
     tls.key = agreed_file(tls.key, "ssl_keyfile", &mut url.options)?;
 
     let skips_all_checks = skips_check_of_certificates(url)?;
-    let skips_host_name = url.options.choice("ssl_check_hostname", &YES_NO)? == Some(false);
+    let skips_host_name = url.options.take_choice("ssl_check_hostname", &YES_NO)? == Some(false);
     tls.verify = if skips_all_checks {
         Verify::Nothing
     } else if skips_host_name && tls.ca.is_some() {
@@ -399,7 +400,7 @@ fn tls(url: &mut Url<'_>) -> Result<Option<Tls>> {
 
 /// The path of a PEM file, which our own option or the one with `other_name` may give.
 fn agreed_file(ours: Option<PathBuf>, other_name: &'static str, options: &mut Options<'_>) -> Result<Option<PathBuf>> {
-    let other = options.read(other_name, "the path of a PEM file", |path| std::path::absolute(path).ok())?;
+    let other = options.take_parsed(other_name, "the path of a PEM file", |path| std::path::absolute(path).ok())?;
     agreed_value(other_name, [ours, other])
 }
 
@@ -414,23 +415,22 @@ fn skips_check_of_certificates(url: &mut Url<'_>) -> Result<bool> {
     };
     // The fragment is `#insecure`. If it is missing, the options may still turn the check off.
     let by_fragment = if url.is_insecure { Some(true) } else { None };
-    let by_cert_reqs = url.options.read("ssl_cert_reqs", "required, optional or none", parse_skips_check)?;
-    let by_skip_verify = url.options.choice("skip_verify", &YES_NO)?;
+    let by_cert_reqs = url.options.take_parsed("ssl_cert_reqs", "required, optional or none", parse_skips_check)?;
+    let by_skip_verify = url.options.take_choice("skip_verify", &YES_NO)?;
     let skips = agreed_value("the check of certificates", [by_fragment, by_cert_reqs, by_skip_verify])?;
     Ok(skips.unwrap_or(false))
 }
 
 /// A time limit by our name, or by that of redis-py, which counts seconds. If the URL has both, ours wins.
 fn timeout(options: &mut Options<'_>, our_name: &'static str, their_name: &'static str) -> Result<Option<Duration>> {
-    let ours = options.duration(our_name, TIMEOUT_RANGE)?;
+    let ours = options.take_duration(our_name, TIMEOUT_RANGE)?;
     let parse_time = |text: &str| match text.parse::<f64>() {
         Ok(seconds) => Duration::try_from_secs_f64(seconds).ok(),
         Err(_) => crate::base::duration::parse(text).ok(),
     };
-    let theirs = options.read(their_name, "a number of seconds, or a time such as 500ms", parse_time)?;
+    let theirs = options.take_parsed(their_name, "a number of seconds, or a time such as 500ms", parse_time)?;
     if let Some(time) = theirs {
-        // This fails if the time is outside the allowed range.
-        within(their_name, time, TIMEOUT_RANGE)?;
+        check_range(their_name, time, TIMEOUT_RANGE)?;
     }
     Ok(ours.or(theirs))
 }

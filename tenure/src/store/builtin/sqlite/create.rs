@@ -16,7 +16,7 @@ use super::place::{GROUP_READS_AND_WRITES, SideFiles, removed_in_use};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::process::PerProcess;
 use crate::base::sync::Mutex;
-use crate::store::shared::url::short;
+use crate::store::shared::url::shorten_for_message;
 
 /// The bits of a folder's mode that make it shared: set-group-ID, and the group may write.
 const SHARED_FOLDER: u32 = 0o2020;
@@ -74,7 +74,7 @@ fn was_removed_in_use(path: &Path) -> bool {
 
 fn why_not_created(path: &Path, error: io::Error) -> Error {
     let whole_path = path.to_string_lossy();
-    let shown = short(&whole_path);
+    let shown = shorten_for_message(&whole_path);
     let has_too_many_open_files = matches!(Errno::from_io_error(&error), Some(Errno::MFILE | Errno::NFILE));
     if has_too_many_open_files {
         let message = format!("{shown} cannot be opened: {error}. Raise `ulimit -n`, or share a client");
@@ -110,7 +110,8 @@ pub(super) fn create_folders(path: &Path) -> Result<()> {
             PermissionDenied | ReadOnlyFilesystem => ErrorKind::Denied,
             _ => ErrorKind::Invalid,
         };
-        let message = format!("{} cannot be made: {error}. Use another folder", short(&folder.to_string_lossy()));
+        let message =
+            format!("{} cannot be made: {error}. Use another folder", shorten_for_message(&folder.to_string_lossy()));
         Error::with_source(kind, message, error)
     })
 }

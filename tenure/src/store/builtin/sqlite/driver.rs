@@ -33,7 +33,7 @@ pub(in crate::store::builtin) const DRIVER: Driver = Driver {
         instead_of_commits: CHECK_THE_FENCE,
         load: Load::USUAL,
         waiting: Waiting::USUAL,
-        executor: Executor::Thread,
+        executor: Executor::OwnThread,
     },
     code: CODE,
 };

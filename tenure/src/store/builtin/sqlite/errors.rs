@@ -45,7 +45,7 @@ pub fn explain(path: &Path, error: rusqlite::Error) -> Error {
     };
     // SQLite has no code for a missing table, so only its message shows one.
     let cause = if error.to_string().starts_with("no such table") { Cause::NeedsMigration } else { Cause::Other };
-    Error::with_source(kind, format!("{} {problem}: {error}", path.display()), error).because(cause)
+    Error::with_source(kind, format!("{} {problem}: {error}", path.display()), error).with_cause(cause)
 }
 
 /// Makes a missing table a transient error once the store is open. An operator who restores a dump in SQL drops the tables first.

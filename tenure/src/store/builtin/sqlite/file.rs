@@ -341,7 +341,7 @@ fn retry<T>(
         }
         let random_pause = env.jitter(pause);
         let time_left = deadline - env.now();
-        env.pause(random_pause.min(time_left));
+        env.block_thread_for(random_pause.min(time_left));
         let longest_pause = urgency().longest_pause(env.now() - begun);
         pause = backoff.next_delay().min(longest_pause);
     }

@@ -25,7 +25,7 @@ use self::notifications::{Receiver, send};
 use self::thread::FileThread;
 use self::url::Options;
 use self::worker::{Request, Worker};
-use crate::base::env::unblock;
+use crate::base::env::run_blocking_work;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
 use crate::base::process::Process;
@@ -148,7 +148,7 @@ impl Sqlite {
         let options = Options::parse(url)?;
         let path = options.path.clone();
         // Opening the file blocks, so the file's own thread does it. This finds or starts that thread.
-        let thread = unblock(move || FileThread::of(&path)).await?;
+        let thread = run_blocking_work(move || FileThread::of(&path)).await?;
         let path = options.path.clone();
         let (reply_to, opened) = oneshot::channel();
         thread.send(move || {
@@ -174,8 +174,8 @@ impl Sqlite {
         };
         let (requests, arrived) = mpsc::channel();
         let worker = Arc::new(Mutex::new(Worker { file, clock, hub: hub.clone(), inbox, requests: arrived }));
-        // This remembers the present process, so that the store can refuse to work in the child of a fork.
-        let process = Process::default();
+        // With this, the store can refuse to work in the child of a fork.
+        let process = Process::current();
         let thread = FileThread::of(&options.path)?;
         Ok(Self(Arc::new(Inner {
             path: options.path.clone(),
@@ -208,7 +208,7 @@ impl Sqlite {
 
     /// Sends `work` to the file's thread, and does not wait for it.
     fn send_to_worker(&self, work: impl FnOnce(&Worker) + Send + 'static) -> Result<()> {
-        self.0.process.check()?;
+        self.0.process.check_not_forked()?;
         let worker = self.0.worker.clone();
         self.0.thread.send(move || work(&worker.lock()));
         Ok(())

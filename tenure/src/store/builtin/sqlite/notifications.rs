@@ -38,7 +38,7 @@ impl Receiver {
         let name = Inbox::from(format!("tenure/{:032x}", Env::system().bits()));
         let socket = UnixDatagram::bind_addr(&address(&name)?)?;
         socket.set_nonblocking(true)?;
-        let spawned = Executor::Thread.spawn(async move {
+        let spawned = Executor::OwnThread.spawn(async move {
             // After an error, this process gets no more notifications. Its waiters still ask from time to time.
             let _ = receive(socket, hub).await;
         });

@@ -47,8 +47,7 @@ impl FileThread {
 
     /// Runs a job after all earlier ones.
     pub(super) fn send(&self, job: impl FnOnce() + Send + 'static) {
-        // The job logs to the caller's subscriber.
-        let trace = Trace::detached();
+        let trace = Trace::of_current_subscriber();
         // The thread lives for as long as this sender.
         let _ = self.0.send(Box::new(move || trace.in_scope(job)));
     }

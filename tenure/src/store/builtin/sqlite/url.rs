@@ -12,7 +12,7 @@ use percent_encoding::percent_decode_str;
 use crate::base::duration;
 use crate::base::error::{Error, ErrorKind, Result, invalid};
 use crate::store::builtin::parse_url;
-use crate::store::shared::url::{Url, short};
+use crate::store::shared::url::{Url, shorten_for_message};
 
 /// The file and the options of a URL.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -60,11 +60,10 @@ impl Options {
         let defaults = Self::new(&decode_path(path)?)?;
         // If an option is given several times, the last one counts.
         given.keep_last();
-        let busy_timeout = given.read("busy_timeout", "a time such as 500ms, up to 60s", parse_busy_timeout)?;
-        let is_durable = given.choice("synchronous", &[("normal", false), ("full", true)])?;
-        let create = given.read("create", "true or false, or all for the folders too", parse_create)?;
-        // This refuses any option that was not read above.
-        given.finish()?;
+        let busy_timeout = given.take_parsed("busy_timeout", "a time such as 500ms, up to 60s", parse_busy_timeout)?;
+        let is_durable = given.take_choice("synchronous", &[("normal", false), ("full", true)])?;
+        let create = given.take_parsed("create", "true or false, or all for the folders too", parse_create)?;
+        given.refuse_unknown()?;
         Ok(Self {
             path: defaults.path,
             busy_timeout: busy_timeout.unwrap_or(defaults.busy_timeout),
@@ -77,7 +76,7 @@ impl Options {
 /// The path in the text between `sqlite:` and the options.
 fn decode_path(written: &str) -> Result<PathBuf> {
     // This URL is only for error messages. It has no options, because the `tenure` command may have added some that the user never wrote.
-    let url = format!("sqlite:{}", short(written));
+    let url = format!("sqlite:{}", shorten_for_message(written));
     // After `//`, a URL has its host. That must be empty, so a third slash has to follow.
     let encoded = match written.strip_prefix("//") {
         Some(absolute) if absolute.starts_with('/') => absolute,

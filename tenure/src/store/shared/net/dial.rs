@@ -24,9 +24,9 @@ pub(crate) async fn addresses(host: &str, port: u16) -> io::Result<Vec<SocketAdd
 
 /// Connects to any address of a host, and sets `TCP_NODELAY`. The caller sets the time limit.
 pub(crate) async fn tcp(env: &Env, host: &str, port: u16) -> io::Result<TcpStream> {
-    // These futures do not connect yet. `first` begins them one after the other, until one succeeds.
+    // These futures do not connect yet. `first_success` begins them one after the other.
     let attempts = addresses(host, port).await?.into_iter().map(TcpStream::connect).collect();
-    let stream = match first(env, HEAD_START, attempts).await {
+    let stream = match first_success(env, HEAD_START, attempts).await {
         Ok(stream) => stream,
         Err(mut errors) => {
             let last_error = errors.pop();
@@ -40,7 +40,7 @@ pub(crate) async fn tcp(env: &Env, host: &str, port: u16) -> io::Result<TcpStrea
 /// Begins the attempts one after the other, and returns the first success, or else all errors in the order in which they came.
 ///
 /// The next attempt begins when one fails, or after `head_start`. Earlier attempts go on meanwhile.
-pub(crate) async fn first<T, E>(
+pub(crate) async fn first_success<T, E>(
     env: &Env,
     head_start: Duration,
     attempts: Vec<impl Future<Output = Result<T, E>>>,
@@ -76,7 +76,10 @@ mod tests {
             env.sleep(Duration::from_secs(after)).await;
             result
         };
-        assert_eq!(first(&env, HEAD_START, vec![answer(60, Ok(1)), answer(0, Err(2)), answer(1, Ok(3))]).await, Ok(3));
-        assert_eq!(first(&env, HEAD_START, vec![answer(5, Err(1)), answer(0, Err(2))]).await, Err(vec![2, 1]));
+        assert_eq!(
+            first_success(&env, HEAD_START, vec![answer(60, Ok(1)), answer(0, Err(2)), answer(1, Ok(3))]).await,
+            Ok(3)
+        );
+        assert_eq!(first_success(&env, HEAD_START, vec![answer(5, Err(1)), answer(0, Err(2))]).await, Err(vec![2, 1]));
     }
 }

@@ -25,7 +25,7 @@ pub(crate) struct Listener {
 
 impl Listener {
     /// The server has confirmed the subscription. All waiters ask again, because they may have missed a notification.
-    pub(crate) fn began(&self) {
+    pub(crate) fn confirm_and_wake_waiters(&self) {
         let _ = self.began_at.set(self.env.now());
         self.hub.wake_all();
     }
@@ -60,7 +60,7 @@ where
             // The delays begin again with the shortest one.
             backoff = Backoff::default();
         }
-        let delay = backoff.failed(&env);
+        let delay = backoff.next_jittered_delay(&env);
         env.sleep(delay).await;
     }
 }
@@ -76,7 +76,7 @@ mod tests {
         let listen = |listener: Listener| {
             starts.push(env.now());
             let lasts = if starts.len() == 10 { STABLE } else { Duration::ZERO };
-            listener.began();
+            listener.confirm_and_wake_waiters();
             async move {
                 env.sleep(lasts).await;
                 Ok(())

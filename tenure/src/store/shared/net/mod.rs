@@ -32,7 +32,7 @@ pub(crate) fn read_file(path: &Path, max: usize) -> io::Result<Vec<u8>> {
     /// kept here, by the pipe's device and inode.
     static PIPES: Mutex<BTreeMap<(u64, u64), Vec<u8>>> = Mutex::new(BTreeMap::new());
     // In tests, this panics if the caller is on tenure's own thread, which must never block.
-    env::check_may_block();
+    env::debug_assert_may_block();
     let Some(id) = system::pipe_id(path)? else {
         // The file is no pipe, so it is read anew each time.
         return read(path, max);

@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 
-use crate::base::env::{call_program, unblock};
+use crate::base::env::{run_blocking_work, run_user_callback};
 use crate::base::error::{Cause, Error, ErrorKind, Result, invalid};
-use crate::store::shared::url::{Options, short};
+use crate::store::shared::url::{Options, shorten_for_message};
 
 /// Where a store gets its password. The store asks for each new connection, so the password may change at any time.
 ///
@@ -77,9 +77,9 @@ impl Password {
         match self.0.clone() {
             Source::Text(text) => Ok(text.to_string()),
             // The file may be a pipe, or on a network disk that hangs.
-            Source::File(path) => unblock(move || read(&path)).await,
+            Source::File(path) => run_blocking_work(move || read(&path)).await,
             // The provider is the user's code, which may block too. Both calls keep the work off tenure's own thread.
-            Source::Provider(provide) => call_program(async move { provide().await }).await,
+            Source::Provider(provide) => run_user_callback(async move { provide().await }).await,
         }
     }
 }
@@ -105,8 +105,8 @@ fn read(path: &Path) -> Result<String> {
 }
 
 fn bad_file(path: &Path, kind: ErrorKind, why: &str) -> Error {
-    let message = format!("password_file={}: {why}", short(&path.to_string_lossy()));
-    Error::new(kind, message).because(Cause::BadFile)
+    let message = format!("password_file={}: {why}", shorten_for_message(&path.to_string_lossy()));
+    Error::new(kind, message).with_cause(Cause::BadFile)
 }
 
 impl fmt::Debug for Password {

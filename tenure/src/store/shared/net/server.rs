@@ -9,20 +9,20 @@ use crate::base::error::Result;
 use crate::base::health::Health;
 use crate::base::process::PerProcess;
 use crate::base::sync::Mutex;
-use crate::base::time_limit::{self, Straggler, Timed};
+use crate::base::time_limit::{self, LateAnswerWaiter, Timed};
 
 /// What this process knows about a server. All its stores share this, so the next attempt to open a store learns from the last one.
 #[derive(Debug, Default)]
 pub(crate) struct KnownServer {
     pub(crate) health: Arc<Health>,
     /// An attempt to connect that has passed its limit.
-    pub(crate) straggler: Straggler,
+    pub(crate) late_answer_waiter: LateAnswerWaiter,
 }
 
 impl KnownServer {
     /// Finds or creates the entry of a server. It also removes the entry of each server that nobody uses, unless a recent or an awaited
     /// answer says how slow that server is.
-    pub(crate) fn named(name: &str) -> Arc<Self> {
+    pub(crate) fn find_or_create(name: &str) -> Arc<Self> {
         static SERVERS: PerProcess<Mutex<HashMap<String, Arc<KnownServer>>>> = PerProcess::new();
         let mut servers = SERVERS.get().lock();
         let now = Env::system().now();
@@ -31,18 +31,18 @@ impl KnownServer {
             // An overdue attempt to connect that still runs in the background has a reference to the health.
             let is_awaited = Arc::strong_count(&server.health) > 1;
             // The time of the slowest answer is zero if the server has no recent answer.
-            is_used || is_awaited || server.health.slowest(now) > Duration::ZERO
+            is_used || is_awaited || server.health.slowest_recent_answer(now) > Duration::ZERO
         });
         servers.entry(name.to_owned()).or_default().clone()
     }
 
     /// The time limit to use in place of `usual`.
-    pub(crate) fn limit(&self, usual: Duration) -> Duration {
-        self.health.limit(usual, Env::system().now())
+    pub(crate) fn grown_limit(&self, usual: Duration) -> Duration {
+        self.health.grown_limit(usual, Env::system().now())
     }
 
     /// Runs an attempt to connect, and returns its result; `None` if its time limit passes first. The limit is `usual`, or
-    /// [longer](Self::limit) while the server is slow.
+    /// [longer](Self::grown_limit) while the server is slow.
     pub(crate) async fn connect<T: Send + 'static>(
         &self,
         usual: Duration,
@@ -50,13 +50,13 @@ impl KnownServer {
     ) -> Option<Result<T>> {
         let env = Env::system();
         let begun = env.now();
-        let due = || begun + self.limit(usual);
-        // `bind` gives the attempt the timers of tenure's own thread, because that thread has to finish the attempt if it is overdue.
-        match time_limit::wait(&env, Some(&self.health), due, Executor::Thread.bind(attempt)).await {
+        let due = || begun + self.grown_limit(usual);
+        // The attempt gets the timers of tenure's own thread, because that thread has to finish the attempt if it is overdue.
+        match time_limit::wait(&env, Some(&self.health), due, Executor::OwnThread.with_own_timers(attempt)).await {
             Timed::InTime(result) => Some(result),
             Timed::Overdue(late) => {
                 // The attempt goes on in the background, so that the next limit can allow for a slow server.
-                self.straggler.await_answer(&env, Executor::Thread, late);
+                self.late_answer_waiter.wait_in_background(&env, Executor::OwnThread, late);
                 None
             }
         }

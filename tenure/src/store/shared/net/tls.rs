@@ -17,7 +17,7 @@ use rustls::{AlertDescription, CertificateError, ClientConfig, RootCertStore};
 use super::verifier::{Trust, Verifier, public_key};
 use crate::base::env;
 use crate::base::error::{Cause, Error, ErrorKind, Result, invalid};
-use crate::store::shared::url::{Options, short};
+use crate::store::shared::url::{Options, shorten_for_message};
 
 /// What to verify of a server's certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -91,7 +91,8 @@ impl Tls {
     /// Full verification, with the options `ca`, `cert`, `key` and `server_name` of a URL.
     pub(crate) fn of_url(conventions: &'static Conventions, options: &mut Options<'_>) -> Result<Self> {
         // The paths are made absolute, because the process may change its working directory.
-        let mut take_path = |name| options.read(name, "the path of a PEM file", |path| std::path::absolute(path).ok());
+        let mut take_path =
+            |name| options.take_parsed(name, "the path of a PEM file", |path| std::path::absolute(path).ok());
         let ca = take_path("ca")?;
         let cert = take_path("cert")?;
         let key = take_path("key")?;
@@ -100,18 +101,18 @@ impl Tls {
     }
 
     /// Reads the files, and builds the configuration of rustls from them. Call it for each connection.
-    pub(crate) async fn config(&self) -> Result<ClientConfig> {
+    pub(crate) async fn load_config(&self) -> Result<ClientConfig> {
         // Any verification needs the files of the authorities, and a client certificate is a file too.
         let reads_files = self.verify != Verify::Nothing || self.cert.is_some();
         if !reads_files {
             return self.read_config();
         }
         let tls = self.clone();
-        // Reading a file may block, so `unblock` keeps that off tenure's own thread.
-        env::unblock(move || tls.read_config()).await
+        // Reading a file may block, which tenure's own thread must not do.
+        env::run_blocking_work(move || tls.read_config()).await
     }
 
-    /// The work of [`config`](Self::config). It blocks while it reads the files.
+    /// The work of [`load_config`](Self::load_config). It blocks while it reads the files.
     fn read_config(&self) -> Result<ClientConfig> {
         let provider = crypto_provider();
         let trust = if self.verify == Verify::Nothing { None } else { Some(self.read_trust(&provider)?) };
@@ -141,16 +142,17 @@ impl Tls {
     }
 
     /// The name that the certificate of `host` must have.
-    pub(crate) fn name(&self, host: &str) -> Result<ServerName<'static>> {
+    pub(crate) fn server_name_for(&self, host: &str) -> Result<ServerName<'static>> {
         let name = self.server_name.as_deref().unwrap_or(host);
-        ServerName::try_from(name.to_owned())
-            .map_err(|_| invalid(format!("{:?} is no valid name for TLS: give a host's name or address", short(name))))
+        ServerName::try_from(name.to_owned()).map_err(|_| {
+            invalid(format!("{:?} is no valid name for TLS: give a host's name or address", shorten_for_message(name)))
+        })
     }
 
     /// Reads the trusted authorities and the lists of revoked certificates.
     fn read_trust(&self, provider: &Arc<CryptoProvider>) -> Result<Trust> {
         // In tests, this panics if the caller is on tenure's own thread, which must never block.
-        env::check_may_block();
+        env::debug_assert_may_block();
         let authorities = self.read_authorities()?;
         let root_store = self.root_store(&authorities)?;
         let revocation_lists = match &self.crl {
@@ -161,7 +163,9 @@ impl Tls {
         let rustls_verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(root_store), provider.clone())
             .with_crls(revocation_lists)
             .build()
-            .map_err(|error| invalid(format!("the revocation list cannot be used: {error}")).because(Cause::BadFile))?;
+            .map_err(|error| {
+                invalid(format!("the revocation list cannot be used: {error}")).with_cause(Cause::BadFile)
+            })?;
         // With `roots`, our `Verifier` accepts some certificates that rustls refuses, such as one of X.509 version 1. But it does not
         // check whether they are revoked. So if there is a revocation list, it gets no roots, and only rustls decides.
         let roots = if self.crl.is_some() { Vec::new() } else { authorities };
@@ -268,11 +272,11 @@ impl Tls {
                 let advice = self.advice_for_server_certificate(why);
                 let message =
                     format!("{server} is not trusted, because its certificate is not valid ({why}). {advice}");
-                Some(error_with(ErrorKind::Unsupported, message).because(Cause::NotTrusted))
+                Some(error_with(ErrorKind::Unsupported, message).with_cause(Cause::NotTrusted))
             }
             rustls::Error::AlertReceived(alert) => {
                 let refusal = self.explain_alert(*alert)?;
-                Some(error_with(ErrorKind::Denied, format!("{server} {refusal}")).because(Cause::NotTrusted))
+                Some(error_with(ErrorKind::Denied, format!("{server} {refusal}")).with_cause(Cause::NotTrusted))
             }
             rustls::Error::InvalidMessage(_) => {
                 let message = format!("{server} does not answer with TLS. Correct the port, or connect without TLS");
@@ -385,5 +389,5 @@ fn bad_file_error(option: &str, path: &Path, why: impl Display) -> Error {
     if path.contains("-----BEGIN") {
         return invalid(format!("option {option}: give the path of a file, and not its contents"));
     }
-    invalid(format!("option {option}={}: {why}", short(&path))).because(Cause::BadFile)
+    invalid(format!("option {option}={}: {why}", shorten_for_message(&path))).with_cause(Cause::BadFile)
 }

@@ -113,8 +113,8 @@ impl Circuit {
         );
         match &status.last_error {
             // `with_source` copies the `Cause` of the last failure, by which callers decide to reconnect or to wait longer. Neither
-            // helps against an open circuit, so `because` resets the cause.
-            Some(error) => Error::with_source(ErrorKind::Unavailable, message, error.clone()).because(Cause::Other),
+            // helps against an open circuit, so we reset the cause.
+            Some(error) => Error::with_source(ErrorKind::Unavailable, message, error.clone()).with_cause(Cause::Other),
             None => Error::new(ErrorKind::Unavailable, message),
         }
     }

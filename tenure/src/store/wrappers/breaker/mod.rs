@@ -25,7 +25,7 @@ use async_trait::async_trait;
 use futures_util::future::join_all;
 
 use self::circuit::{Circuit, Pass};
-use crate::base::duration::within;
+use crate::base::duration::check_range;
 use crate::base::env::Env;
 use crate::base::error::{Error, ErrorKind, Result, invalid};
 use crate::base::health::NodeHealth;
@@ -288,8 +288,8 @@ impl BreakerBuilder {
         if !(1..=1_000_000).contains(&failures) {
             return Err(invalid(format!("failures of {failures} is out of range: give 1 to 1000000")));
         }
-        within("cool_down", cool_down, (Duration::from_millis(1), Duration::from_secs(3600)))?;
-        within("silence", silence, (Duration::from_millis(1), Duration::from_secs(600)))?;
+        check_range("cool_down", cool_down, (Duration::from_millis(1), Duration::from_secs(3600)))?;
+        check_range("silence", silence, (Duration::from_millis(1), Duration::from_secs(600)))?;
         let kind = store.capabilities().kind;
         let circuit = Circuit { kind, failures, cool_down, silence, env, status: Default::default() };
         Ok(Breaker(Arc::new(Inner { store, main_circuit: Arc::new(circuit), nodes: Mutex::default() })))

@@ -123,14 +123,14 @@ async fn attempt(config: Config, address: Address, login: Option<Login>) -> Resu
     let name = name_of(&address);
     let limit = config.connect_timeout;
     let connecting = Box::pin(async move { Member::connect(&config, &address, login).await });
-    let connected_in_time = KnownServer::named(&name).connect(limit, connecting).await;
+    let connected_in_time = KnownServer::find_or_create(&name).connect(limit, connecting).await;
     connected_in_time.unwrap_or_else(|| Err(timeout_error(&name, limit)))
 }
 
 /// Ends the attempts that have passed their time limit. They go on in the background, only to measure how slow a member is.
 pub(super) fn end_overdue_attempts(config: &Config) {
     for address in &config.members {
-        KnownServer::named(&name_of(address)).straggler.give_up();
+        KnownServer::find_or_create(&name_of(address)).late_answer_waiter.give_up();
     }
 }
 
@@ -217,18 +217,18 @@ fn why_none_was_chosen(config: &Config, groups: &[Group], failures: Vec<Error>) 
         ));
     }
     reasons.extend(failures.iter().map(Error::to_string));
-    let cause = Cause::of_all(&failures);
+    let cause = Cause::most_hopeful_of(&failures);
     // An error that waiting does not mend, such as a wrong password, is reported alone.
     if let Some(lasting) = failures.into_iter().find(|error| !error.is_transient()) {
         return lasting;
     }
-    Error::new(ErrorKind::Unavailable, reasons.join("; ")).because(cause)
+    Error::new(ErrorKind::Unavailable, reasons.join("; ")).with_cause(cause)
 }
 
 /// Adds a member to the group of its cluster, or begins a new group with it.
 async fn add_to_its_group(config: &Config, groups: &mut Vec<Group>, member: Member) -> Result<()> {
     // This is the `connect_timeout`, or more for a server that is known to be slow.
-    let limit = KnownServer::named(&member.name).limit(config.connect_timeout);
+    let limit = KnownServer::find_or_create(&member.name).grown_limit(config.connect_timeout);
     for group in groups.iter_mut() {
         let compared_in_time = Env::system().timeout(limit, is_one_cluster(config, &group.first, &member)).await;
         let is_same_cluster = match compared_in_time {

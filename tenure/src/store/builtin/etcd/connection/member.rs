@@ -186,8 +186,8 @@ async fn open_stream(config: &Config, address: &Address) -> Result<Box<dyn Strea
     // TCP keep-alive lets the operating system notice that the other machine is gone.
     system::keep_alive(&stream, config.connect_timeout);
     let Some(tls) = &config.tls else { return Ok(Box::new(stream)) };
-    let connector = TlsConnector::from(Arc::new(tls.config().await?));
-    match connector.connect(tls.name(&address.host)?, stream).await {
+    let connector = TlsConnector::from(Arc::new(tls.load_config().await?));
+    match connector.connect(tls.server_name_for(&address.host)?, stream).await {
         Ok(encrypted) => Ok(Box::new(encrypted)),
         Err(error) => match tls.explain(&name_of(address), &error) {
             Some(refusal) => Err(refusal),

@@ -59,7 +59,7 @@ type Connecting = Shared<BoxFuture<'static, Result<Arc<Session>>>>;
 impl Connection {
     /// Connects to a member of the URL, on tenure's own thread.
     pub(super) async fn open(config: Config) -> Result<Self> {
-        let executor = Executor::Thread;
+        let executor = Executor::OwnThread;
         let connect = async move {
             // This is the first connection, so there is no earlier cluster to recognise.
             let cluster_before = None;
@@ -79,7 +79,7 @@ impl Connection {
         Self {
             prefix,
             executor: Executor::Caller,
-            process: Process::default(),
+            process: Process::current(),
             target: None,
             current: Mutex::new(current),
             raft_terms: Mutex::default(),
@@ -89,7 +89,7 @@ impl Connection {
     /// The session for the next request. If the current one has failed or is silent, this begins to connect again.
     fn session(&self) -> Connecting {
         // The child of a fork must not use its parent's connection.
-        if let Err(fork_error) = self.process.check() {
+        if let Err(fork_error) = self.process.check_not_forked() {
             return std::future::ready(Err(fork_error)).boxed().shared();
         }
         let mut current = self.current.lock();
@@ -319,7 +319,7 @@ impl Connection {
                 // The first message confirms that etcd has created the watch. The listener then wakes all waiters, because they may
                 // have missed a notification before it.
                 if message.created() {
-                    listener.began();
+                    listener.confirm_and_wake_waiters();
                 }
                 for text in message.events().iter().filter_map(|event| event.kv()?.value_str().ok()) {
                     listener.deliver(text);

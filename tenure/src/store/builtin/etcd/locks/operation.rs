@@ -214,7 +214,7 @@ impl<'a> Operation<'a> {
             match self.attempt_after_conflict(op, backoff.failures()).await {
                 Ok(Attempt::Done(reply)) => return Ok(busy_if_granted_late(reply, op, env.now() - self.begun)),
                 Ok(Attempt::TryAgain) => {
-                    let pause = backoff.failed(&env) / BACKOFF_DIVISOR;
+                    let pause = backoff.next_jittered_delay(&env) / BACKOFF_DIVISOR;
                     env.sleep(pause).await;
                 }
                 // We have put the request into the queue, and it may still be there. The kind `NoReply` makes the client release it.

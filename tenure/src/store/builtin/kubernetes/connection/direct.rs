@@ -18,7 +18,7 @@ use tokio_rustls::TlsConnector;
 use super::super::errors::{unanswered, with_unknown_outcome};
 use super::super::url::Endpoint;
 use super::{Connection, collect};
-use crate::base::env::{Env, Executor, Moment, call_program};
+use crate::base::env::{Env, Executor, Moment, run_user_callback};
 use crate::base::error::{Cause, Error, ErrorKind, Result, invalid};
 use crate::base::sync::Mutex;
 use crate::store::shared::net::{dial, read_file};
@@ -92,9 +92,9 @@ impl Direct {
         {
             return Ok(known.header.clone());
         }
-        // The file may be on a disk that hangs, which must not block tenure's thread. `call_program` runs the read on another thread.
+        // The file may be on a disk that hangs, which must not block tenure's thread. `run_user_callback` runs the read on another thread.
         let file = file.to_owned();
-        let read = call_program(async move { read_token(&file) }).await;
+        let read = run_user_callback(async move { read_token(&file) }).await;
         let header = match (read, known) {
             (Ok(header), _) => header,
             // The read may fail while somebody replaces the file. The old token still works then.
@@ -176,9 +176,11 @@ impl Direct {
             .await
             .map_err(|error| self.explain_failure(error))?;
         let Some(tls) = tls else { return start_http(stream).await };
-        let connector = TlsConnector::from(Arc::new(tls.config().await?));
-        let encrypted =
-            connector.connect(tls.name(&address.host)?, stream).await.map_err(|error| self.explain_failure(error))?;
+        let connector = TlsConnector::from(Arc::new(tls.load_config().await?));
+        let encrypted = connector
+            .connect(tls.server_name_for(&address.host)?, stream)
+            .await
+            .map_err(|error| self.explain_failure(error))?;
         start_http(encrypted).await
     }
 
@@ -213,7 +215,7 @@ impl Drop for CloseIdleOnDrop<'_> {
 async fn start_http(stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) -> Result<Sender> {
     let (sender, connection) = handshake(TokioIo::new(stream)).await.map_err(unanswered)?;
     // This task moves the bytes. The sender reports its errors.
-    Executor::Thread.spawn(async move { drop(connection.await) });
+    Executor::OwnThread.spawn(async move { drop(connection.await) });
     Ok(sender)
 }
 
@@ -225,7 +227,7 @@ fn read_token(file: &Path) -> Result<HeaderValue> {
             "the file with the Kubernetes token cannot be used: {why}. Correct token_file=FILE, or give the pod \
              `automountServiceAccountToken: true`"
         ))
-        .because(Cause::BadFile)
+        .with_cause(Cause::BadFile)
     };
     let bytes = read_file(file, MAX_TOKEN_FILE).map_err(|error| wrong(&error.to_string()))?;
     let token = bytes.trim_ascii();

@@ -123,7 +123,7 @@ impl Connection {
         self.wait_for_end_of_pause().await?;
         let response = match Env::system().timeout(TIMEOUT, (self.transport)(request)).await {
             Some(response) => response?,
-            None => return Err(unanswered(format!("{TIMEOUT:?} have passed")).because(Cause::Silent)),
+            None => return Err(unanswered(format!("{TIMEOUT:?} have passed")).with_cause(Cause::Silent)),
         };
         let code = response.status().as_u16();
         let header = |name| response.headers().get(name).and_then(|value| value.to_str().ok());

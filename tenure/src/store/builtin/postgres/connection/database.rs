@@ -11,7 +11,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::pool::{Plan, Pool, Reserved, Rows, StatementClass};
 use super::standby;
 use super::user_connection::{PostgresClient, PostgresError, literal};
-use crate::base::env::{self, Executor, with_result};
+use crate::base::env::{self, Executor, split_into_task_and_result};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::process::Process;
 use crate::store::builtin::postgres::errors::unexpected;
@@ -75,7 +75,7 @@ enum Kind {
 
 impl Database {
     pub(crate) fn new(connections: Connections) -> Self {
-        Self { connections, schema: None, had_all_tables: false, process: Process::default() }
+        Self { connections, schema: None, had_all_tables: false, process: Process::current() }
     }
 
     /// The server, as messages name it.
@@ -88,7 +88,7 @@ impl Database {
 
     pub(crate) fn executor(&self) -> Executor {
         match self.connections {
-            Connections::Own(_) => Executor::Thread,
+            Connections::Own(_) => Executor::OwnThread,
             Connections::Borrowed { .. } => Executor::Caller,
         }
     }
@@ -96,12 +96,12 @@ impl Database {
     /// Runs `work` in a task of its own. Other callers may depend on the work, and this caller's future might never be polled again.
     pub(crate) fn start(&self, work: impl Future<Output = ()> + Send + 'static) {
         match self.executor() {
-            Executor::Thread => {
-                Executor::Thread.spawn(work);
+            Executor::OwnThread => {
+                Executor::OwnThread.spawn(work);
             }
-            // `env::start` polls the work once before it spawns it. So a release is sent even if the caller drops a lock's guard and
+            // The work is polled once right here. So a release is sent even if the caller drops a lock's guard and
             // then blocks its runtime.
-            Executor::Caller => env::start(work),
+            Executor::Caller => env::poll_once_and_spawn(work),
         }
     }
 
@@ -111,8 +111,8 @@ impl Database {
         work: impl Future<Output = Result<T>> + Send + 'static,
     ) -> Result<T> {
         // This fails in the child of a fork, where the connections belong to the parent.
-        self.process.check()?;
-        let (task, result) = with_result(work);
+        self.process.check_not_forked()?;
+        let (task, result) = split_into_task_and_result(work);
         self.start(task);
         result.await
     }

@@ -95,10 +95,10 @@ impl Connector {
                 let first_host = self.first_host.load(Relaxed);
                 // The hosts are tried in a circle, which begins with the one that has last suited.
                 let host_order = (0..host_count).map(|offset| (first_host + offset) % host_count);
-                // These futures have not started yet. `dial::first` starts them `HEAD_START` apart, and returns the first success.
+                // These futures have not started yet. `dial::first_success` starts them `HEAD_START` apart.
                 let attempts =
                     host_order.map(|host_index| self.try_host(host_index, *target, &found_wrong_kind)).collect();
-                match dial::first(&Env::system(), HEAD_START, attempts).await {
+                match dial::first_success(&Env::system(), HEAD_START, attempts).await {
                     Ok(session) => return Ok(session),
                     Err(errors_of_hosts) => errors = errors_of_hosts,
                 }
@@ -131,11 +131,11 @@ impl Connector {
         };
         // `KnownServer` remembers how slow this server has been, and extends the limit for a slow one. Its `connect` returns `None`
         // if the time runs out.
-        let in_time = KnownServer::named(location).connect(limit, Box::pin(attempt)).await;
+        let in_time = KnownServer::find_or_create(location).connect(limit, Box::pin(attempt)).await;
         let Some(result) = in_time else {
             let advice = "Check the host and port, or raise connect_timeout";
             let message = format!("{location} did not accept a connection within {limit:?}. {advice}");
-            return Err(Error::new(ErrorKind::Unavailable, message).because(Cause::Silent));
+            return Err(Error::new(ErrorKind::Unavailable, message).with_cause(Cause::Silent));
         };
         let session = result?;
         self.first_host.store(host_index, Relaxed);
@@ -157,9 +157,9 @@ impl Connector {
             self.check_table(&session, location).await?;
             Ok(session)
         };
-        // These futures have not started yet. `dial::first` starts them `HEAD_START` apart, and returns the first success.
+        // These futures have not started yet. `dial::first_success` starts them `HEAD_START` apart.
         let attempts = addresses_of(host).await?.into_iter().map(try_address).collect();
-        dial::first(&Env::system(), HEAD_START, attempts).await.map_err(|errors| self.most_useful_error(errors))
+        dial::first_success(&Env::system(), HEAD_START, attempts).await.map_err(|errors| self.most_useful_error(errors))
     }
 
     /// Picks the error to report after all attempts have failed: the first one that is not transient, or otherwise the first of all.
@@ -208,7 +208,7 @@ impl Connector {
         // The error is transient, because the lookup also fails while a directory service is down.
         let why = "has no user, and this process's user name cannot be found. Give one in the URL, or by PGUSER";
         let nameless = || Error::new(ErrorKind::Unavailable, format!("{location} {why}"));
-        let user = env::unblock(|| Ok(system::user_name())).await?.ok_or_else(nameless)?;
+        let user = env::run_blocking_work(|| Ok(system::user_name())).await?.ok_or_else(nameless)?;
         Ok(self.user.get_or_init(|| user))
     }
 
@@ -230,7 +230,7 @@ impl Connector {
             // A socket belongs to the runtime that has opened it, so tenure's own background thread has to open it. The outer `Result`
             // only says whether that thread could run the future. The inner one is the result of the login.
             let opening = async move { Ok(Session::open(&config, tls).await) };
-            let failure = match Executor::Thread.run(opening).await? {
+            let failure = match Executor::OwnThread.run(opening).await? {
                 Ok(session) => return Ok(session),
                 Err(failure) => failure,
             };
@@ -274,7 +274,7 @@ impl Connector {
             user: user.to_owned(),
         };
         let file = path.clone();
-        let saved = env::unblock(move || Ok(parameters::saved_password(&file, &login))).await?;
+        let saved = env::run_blocking_work(move || Ok(parameters::saved_password(&file, &login))).await?;
         match saved {
             Ok(password) => {
                 config.password(password);
@@ -290,7 +290,7 @@ impl Connector {
         // tokio-postgres wants a connector even for a connection without TLS. The placeholder for that case reads no files.
         let placeholder = Tls { verify: Verify::Nothing, ..Tls::new(url::TLS) };
         let tls = if mode == SslMode::Disable { &placeholder } else { &self.options.tls };
-        let mut config = tls.config().await?;
+        let mut config = tls.load_config().await?;
         config.enable_sni = self.options.sends_sni;
         // If the options name no file for the private key, the key is in the file of the certificate.
         if let Some(key_file) = tls.key.as_ref().or(tls.cert.as_ref()) {
@@ -324,13 +324,13 @@ fn how_to_give_password() -> String {
 /// Fails if other users can use the private key in this file.
 async fn refuse_exposed_key(key_file: &Path) -> Result<()> {
     let path = key_file.to_owned();
-    let metadata = env::unblock(move || Ok(path.metadata())).await?;
+    let metadata = env::run_blocking_work(move || Ok(path.metadata())).await?;
     // `is_private_key` checks the file's permissions. A file whose metadata cannot be read is not refused here.
     let is_exposed = metadata.is_ok_and(|metadata| !system::is_private_key(&metadata));
     if is_exposed {
         let how = "Its owner has to run chmod 600 on it, or chmod 640 if that is root";
         let message = format!("option sslkey={}: other users can use this private key. {how}", key_file.display());
-        return Err(invalid(message).because(Cause::BadFile));
+        return Err(invalid(message).with_cause(Cause::BadFile));
     }
     Ok(())
 }

@@ -118,7 +118,7 @@ impl LoginAttempt<'_> {
         let detail = format!("{code} {text}");
         let message = format!("{location} {what} ({}). {advice}", detail.trim());
         let cause = cause(code, &text);
-        Error::with_source(kind, message, failure).because(cause)
+        Error::with_source(kind, message, failure).with_cause(cause)
     }
 }
 

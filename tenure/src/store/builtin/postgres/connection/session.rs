@@ -50,7 +50,7 @@ impl SessionTask {
 impl Drop for SessionTask {
     fn drop(&mut self) {
         if let Some(mut task) = self.0.take() {
-            Executor::Thread.spawn(async move {
+            Executor::OwnThread.spawn(async move {
                 Env::system().timeout(GOODBYE, &mut task).await;
                 task.abort();
             });
@@ -66,7 +66,7 @@ impl Session {
         let (notification_sender, notifications) = mpsc::unbounded_channel();
         let unconfirmed_commits = Arc::new(AtomicU64::new(0));
         let unconfirmed_commits_of_task = unconfirmed_commits.clone();
-        let task = Executor::Thread.spawn(async move {
+        let task = Executor::OwnThread.spawn(async move {
             // Polling for messages also sends the client's statements and receives their replies.
             while let Some(message) = poll_fn(|context| connection.poll_message(context)).await {
                 match message {

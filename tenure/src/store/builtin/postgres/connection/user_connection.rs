@@ -69,7 +69,7 @@ impl PostgresError {
                 Some(ours) if ours.kind() == ErrorKind::NoReply => ours.clone(),
                 _ => {
                     let message = format!("{location} sent no reply: {error}. The statement may have been carried out");
-                    Error::with_source(ErrorKind::NoReply, message, error).because(Cause::HungUp)
+                    Error::with_source(ErrorKind::NoReply, message, error).with_cause(Cause::HungUp)
                 }
             },
         }

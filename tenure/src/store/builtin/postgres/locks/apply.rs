@@ -51,7 +51,7 @@ pub(crate) async fn many(store: &Arc<Inner>, ops: &[(Key, Op)]) -> Vec<Result<Re
 /// Fails in the child of a fork. It also fails while the table for locks lacks its primary key, or another such table comes before it
 /// in the search path.
 fn check_usable(store: &Inner) -> Result<()> {
-    store.database.process.check()?;
+    store.database.process.check_not_forked()?;
     store.upkeep.has_rule()?;
     Ok(())
 }

@@ -550,7 +550,7 @@ impl LineId {
     fn of_lock(store: &Inner, operation: &Operation) -> Self {
         let runtime = match store.database.executor() {
             Executor::Caller => env::runtime_id(),
-            Executor::Thread => None,
+            Executor::OwnThread => None,
         };
         Self { kind: Kind::Lock(operation.name.clone()), runtime }
     }

@@ -12,7 +12,7 @@ use crate::base::error::{Error, Result, invalid};
 use crate::base::system::{self, libpq};
 use crate::store::builtin::parse_url;
 use crate::store::shared::net::read_file;
-use crate::store::shared::url::{Url, decode, short, wrong_value};
+use crate::store::shared::url::{Url, decode, shorten_for_message, wrong_value};
 
 /// The parameters that have a variable.
 const VARIABLES: [(&str, &str); 27] = [
@@ -145,7 +145,7 @@ impl Conninfo {
     fn add_options(&mut self, url: &mut Url<'_>) -> Result<()> {
         // In libpq, `ssl=true` overrides an `sslmode` that comes before it in the same URL, but not one from an earlier source. The order
         // of the options has to be looked at now, because `take_all` below removes them from the URL.
-        let demands_tls = self.get("sslmode").is_none() && ends_with_demand_for_tls(&url.options.rest());
+        let demands_tls = self.get("sslmode").is_none() && ends_with_demand_for_tls(&url.options.not_taken_as_query());
 
         let names_with_variable = VARIABLES.iter().map(|(name, _)| *name);
         for name in names_with_variable.chain(PARAMETERS_WITHOUT_VARIABLE.split(' ')) {
@@ -167,7 +167,8 @@ impl Conninfo {
             url.options.take_all(name);
         }
         // This fails if an option is left. The text stands in its error for the list of known options, which would be too long.
-        url.options.finish_with("those of psql, and schema, listen_url, password_file, pool_size, idle_timeout")
+        url.options
+            .refuse_unknown_and_list("those of psql, and schema, listen_url, password_file, pool_size, idle_timeout")
     }
 
     /// Sets the parameter `name`, unless it is set already or has no value. `values` has one value for each time that the option occurs in
@@ -402,7 +403,7 @@ fn read_service(name: &str) -> Result<Vec<(String, String)>> {
     }
     Err(invalid(format!(
         "no Postgres service is named {:?}. Add it to {}.pg_service.conf, or correct service or PGSERVICE",
-        short(name),
+        shorten_for_message(name),
         libpq::HOME
     )))
 }

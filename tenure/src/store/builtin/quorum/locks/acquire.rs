@@ -310,7 +310,7 @@ impl Inner {
             return AfterRefusal::Return(refusal);
         }
         // From here on the request is in no queue, so no notification will come. The caller has to ask again after a pause.
-        let retry_in = self.env.jitter(PAUSE.after(loss.lost_rounds).next_delay());
+        let retry_in = self.env.jitter(PAUSE.after_failures(loss.lost_rounds).next_delay());
         if loss.kept_at_home == Kept::Nothing {
             return AfterRefusal::Return(Reply { outcome: Outcome::Busy { ahead, retry_in }, ..refusal });
         }

@@ -81,8 +81,8 @@ impl Inner {
                 let _under_way = under_way;
                 (node, inner.apply_and_record(node, &key, &op).await)
             };
-            // A background task may have to finish this future, so `bind` puts its timers into the runtime of that task.
-            answers.push(self.executor.bind(answer).boxed());
+            // A background task may have to finish this future, so its timers must belong to the runtime of that task.
+            answers.push(self.executor.with_own_timers(answer).boxed());
         }
         Pending { answers, executor: self.executor }
     }
@@ -105,8 +105,8 @@ impl Inner {
                     _ => (node, reply),
                 }
             };
-            // A background task may have to finish this future, so `bind` puts its timers into the runtime of that task.
-            answers.push(self.executor.bind(answer).boxed());
+            // A background task may have to finish this future, so its timers must belong to the runtime of that task.
+            answers.push(self.executor.with_own_timers(answer).boxed());
         }
         Pending { answers, executor: self.executor }
     }

@@ -206,7 +206,7 @@ impl Inner {
                 break;
             }
             if attempt > 0 {
-                self.env.sleep(self.env.jitter(PAUSE.after(attempt).next_delay())).await;
+                self.env.sleep(self.env.jitter(PAUSE.after_failures(attempt).next_delay())).await;
             }
             // Check again whether the hold is certain, because its deadline may have passed since the renewal began.
             let ttl = if self.is_certain(op.id) {

@@ -29,13 +29,13 @@ pub(crate) fn connect(config: &Config, env: &Env, on_event: OnEvent) -> BoxFutur
     let config = config.clone();
     let env = env.clone();
     // A socket only works while the runtime that has opened it runs. So we open it on tenure's own thread, not on the caller's runtime.
-    Box::pin(Executor::Thread.run(async move {
+    Box::pin(Executor::OwnThread.run(async move {
         let limit = config.connect_timeout;
         let password = read_password(&config, &env).await?;
         let timeout_error = errors::unreachable(&config, io::Error::from(io::ErrorKind::TimedOut));
         // The process remembers how slow each server has been. `server.connect` runs the attempt, lengthens the limit for a slow server,
         // and returns `None` if the limit passes.
-        let server = KnownServer::named(&config.server);
+        let server = KnownServer::find_or_create(&config.server);
         let attempt = Box::pin(open_and_log_in(config, env, password, on_event));
         server.connect(limit, attempt).await.unwrap_or(Err(timeout_error))
     }))
@@ -47,7 +47,7 @@ async fn read_password(config: &Config, env: &Env) -> Result<Option<String>> {
     let limit = config.connect_timeout;
     let Some(password) = env.timeout(limit, source.get()).await else {
         let message = format!("the password provider did not answer within {limit:?}. Raise connect_timeout");
-        return Err(Error::new(ErrorKind::Unavailable, message).because(Cause::Silent));
+        return Err(Error::new(ErrorKind::Unavailable, message).with_cause(Cause::Silent));
     };
     Ok(Some(password?))
 }
@@ -226,7 +226,7 @@ async fn open_stream(config: &Config, env: &Env) -> Result<Box<dyn Stream>> {
     // The operating system then notices if the server's host is gone.
     system::keep_alive(&stream, config.response_timeout);
     let Some(tls) = &config.tls else { return Ok(Box::new(stream)) };
-    let connector = TlsConnector::from(Arc::new(tls.config().await?));
-    let name_in_certificate = tls.name(host)?;
+    let connector = TlsConnector::from(Arc::new(tls.load_config().await?));
+    let name_in_certificate = tls.server_name_for(host)?;
     Ok(Box::new(connector.connect(name_in_certificate, stream).await.map_err(to_error)?))
 }

@@ -79,7 +79,7 @@ impl Identity {
         } else {
             return Ok(());
         };
-        Err(Error::new(ErrorKind::Unsupported, format!("Redis at {name} {problem}")).because(cause))
+        Err(Error::new(ErrorKind::Unsupported, format!("Redis at {name} {problem}")).with_cause(cause))
     }
 
     /// Refuses a server that has joined a cluster since it said `first`, because the store has chosen its keys for a server without

@@ -161,12 +161,12 @@ impl Socket {
             state: Mutex::new(State::new(response_timeout)),
             wake_writer: Notify::new(),
             wake_silence_timer: Notify::new(),
-            server: KnownServer::named(server),
+            server: KnownServer::find_or_create(server),
             response_timeout,
             standing: watch::Sender::default(),
         });
-        Executor::Thread.spawn(Task { shared: shared.clone(), on_event }.run(stream));
-        Self { shared, process: Process::default(), has_pushes: true }
+        Executor::OwnThread.spawn(Task { shared: shared.clone(), on_event }.run(stream));
+        Self { shared, process: Process::current(), has_pushes: true }
     }
 
     /// Sends commands in one write. The replies have the order of the commands. An error that the server answers is a reply.
@@ -313,7 +313,7 @@ impl Socket {
 impl Drop for Socket {
     fn drop(&mut self) {
         // After a fork, the connection is the parent's.
-        if !self.process.is_inherited() {
+        if !self.process.has_forked() {
             self.close();
         }
     }
@@ -489,7 +489,7 @@ impl Shared {
     /// Updates the standing. Returns when to do that again, or `None` if no reply is due.
     fn check_silence(&self) -> Option<Moment> {
         // The limit is `response_timeout`, or longer if this server has been slow lately.
-        let overdue_after = self.server.limit(self.response_timeout);
+        let overdue_after = self.server.grown_limit(self.response_timeout);
         let mut state = self.state.lock();
         let next_check = state.silence.update_standing(overdue_after, self.env.now());
         state.is_silence_timer_running = next_check.is_some();
@@ -530,7 +530,7 @@ impl Shared {
                         tokio::task::yield_now().await;
                     }
                     let Some(mut writer) = self.begin_write(&mut unsent) else { return Ok(()) };
-                    let limit = self.server.limit(self.response_timeout);
+                    let limit = self.server.grown_limit(self.response_timeout);
                     let Some(written) = self.env.timeout(limit, write_and_flush(&mut writer, &unsent)).await else {
                         return Err(io::Error::from(io::ErrorKind::TimedOut));
                     };
@@ -583,7 +583,7 @@ impl Shared {
         let round_trip = state.silence.record_replies(answered_tasks, now);
         if let Some(round_trip) = round_trip {
             // The measured round trips lengthen the time limits for a slow server.
-            self.server.health.took(round_trip, now);
+            self.server.health.record_answer_time(round_trip, now);
         }
         if was_silent {
             self.publish_standing(Standing::Answering);

@@ -12,7 +12,7 @@ use crate::store::builtin::redis::keys::Keys;
 use crate::store::builtin::redis::scripts::Script;
 pub use crate::store::builtin::redis::scripts::{COMMIT, RESOLVE};
 use crate::store::builtin::redis::{Inner, Redis, errors};
-use crate::store::shared::commit::{Commit, CommitStep, CommitStore, Shown, Verdict};
+use crate::store::shared::commit::{Commit, CommitStep, CommitStore, KeyForMessage, Verdict};
 
 /// A larger transaction would block the server for too long.
 const MAX_STEPS: usize = 1_000;
@@ -73,7 +73,7 @@ pub(crate) fn commit_command(keys: &Keys, commit: &Commit, always_writes: bool) 
         // A step must not use one of tenure's keys. `is_reserved` recognises those by their prefix. With `names=plain` the key of a
         // lock has no prefix, so we also compare with the locks of this commit.
         if keys.is_reserved(step.key()) || outcome_and_lock_keys.contains(step.key()) {
-            let key = Shown(step.key());
+            let key = KeyForMessage(step.key());
             let message =
                 format!("a transaction cannot write the key {key:?}, which belongs to a lock. Use another key");
             return Err(invalid(message));
@@ -122,7 +122,7 @@ fn check_args(command: &str, key: &Bytes, args: &[Bytes]) -> Result<()> {
         ("ZADD", scores_and_members) if has_nan(scores_and_members) => "the score is not a number",
         _ => return Ok(()),
     };
-    Err(invalid(format!("{command} of {:?}: {problem}", Shown(key))))
+    Err(invalid(format!("{command} of {:?}: {problem}", KeyForMessage(key))))
 }
 
 fn is_valid_expiry(millis: &[u8]) -> bool {

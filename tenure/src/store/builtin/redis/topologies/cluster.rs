@@ -244,7 +244,7 @@ impl Cluster {
             return;
         }
         let cluster = self.clone();
-        map.refresh = Executor::Thread.spawn(async move {
+        map.refresh = Executor::OwnThread.spawn(async move {
             if let Err(error) = cluster.read_map().await {
                 env::log(Level::WARN, move || tracing::warn!(%error, "the map of the cluster could not be read"));
             }

@@ -123,9 +123,8 @@ impl Sentinels {
             (ErrorKind::Unavailable, format!("the Sentinels do not agree on the master: {majority} of {count} have to"))
         };
         let details = answers.iter().map(Answer::describe).collect::<Vec<_>>().join("; ");
-        // Among the errors of the chosen kind, this prefers a cause for which another attempt may help.
-        let cause = Cause::of_all(errors.into_iter().filter(|error| error.kind() == kind));
-        Error::new(kind, format!("Redis at {}: {problem} ({details})", self.config.server)).because(cause)
+        let cause = Cause::most_hopeful_of(errors.into_iter().filter(|error| error.kind() == kind));
+        Error::new(kind, format!("Redis at {}: {problem} ({details})", self.config.server)).with_cause(cause)
     }
 
     /// Any server to read from.
@@ -205,7 +204,7 @@ impl Sentinels {
         let limit = self.config.connect_timeout;
         let Some(replies) = self.env.timeout(limit, self.exchange(sentinel, commands)).await else {
             sentinel.forget_socket();
-            return Err(unavailable(format!("no answer within {limit:?}")).because(Cause::Silent));
+            return Err(unavailable(format!("no answer within {limit:?}")).with_cause(Cause::Silent));
         };
         replies
     }

@@ -149,7 +149,7 @@ impl ServerConnection {
     /// The present session, if commands would be sent on it at once and in their order.
     pub(crate) fn ready(&self) -> Option<Ready<'_>> {
         // After a fork, the session belongs to the parent process.
-        if self.0.user_connection.is_some() || self.0.process.is_inherited() {
+        if self.0.user_connection.is_some() || self.0.process.has_forked() {
             return None;
         }
         let session = self.0.usable_session()?;
@@ -294,7 +294,7 @@ impl Transport for ServerConnection {
 
     async fn send(&self, commands: &[Cmd]) -> Result<Vec<Value>> {
         // This fails in the child of a fork, where the connection belongs to the parent process.
-        self.0.process.check()?;
+        self.0.process.check_not_forked()?;
         if let Some(connection) = self.0.user_connection.as_deref() {
             return self.send_on(Route::UserConnection(connection), commands).await;
         }
@@ -304,7 +304,7 @@ impl Transport for ServerConnection {
 
     async fn write(&self, commands: &[Cmd]) -> Result<Vec<Value>> {
         // This fails in the child of a fork, where the connection belongs to the parent process.
-        self.0.process.check()?;
+        self.0.process.check_not_forked()?;
         if let Some(connection) = self.0.user_connection.as_deref() {
             return self.write_on(Route::UserConnection(connection), commands).await;
         }

@@ -154,7 +154,7 @@ impl Sessions {
         let was_under_way = self.remove_attempt(id);
         if was_under_way {
             self.actions.push(Action::End(id));
-            self.next_attempt_at = now + self.backoff.failed(env);
+            self.next_attempt_at = now + self.backoff.next_jittered_delay(env);
         }
     }
 
@@ -175,7 +175,7 @@ impl Sessions {
         self.actions.push(Action::End(id));
         // A session that ends this soon counts as a failed attempt, so that we do not reconnect in a tight loop.
         if now - session.at < MIN_HEALTHY_LIFE {
-            self.next_attempt_at = now + self.backoff.failed(env);
+            self.next_attempt_at = now + self.backoff.next_jittered_delay(env);
         } else {
             // The session was healthy, so the delays start again from the shortest.
             self.backoff = BACKOFF;

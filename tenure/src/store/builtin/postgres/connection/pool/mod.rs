@@ -124,7 +124,7 @@ impl Pool {
         let shared = Shared { state, connections: BTreeMap::new(), waiters: BTreeMap::new(), timer: None };
         Arc::new(Self {
             connector,
-            process: Process::default(),
+            process: Process::current(),
             settings,
             health: Health::default(),
             shared: Mutex::new(shared),
@@ -143,9 +143,9 @@ impl Pool {
     pub(crate) fn keep_idle(self: &Arc<Self>, keeps_idle: bool) {
         self.report_and_act(|shared, now| shared.state.keep_idle(keeps_idle, now));
         if !keeps_idle {
-            // An attempt to connect that has passed its time limit goes on in the background, as its host's *straggler*. This ends it.
+            // An attempt to connect that has passed its time limit goes on in the background. This ends it.
             for host in &self.connector.options.hosts {
-                KnownServer::named(&host.location).straggler.give_up();
+                KnownServer::find_or_create(&host.location).late_answer_waiter.give_up();
             }
         }
     }
@@ -173,10 +173,10 @@ impl Pool {
     /// Queues a statement, and waits until the state grants it a connection or fails it.
     async fn wait_for_connection(self: &Arc<Self>, class: StatementClass) -> Result<InUse> {
         // This fails in the child of a fork, where the connections belong to the parent.
-        self.process.check()?;
+        self.process.check_not_forked()?;
         let (sender, receiver) = oneshot::channel();
         let ticket = self.report_and_act(|shared, now| {
-            let slowest_answer = self.health.slowest(now);
+            let slowest_answer = self.health.slowest_recent_answer(now);
             let ticket = shared.state.reserve(class, slowest_answer, now);
             shared.waiters.insert(ticket, sender);
             ticket
@@ -215,8 +215,9 @@ impl Pool {
                 let (cancel, order_to_end) = oneshot::channel();
                 // This future has not started yet. The task of the connection runs it.
                 let opening = open(self.connector.clone(), self.settings.clone());
-                let has_started =
-                    Executor::Thread.spawn(run_connection(Arc::downgrade(self), id, opening, order_to_end)).is_some();
+                let has_started = Executor::OwnThread
+                    .spawn(run_connection(Arc::downgrade(self), id, opening, order_to_end))
+                    .is_some();
                 if has_started {
                     shared.connections.insert(id, Connection { session: None, cancel });
                 } else {
@@ -254,7 +255,7 @@ impl Pool {
     fn start_timer(self: &Arc<Self>, due: Moment) -> Timer {
         let (stop, stopped) = oneshot::channel();
         let pool = Arc::downgrade(self);
-        Executor::Thread.spawn(async move {
+        Executor::OwnThread.spawn(async move {
             let env = Env::system();
             // `stopped` completes when the `Timer` is dropped. If the timeout comes first, the timer is due.
             let was_stopped = env.timeout(due - env.now(), stopped).await.is_some();
@@ -316,7 +317,7 @@ impl Reserved {
         let in_use = self.0.clone();
         let statement = statement.to_owned();
         let parameters: Vec<String> = parameters.iter().map(ToString::to_string).collect();
-        Executor::Thread.spawn(async move {
+        Executor::OwnThread.spawn(async move {
             let mut run = pin!(in_use.run(&statement, &parameters, plan));
             tokio::select! {
                 biased;
@@ -358,7 +359,7 @@ impl InUse {
         let rows = first_column(result);
         if rows.is_ok() {
             let now = Env::system().now();
-            pool.health.took(now - sent_at, now);
+            pool.health.record_answer_time(now - sent_at, now);
         }
 
         let condition = match &rows {
@@ -508,7 +509,7 @@ fn no_reply_error(connector: &Connector) -> Error {
         connector.options.location,
         connector.time_limit()
     );
-    Error::new(ErrorKind::Unavailable, message).because(Cause::Silent)
+    Error::new(ErrorKind::Unavailable, message).with_cause(Cause::Silent)
 }
 
 /// Whether the server has refused a connection because it has too many.

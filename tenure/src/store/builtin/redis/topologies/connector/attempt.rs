@@ -145,7 +145,7 @@ impl Attempt {
         // The task only has weak references, so that it keeps neither the connector nor the session's state alive.
         let connector = self.connector.clone();
         let has_ended = Arc::downgrade(has_ended);
-        Executor::Thread.spawn(async move {
+        Executor::OwnThread.spawn(async move {
             tokio::select! {
                 // The Sentinels name another server, so we end the session below.
                 () = target.until_moved(&address) => {}

@@ -110,7 +110,7 @@ impl Connector {
         };
         Self {
             env,
-            process: Process::default(),
+            process: Process::current(),
             config,
             target: Arc::new(target),
             user_connection: None,
@@ -182,8 +182,8 @@ impl Connector {
                 state.sessions.search_if_needed();
             }
         });
-        // An attempt to connect that has passed its time limit goes on in the background, as the *straggler*. This ends it too.
-        KnownServer::named(&self.config.server).straggler.give_up();
+        // An attempt to connect that has passed its time limit goes on in the background. This ends it too.
+        KnownServer::find_or_create(&self.config.server).late_answer_waiter.give_up();
         if let Target::Master(sentinels) = &*self.target {
             sentinels.disconnect();
         }
@@ -339,7 +339,7 @@ impl Connector {
         let mut standings = session.socket.standings();
         // The standing may have changed before this call, so the task also reports the present one.
         standings.mark_changed();
-        Executor::Thread.spawn(async move {
+        Executor::OwnThread.spawn(async move {
             // The loop ends when the socket is gone.
             while standings.changed().await.is_ok() {
                 let Some(connector) = connector.upgrade() else { return };
@@ -352,7 +352,7 @@ impl Connector {
     fn standing_changed(self: &Arc<Self>, id: Id, standing: Standing) {
         self.update(|state, _| {
             if standing == Standing::Overdue && state.sessions.present() == Some(id) {
-                state.error = errors::unavailable(&self.config, "it sent no reply in time").because(Cause::Silent);
+                state.error = errors::unavailable(&self.config, "it sent no reply in time").with_cause(Cause::Silent);
             }
             state.sessions.standing_changed(id, standing);
         });
@@ -401,7 +401,7 @@ impl Connector {
     fn start_timer(self: &Arc<Self>, moment: Moment) -> Option<JoinHandle<()>> {
         let env = self.env.clone();
         let connector = Arc::downgrade(self);
-        Executor::Thread.spawn(async move {
+        Executor::OwnThread.spawn(async move {
             env.sleep_until(moment).await;
             if let Some(connector) = connector.upgrade() {
                 // Only time has passed, so there is no event to report.
@@ -427,7 +427,7 @@ impl Connector {
                 let mut attempt = Attempt::new(self, id);
                 // While there is a session, an attempt only begins because that session is silent.
                 attempt.is_beside_silent_session = state.present().is_some();
-                if let Some(task) = Executor::Thread.spawn(attempt.run()) {
+                if let Some(task) = Executor::OwnThread.spawn(attempt.run()) {
                     state.connecting.insert(id, task);
                 }
             }

@@ -34,11 +34,11 @@ pub(super) fn start(connector: &Connector, session: &Arc<Session>) {
         subscription.is_first_try = false;
         this_try.listen(listener)
     });
-    // `env::start` polls the future once right here, so the server gets `SUBSCRIBE` before this client's next command. Then it spawns the
-    // future on the runtime that we enter, which is that of tenure's own thread.
-    let Some(runtime) = Executor::Thread.runtime() else { return };
+    // The future is polled once right here, so the server gets `SUBSCRIBE` before this client's next command. Then it is spawned
+    // on the runtime that we enter, which is that of tenure's own thread.
+    let Some(runtime) = Executor::OwnThread.runtime() else { return };
     let _entered = runtime.enter();
-    env::start(async move {
+    env::poll_once_and_spawn(async move {
         tokio::select! {
             biased;
             _ = end_of_session.wait_for(|has_ended| *has_ended) => {}
@@ -67,16 +67,15 @@ impl Subscription {
         drop(session);
         match answer {
             Subscribed::Yes => {
-                // This wakes all waiters, which may have missed a notification before the subscription.
-                listener.began();
+                // The waiters may have missed a notification before the subscription.
+                listener.confirm_and_wake_waiters();
                 std::future::pending().await
             }
             Subscribed::Refused(refusal) => {
                 let error = errors::refused(&self.server, "subscribing", &refusal);
                 if self.is_first_try {
-                    // Although no subscription has begun, we call `began` to wake all waiters once, because they may have missed a
-                    // notification.
-                    listener.began();
+                    // Although no subscription has begun, we wake all waiters once, because they may have missed a notification.
+                    listener.confirm_and_wake_waiters();
                     let error = error.clone();
                     env::log(
                         Level::WARN,
