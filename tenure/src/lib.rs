@@ -118,11 +118,13 @@ pub mod internals {
     pub use crate::store::builtin::layout::{Layout, Node};
     #[cfg(feature = "postgres")]
     pub use crate::store::builtin::postgres::commands::{End, PostgresServer};
+    #[cfg(feature = "postgres")]
+    pub use crate::store::builtin::postgres::schema::LockTables;
     pub use crate::store::builtin::quorum::voters::{Group, Voters, votes_needed};
     #[cfg(feature = "redis")]
     pub use crate::store::builtin::redis::commands::{RedisCommands, RedisScript};
     #[cfg(feature = "redis")]
-    pub use crate::store::builtin::redis::inspect::{RedisValue, Server, Session};
+    pub use crate::store::builtin::redis::inspect::{LackingRights, RedisValue, Server, Session};
     #[cfg(feature = "redis")]
     pub use crate::store::builtin::redis::locks::{
         commit as redis_commit, lock_script as redis_script, take_free as redis_take_free,
@@ -130,7 +132,7 @@ pub mod internals {
     pub use crate::store::builtin::secrets::{has_secrets, needed_files, with_absolute_files, without_secrets};
     #[cfg(all(feature = "sqlite", unix))]
     pub use crate::store::builtin::sqlite::{
-        SQLITE_SCHEMA, SqliteOpenFile, sqlite_create, sqlite_explain, sqlite_options,
+        SQLITE_SCHEMA, SqliteOpenFile, SqliteOptions, sqlite_create, sqlite_explain, sqlite_options,
     };
     pub use crate::store::shared::url::shorten_for_message;
     use crate::{EventKind, Guard};

@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use rusqlite::{Connection, OpenFlags, OptionalExtension, Params, Row, TransactionBehavior, params};
-use tenure::internals::{Env, SqliteOpenFile, spawn_thread, sqlite_create, sqlite_explain, sqlite_options};
+use tenure::internals::{
+    Env, SqliteOpenFile, SqliteOptions, spawn_thread, sqlite_create, sqlite_explain, sqlite_options,
+};
 use tenure::{Error, ErrorKind, Result};
 use tokio::sync::oneshot;
 
@@ -56,7 +58,7 @@ impl SqliteJournal {
     ///
     /// The file may have been created.
     pub async fn connect(url: &str) -> Result<Self> {
-        let (path, busy_timeout, may_create) = sqlite_options(url)?;
+        let SqliteOptions { path, busy_timeout, may_create } = sqlite_options(url)?;
         let (jobs, job_queue) = mpsc::channel::<Job>();
         let (send_opened, opened) = oneshot::channel();
         let path = Arc::new(path);

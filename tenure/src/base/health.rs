@@ -26,6 +26,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::base::env::Moment;
+use crate::base::error::Error;
 use crate::base::margin::certain_for;
 use crate::base::sync::modelled::Mutex;
 use crate::base::sync::modelled::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
@@ -101,6 +102,21 @@ struct RoundTrip {
 pub(crate) enum NodeChange {
     Up,
     Down,
+}
+
+/// How a request has failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FailureKind {
+    /// The client got no reply, so the time that it has waited says something about the node's speed.
+    NoReply,
+    /// The request was refused.
+    Refused,
+}
+
+impl FailureKind {
+    pub(crate) fn of(error: &Error) -> Self {
+        if error.is_ambiguous() { Self::NoReply } else { Self::Refused }
+    }
 }
 
 /// What the measurements mean for renewals.
@@ -186,9 +202,7 @@ impl Health {
     }
 
     /// Records the failure of a request that was sent at `sent`. Returns [`NodeChange::Down`] if that makes the node count as down.
-    ///
-    /// `no_reply` is true if the client got no reply, and false if the request was refused.
-    pub(crate) fn record_failure(&self, sent: Moment, now: Moment, no_reply: bool) -> Option<NodeChange> {
+    pub(crate) fn record_failure(&self, sent: Moment, now: Moment, kind: FailureKind) -> Option<NodeChange> {
         let mut samples = self.samples.lock();
         // Requests that were under way together are one sample, so only the first of them to fail counts. The mutex is locked before
         // this check, because many requests may fail at the same moment.
@@ -197,7 +211,7 @@ impl Health {
         }
         self.sampled_at.store(now.0, Relaxed);
         self.has_just_failed.store(true, Relaxed);
-        if no_reply {
+        if kind == FailureKind::NoReply {
             let waited = now - sent;
             if samples.is_too_short_to_count(waited) {
                 // Short waits add up. Once their sum is long, the next one counts as a failure.
@@ -360,14 +374,12 @@ mod model;
 
 #[cfg(test)]
 mod tests {
+    use super::FailureKind::{NoReply, Refused};
     use super::*;
 
     const MS: Duration = Duration::from_millis(1);
     const TTL: Duration = Duration::from_secs(3);
     const OP: Duration = Duration::from_secs(2);
-    /// The values of the parameter `no_reply`.
-    const NO_REPLY: bool = true;
-    const REFUSED: bool = false;
 
     fn at(millis: u64) -> Moment {
         Moment(millis * 1_000)
@@ -403,9 +415,9 @@ mod tests {
     fn a_request_that_was_given_up_counts_as_one_that_took_as_long() {
         let health = Health::default();
         health.record_answer(at(0), at(0));
-        health.record_failure(at(0), at(800), NO_REPLY);
+        health.record_failure(at(0), at(800), NoReply);
         assert_eq!(health.estimate().time_for_attempt, 900 * MS, "800/8 and four times 800/4");
-        health.record_failure(at(800), at(801), REFUSED);
+        health.record_failure(at(800), at(801), Refused);
         assert_eq!(health.estimate().time_for_attempt, 900 * MS, "a refusal says nothing about round trips");
     }
 
@@ -414,12 +426,12 @@ mod tests {
         let health = Health::default();
         health.record_answer(at(0), at(1));
         for _ in 0..100 {
-            assert_eq!(health.record_failure(at(10), at(20), REFUSED), None);
+            assert_eq!(health.record_failure(at(10), at(20), Refused), None);
         }
         assert_eq!(health.snapshot("node".into(), 0, None).failures, 1);
-        assert_eq!(health.record_failure(at(20), at(21), REFUSED), None);
-        assert_eq!(health.record_failure(at(21), at(22), REFUSED), Some(NodeChange::Down), "the third in a row");
-        assert_eq!(health.record_failure(at(22), at(23), REFUSED), None, "it is told once");
+        assert_eq!(health.record_failure(at(20), at(21), Refused), None);
+        assert_eq!(health.record_failure(at(21), at(22), Refused), Some(NodeChange::Down), "the third in a row");
+        assert_eq!(health.record_failure(at(22), at(23), Refused), None, "it is told once");
         assert_eq!(
             health.record_answer(at(12), at(24)),
             Some(NodeChange::Up),
@@ -432,10 +444,10 @@ mod tests {
         let health = Health::default();
         health.record_answer(at(0), at(100));
         for n in 1..100 {
-            health.record_failure(at(100 * n), at(100 * n + 5), NO_REPLY);
+            health.record_failure(at(100 * n), at(100 * n + 5), NoReply);
         }
         assert_eq!(health.snapshot("node".into(), 0, None).failures, 0);
-        let changes = (100..150).filter_map(|n| health.record_failure(at(100 * n), at(100 * n + 5), NO_REPLY));
+        let changes = (100..150).filter_map(|n| health.record_failure(at(100 * n), at(100 * n + 5), NoReply));
         assert_eq!(changes.collect::<Vec<_>>(), [NodeChange::Down], "but it must answer at some time");
     }
 }

@@ -390,9 +390,9 @@ impl Client {
         if is_forked_child {
             return Vec::new();
         }
-        let (hold_count, soonest_deadline) = self.core.holds.count_and_soonest_deadline();
+        let holds = self.core.holds.count_and_soonest_deadline();
         let now = store.env.now();
-        let time_to_deadline = soonest_deadline.map(|deadline| deadline - now);
+        let time_to_deadline = holds.soonest_deadline.map(|deadline| deadline - now);
         let mut nodes = store.inner.nodes();
         // The store counts the holds at each node, but only the client knows their deadlines. So each node that has a hold reports
         // the soonest deadline of the whole client.
@@ -404,7 +404,7 @@ impl Client {
         // A store that lists no nodes counts as one node.
         if nodes.is_empty() {
             let node_name = store.kind.to_owned();
-            let only_node = store.health.snapshot(node_name, hold_count, time_to_deadline);
+            let only_node = store.health.snapshot(node_name, holds.count, time_to_deadline);
             nodes.push(only_node);
         }
         nodes

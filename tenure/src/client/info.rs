@@ -42,11 +42,25 @@ pub struct LockInfo {
     pub unreadable: Option<String>,
 }
 
+/// Whether a snapshot shows the latest state of its lock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Freshness {
+    Current,
+    /// The snapshot may come from a replica, which may lag.
+    MayBeStale,
+}
+
+impl Freshness {
+    fn of_reads_from(store: &ClientStore) -> Self {
+        if store.inner.capabilities().stale_reads { Self::MayBeStale } else { Self::Current }
+    }
+}
+
 impl LockInfo {
     /// Reads the state of one lock from the store.
     pub(crate) async fn read(store: &Arc<ClientStore>, key: &Key, op_timeout: Duration) -> Result<Self> {
         let snapshot = ask::read(store, key, op_timeout).await?;
-        Ok(Self::new(key, snapshot, store.inner.capabilities().stale_reads))
+        Ok(Self::new(key, snapshot, Freshness::of_reads_from(store)))
     }
 
     /// Reads the locks with these keys, and leaves out those that nobody holds or waits for.
@@ -65,14 +79,14 @@ impl LockInfo {
             async move { Ok(store.read_many(&keys).await) }
         };
         let snapshots = ask::list(store, op_timeout, read_many).await?;
-        let may_be_stale = store.inner.capabilities().stale_reads;
+        let freshness = Freshness::of_reads_from(store);
         let mut infos = Vec::new();
         for (key, snapshot) in keys.iter().zip(snapshots) {
             match snapshot {
                 Ok(snapshot) => {
                     let is_free = snapshot.record.holders.is_empty() && snapshot.record.queue.is_empty();
                     if !is_free {
-                        infos.push(Ok(Self::new(key, snapshot, may_be_stale)));
+                        infos.push(Ok(Self::new(key, snapshot, freshness)));
                     }
                 }
                 // The key has a value of another program, or a damaged record. The list shows such a lock, and does not fail.
@@ -85,8 +99,7 @@ impl LockInfo {
         Ok(infos)
     }
 
-    /// `stale` says that the snapshot may come from a replica.
-    pub(crate) fn new(key: &Key, snapshot: Snapshot, stale: bool) -> Self {
+    pub(crate) fn new(key: &Key, snapshot: Snapshot, freshness: Freshness) -> Self {
         let Snapshot { record, now } = snapshot;
         // Mutexes and reader-writer locks have the limit `Permits::ALL`. Any other limit is that of a semaphore.
         let is_semaphore_in_use = !record.is_empty() && record.limit != Permits::ALL;
@@ -98,15 +111,14 @@ impl LockInfo {
             holders: record.holders.into_iter().map(Holder::from).collect(),
             waiters: record.queue.into_iter().map(Holder::from).collect(),
             read_at: to_system_time(now),
-            stale,
+            stale: freshness == Freshness::MayBeStale,
             unreadable: None,
         }
     }
 
     pub(crate) fn unreadable(key: &Key, error: &Error) -> Self {
         let empty = Snapshot { record: Record::default(), now: 0 };
-        let stale = false;
-        Self { unreadable: Some(error.to_string()), ..Self::new(key, empty, stale) }
+        Self { unreadable: Some(error.to_string()), ..Self::new(key, empty, Freshness::Current) }
     }
 
     /// Whether anybody holds the lock.

@@ -71,6 +71,13 @@ pub(crate) trait OnEnd: Debug + Send + Sync {
     fn ended(&self, hold: &SharedHold, now: Moment);
 }
 
+/// What a report on the client's health says about its holds.
+pub(crate) struct HoldsSummary {
+    pub(crate) count: usize,
+    /// `None` if there are no holds.
+    pub(crate) soonest_deadline: Option<Moment>,
+}
+
 impl Holds {
     pub(crate) fn new(store: Arc<ClientStore>, on_end: Arc<dyn OnEnd>) -> Arc<Self> {
         let holds = Arc::new(Self {
@@ -237,11 +244,10 @@ impl Holds {
         }
     }
 
-    /// How many holds there are, and the soonest of their deadlines.
-    pub(crate) fn count_and_soonest_deadline(&self) -> (usize, Option<Moment>) {
+    pub(crate) fn count_and_soonest_deadline(&self) -> HoldsSummary {
         let schedule = self.schedule();
         let soonest_deadline = schedule.holds().map(|hold| hold.deadline()).min();
-        (schedule.holds().len(), soonest_deadline)
+        HoldsSummary { count: schedule.holds().len(), soonest_deadline }
     }
 
     /// From now on no hold is passed on.

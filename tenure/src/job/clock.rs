@@ -9,7 +9,7 @@ use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::client::client::Client;
 use crate::record::Micros;
-use crate::store::{WallClock, ask};
+use crate::store::{WallClock, WallClockReading, ask};
 
 /// How far two clocks may be apart.
 pub(super) const MAX_SKEW: Duration = Duration::from_secs(300);
@@ -47,7 +47,7 @@ impl Clock {
         let clock = Self::at(&store.env, snapshot.now);
         if store.properties.wall_clock == WallClock::Common {
             // All locks of this store have the same clock, so we keep the reading for the client's other jobs. They get it from `recent`.
-            store.wall_clock.send_replace(Some((clock.time, clock.read_at)));
+            store.wall_clock.send_replace(Some(WallClockReading { time: clock.time, read_at: clock.read_at }));
         }
         Ok(clock)
     }
@@ -56,7 +56,7 @@ impl Clock {
     pub(super) fn recent(client: &Client) -> Option<Self> {
         let store = &client.core.store;
         let latest_reading = *store.wall_clock.borrow();
-        let (time, read_at) = latest_reading?;
+        let WallClockReading { time, read_at } = latest_reading?;
         let age = store.env.now() - read_at;
         if age < RECENT { Some(Self { env: store.env.clone(), time, read_at }) } else { None }
     }

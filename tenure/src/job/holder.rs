@@ -10,7 +10,7 @@ use crate::base::backoff::Backoff;
 use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::client::client::Client;
-use crate::client::info::LockInfo;
+use crate::client::info::{Freshness, LockInfo};
 use crate::store::ask;
 
 /// A machine that takes longer than this from its decision to its record reads the pause again.
@@ -22,8 +22,7 @@ const WAIT_FOR_HOLDER: Duration = Duration::from_secs(5);
 pub(super) async fn lock_info(client: &Client, key: &Key) -> Result<LockInfo> {
     let limit = client.options.op_timeout;
     let snapshot = ask::for_job(&client.core.store, key, limit, |store, key| store.read(key)).await?;
-    let is_stale = false;
-    Ok(LockInfo::new(key, snapshot, is_stale))
+    Ok(LockInfo::new(key, snapshot, Freshness::Current))
 }
 
 /// Whether the attempt still holds the job's lock.

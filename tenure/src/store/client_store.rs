@@ -8,9 +8,9 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use crate::base::env::{self, Env, Executor, Moment, Started, Trace};
+use crate::base::env::{self, Env, Executor, Micros, Moment, Started, Trace};
 use crate::base::error::{Error, Result};
-use crate::base::health::{Health, NodeChange};
+use crate::base::health::{FailureKind, Health, NodeChange};
 use crate::base::key::Key;
 use crate::base::process::Process;
 use crate::base::time_limit::LateAnswerWaiter;
@@ -38,13 +38,20 @@ pub(crate) struct ClientStore {
     pub(crate) late_answer_waiter: LateAnswerWaiter,
     /// The note that says which jobs were changed.
     pub(crate) note_watch: Arc<NoteWatch>,
-    /// The latest reading of the store's wall clock for a job: the store's time, and when the client has read it.
-    pub(crate) wall_clock: tokio::sync::watch::Sender<Option<(u64, Moment)>>,
+    /// The latest reading of the store's wall clock for a job.
+    pub(crate) wall_clock: tokio::sync::watch::Sender<Option<WallClockReading>>,
     admission: Admission,
     /// The subscriber for the events of nodes, which belong to no lock.
     trace: Trace,
     /// [`Capabilities::members`](crate::store::Capabilities::members) as last reported.
     reported_members: AtomicU64,
+}
+
+/// The time that the store's wall clock has shown, and when the client has read it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct WallClockReading {
+    pub(crate) time: Micros,
+    pub(crate) read_at: Moment,
 }
 
 impl ClientStore {
@@ -129,10 +136,7 @@ impl ClientStore {
         let failure = error.filter(|error| is_failure_of_node(error));
         let change = match failure {
             None => self.health.record_answer(sent, now),
-            Some(error) => {
-                let got_no_reply = error.is_ambiguous();
-                self.health.record_failure(sent, now, got_no_reply)
-            }
+            Some(error) => self.health.record_failure(sent, now, FailureKind::of(error)),
         };
         #[cfg(feature = "metrics")]
         self.telemetry.report_nodes(now, change.is_some(), || self.nodes_for_metrics());

@@ -53,7 +53,7 @@ pub use self::builtin::redis::{Redis, RedisBuilder, RedisConnection};
 #[cfg(all(feature = "sqlite", unix))]
 pub use self::builtin::sqlite::Sqlite;
 pub(crate) use self::builtin::{properties, properties_of};
-pub(crate) use self::client_store::ClientStore;
+pub(crate) use self::client_store::{ClientStore, WallClockReading};
 pub(crate) use self::note_watch::NoteWatch;
 #[cfg(any(feature = "redis", feature = "postgres", feature = "etcd"))]
 pub use self::shared::Password;

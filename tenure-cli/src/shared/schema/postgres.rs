@@ -69,7 +69,7 @@ impl Table {
 ///
 /// If an earlier version of tenure has made the last migration (`is_current` is false), we only compare the tables that exist.
 pub(crate) async fn differences(server: &PostgresServer) -> Result<Vec<Difference>> {
-    let (lock_tables, _tables_in_other_schemas) = server.lock_tables().await?;
+    let lock_tables = server.lock_tables().await?.chosen;
     let found = read(server, &lock_tables.schema).await?;
     let expected = expected();
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use tenure::internals::{Cause, PostgresServer, cause};
+use tenure::internals::{Cause, LockTables, PostgresServer, cause};
 use tenure::store::PostgresClient;
 
 use super::finding::Findings;
@@ -97,7 +97,7 @@ async fn check_lock_tables(server: &PostgresServer, findings: &mut Findings) {
     const GRANT_TABLES: &str =
         "GRANT SELECT, INSERT, UPDATE, DELETE ON tenure_lock, tenure_request, tenure_note TO this user";
     const GRANT_FUNCTIONS: &str = "grant it EXECUTE on the functions whose names begin with tenure_";
-    let (table, others) = match server.lock_tables().await {
+    let LockTables { chosen: table, others } = match server.lock_tables().await {
         Ok(tables) => tables,
         Err(error) => {
             findings.error("open", op_timeout::with_advice(error, op_timeout::ADVICE), CANNOT_OPEN, &[]);

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use tenure::Error;
-use tenure::internals::{Cause, RedisValue, Server, Session, cause};
+use tenure::internals::{Cause, LackingRights, RedisValue, Server, Session, cause};
 
 use super::finding::{Findings, Level};
 use crate::shared::store::op_timeout;
@@ -345,8 +345,7 @@ pub(super) fn check_connection(server: &Server, session: &Session, findings: &mu
 pub(super) async fn check_permissions(server: &Server, findings: &mut Findings) {
     // If the URL has no user, our advice proposes one with the name "locks".
     let user = server.user().unwrap_or("locks");
-    // The two optional rights are those to call GETRANGE and SETRANGE, and to write the key from which all clients take their fences.
-    let (lacks_ranges, lacks_common_clock) = match server.lacking_rights().await {
+    let LackingRights { lacks_ranges, lacks_common_clock } = match server.lacking_rights().await {
         Ok(lacking) => lacking,
         Err(error) => {
             report_failure_to_open(server, user, &error, findings);

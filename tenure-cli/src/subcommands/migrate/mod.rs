@@ -46,7 +46,7 @@ pub(crate) async fn migrate(
     let store = choose_store()?;
     let (table_name, differences) = match sqlite_options(store.url()) {
         // The store is a SQLite file that exists. Its table for locks has the name "record".
-        Ok((path, ..)) if path.exists() => ("record", repair_file(&store, &path).await?),
+        Ok(file) if file.path.exists() => ("record", repair_file(&store, &file.path).await?),
         // `create_tables` fails unless the store is Postgres.
         _ => ("tenure_lock", create_tables(&store, options).await?),
     };
@@ -117,7 +117,7 @@ async fn create_tables(store: &StoreChoice, options: &Migrate) -> Result<Differe
     }
     // If our user does not own the tables, the migration can succeed without updating them, because it then only checks that locks
     // work. So we check that the table is that of this version.
-    let (table, _other_tables) = server.lock_tables().await?;
+    let table = server.lock_tables().await?.chosen;
     if !table.is_current {
         let what = "has the functions of an earlier version, and this user cannot replace them. Migrate as the user who owns the tables";
         return Err(Failure::from(Error::new(ErrorKind::Denied, format!("{} {what}", store.name()))));

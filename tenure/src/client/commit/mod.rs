@@ -204,10 +204,9 @@ impl Transaction {
         let _ = guards.release().await;
         match verdict {
             Ok(verdict) => match verdict.why_not_committed() {
-                // The store did not refuse the transaction, so it is committed.
                 None => Ok(()),
-                Some((kind, _metric_label, why)) => {
-                    Err(Error::new(kind, format!("the transaction was rolled back: {why}")))
+                Some(why) => {
+                    Err(Error::new(why.error_kind, format!("the transaction was rolled back: {}", why.message)))
                 }
             },
             Err(error) if is_uncertain(&error) => {

@@ -59,7 +59,7 @@ impl Drop for Report {
             // The store has decided.
             Some(Ok(verdict)) => match verdict.why_not_committed() {
                 None => EventKind::Committed { txid, took },
-                Some((_error_kind, cause, message)) => EventKind::RolledBack { txid, took, cause, message },
+                Some(why) => EventKind::RolledBack { txid, took, cause: why.metric_label, message: why.message },
             },
         };
         self.store.telemetry.report(&self.txid.lock, self.permits, &self.span, event);

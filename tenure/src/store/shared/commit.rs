@@ -148,44 +148,51 @@ pub enum Verdict {
 }
 
 impl Verdict {
-    /// Why nothing was written: the kind of error, the value of the metrics' label `outcome`, and the error's message. `None` if the
-    /// transaction was committed.
-    pub(crate) fn why_not_committed(&self) -> Option<(ErrorKind, &'static str, String)> {
+    /// Why nothing was written. `None` if the transaction was committed.
+    pub(crate) fn why_not_committed(&self) -> Option<NotCommitted> {
         let about_key = |key, problem| format!("the key {:?} {problem}", KeyForMessage(key));
         match self {
             Self::Committed => None,
             Self::NotHeld { lock } => {
                 let message = format!("the lock {lock:?} was no longer held");
-                Some((ErrorKind::Lost, "lost", message))
+                Some(NotCommitted { error_kind: ErrorKind::Lost, metric_label: "lost", message })
             }
             Self::Unexpected { key } => {
                 let message = about_key(key, "does not have the expected value");
-                Some((ErrorKind::RolledBack, "unexpected", message))
+                Some(NotCommitted { error_kind: ErrorKind::RolledBack, metric_label: "unexpected", message })
             }
             Self::WrongType { key } => {
                 let message = about_key(key, "has another type than the command works on");
-                Some((ErrorKind::Invalid, "refused", message))
+                Some(NotCommitted { error_kind: ErrorKind::Invalid, metric_label: "refused", message })
             }
             Self::NotANumber { key } => {
                 let message = about_key(key, "has no whole number, or the sum does not fit into 64 bits");
-                Some((ErrorKind::Invalid, "refused", message))
+                Some(NotCommitted { error_kind: ErrorKind::Invalid, metric_label: "refused", message })
             }
             Self::Denied { command, key } => {
                 let message =
                     format!("the store does not allow this user to run {command} on {:?}", KeyForMessage(key));
-                Some((ErrorKind::Denied, "refused", message))
+                Some(NotCommitted { error_kind: ErrorKind::Denied, metric_label: "refused", message })
             }
             // Somebody has called `resolve` first, which rolls back a transaction that is not decided yet.
             Self::Resolved => {
                 let message = "it was resolved before it was committed".to_owned();
-                Some((ErrorKind::RolledBack, "resolved", message))
+                Some(NotCommitted { error_kind: ErrorKind::RolledBack, metric_label: "resolved", message })
             }
             Self::TooLate => {
                 let message = "it was committed too late: see outcome_retention".to_owned();
-                Some((ErrorKind::RolledBack, "late", message))
+                Some(NotCommitted { error_kind: ErrorKind::RolledBack, metric_label: "late", message })
             }
         }
     }
+}
+
+/// Why the store has not committed a transaction.
+pub(crate) struct NotCommitted {
+    pub(crate) error_kind: ErrorKind,
+    /// The value of the metrics' label `outcome`.
+    pub(crate) metric_label: &'static str,
+    pub(crate) message: String,
 }
 
 /// The beginning of a key, as text.

@@ -11,7 +11,7 @@ use super::connection::pool::Pool;
 use super::locks::join::Lines;
 use super::locks::legacy::RowMutexes;
 use super::notifications::Listener;
-use super::schema::LockTable;
+use super::schema::{LockTable, LockTables};
 use super::upkeep::Upkeep;
 use super::url::{MAX_POOL_SIZE, Options};
 use super::{Inner, Postgres};
@@ -111,7 +111,7 @@ impl PostgresBuilder {
             return Err(invalid(format!("invalid pool_size {}: expected 1 to {MAX_POOL_SIZE}", self.pool_size)));
         }
         let mut database = Database::new(self.connections());
-        let (table, other_tables) = database.find_table(&self.schemas).await?;
+        let LockTables { chosen: table, others: other_tables } = database.find_table(&self.schemas).await?;
         use_table(&mut database, &table, &other_tables);
         // Outdated SQL functions still work, so they only cause a hint in the log. A user who may only read gets no hint.
         if table.may_lock && !table.is_current {

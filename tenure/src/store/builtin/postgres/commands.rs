@@ -18,7 +18,7 @@ use super::connection::pool::{Lent, Plan, Pool, StatementClass};
 use super::connection::standby::unconfirmed;
 use super::connection::user_connection::{PostgresClient, PostgresError};
 use super::errors::explain;
-use super::schema::{LockTable, set_search_path};
+use super::schema::{LockTables, set_search_path};
 use super::sqlstate::is_away;
 use super::url::Options;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -71,7 +71,7 @@ impl PostgresServer {
     /// # Cancel safety
     ///
     /// It only reads.
-    pub async fn lock_tables(&self) -> Result<(LockTable, Vec<LockTable>)> {
+    pub async fn lock_tables(&self) -> Result<LockTables> {
         let database = Database::new(Connections::Own(self.0.clone()));
         database.find_table(&self.0.connector.options.schemas).await
     }
@@ -79,7 +79,7 @@ impl PostgresServer {
     /// Creates the tables for locks, and makes sure that clients of this URL find them.
     pub(super) async fn migrate_locks(&self) -> Result<()> {
         self.run_in_schema(super::Postgres::MIGRATION).await?;
-        let (table, _others) = self.lock_tables().await?;
+        let table = self.lock_tables().await?.chosen;
         // Only the error of this call matters: it fails if the table lacks its primary key.
         table.has_rule(self.location())?;
         Ok(())

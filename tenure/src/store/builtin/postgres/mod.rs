@@ -32,7 +32,7 @@ mod errors;
 mod locks;
 mod notes;
 mod notifications;
-mod schema;
+pub(crate) mod schema;
 mod sqlstate;
 mod upkeep;
 mod url;

@@ -36,6 +36,15 @@ pub struct LockTable {
     pub has_all_rights: bool,
 }
 
+/// All tables `tenure_lock` in a database.
+#[derive(Debug)]
+pub struct LockTables {
+    /// The table that the client uses.
+    pub chosen: LockTable,
+    /// The tables in other schemas.
+    pub others: Vec<LockTable>,
+}
+
 /// Returns a [`LockTable`] as JSON for each table `tenure_lock` in the database.
 pub(super) const TABLES: &str = "
     SELECT json_build_object(
@@ -88,7 +97,7 @@ impl LockTable {
 ///
 /// It fails if our table still exists, but another table now comes first and so *hides* it.
 pub(super) fn find_again(location: &str, rows: &[String], named: &[String], ours: &str) -> Result<LockTable> {
-    let (table, others) = choose(location, rows, named)?;
+    let LockTables { chosen: table, others } = choose(location, rows, named)?;
     let is_ours_hidden = others.iter().any(|other| other.schema == ours);
     if !is_ours_hidden {
         return Ok(table);
@@ -103,7 +112,7 @@ pub(super) fn find_again(location: &str, rows: &[String], named: &[String], ours
 /// Picks the table to use from the rows of [`TABLES`], and returns it with all other tables.
 ///
 /// It is the table in the first of the `named` schemas that has one. If no schemas are named, the search path takes their place.
-pub(super) fn choose(location: &str, rows: &[String], named: &[String]) -> Result<(LockTable, Vec<LockTable>)> {
+pub(super) fn choose(location: &str, rows: &[String], named: &[String]) -> Result<LockTables> {
     let mut tables = Vec::new();
     for row in rows {
         let table: LockTable = serde_json::from_str(row).map_err(|_| unexpected(row))?;
@@ -142,7 +151,7 @@ pub(super) fn choose(location: &str, rows: &[String], named: &[String]) -> Resul
     if !table.may_read {
         return Err(refused(location, sqlstate::INSUFFICIENT_PRIVILEGE, "permission denied for table tenure_lock"));
     }
-    Ok((table, others))
+    Ok(LockTables { chosen: table, others })
 }
 
 fn error_for_table_out_of_sight(location: &str, table: &LockTable) -> Error {

@@ -18,7 +18,7 @@ use super::voters::Voters;
 use crate::base::backoff::Backoff;
 use crate::base::env::{Env, Executor, Moment};
 use crate::base::error::{Cause, Error, ErrorKind, Result, invalid};
-use crate::base::health::{Health, NodeHealth};
+use crate::base::health::{FailureKind, Health, NodeHealth};
 use crate::base::sync::Mutex;
 use crate::base::time_limit::{self, LateAnswerWaiter, Timed};
 use crate::record::{Micros, micros};
@@ -258,8 +258,7 @@ impl Node {
     /// Records the error of a query, and returns it with the node's name. After a transient error the node rests.
     fn record_failure(&self, env: &Env, sent: Moment, error: Error) -> Error {
         if error.is_transient() {
-            let got_no_reply = error.is_ambiguous();
-            self.health.record_failure(sent, env.now(), got_no_reply);
+            self.health.record_failure(sent, env.now(), FailureKind::of(&error));
             self.begin_rest(env, sent, &error);
         } else {
             // The node works, and has refused this query.

@@ -51,6 +51,16 @@ pub(crate) fn find(url: &str) -> Result<Found> {
     })
 }
 
+/// The optional rights that a user lacks. Locks also work without them.
+#[derive(Debug)]
+pub struct LackingRights {
+    /// The user may not call `GETRANGE` and `SETRANGE`, which make long queues cheaper.
+    pub lacks_ranges: bool,
+    /// The store has `names=plain`, and the user may not use the key `tenure:clock`, from which clients of all prefixes then take
+    /// their fences.
+    pub lacks_common_clock: bool,
+}
+
 impl Server {
     /// The address, for messages.
     pub fn name(&self) -> &str {
@@ -124,9 +134,7 @@ impl Server {
         rights
     }
 
-    /// Opens the store of the URL, and reports two optional rights. The first value is true if the user may not call `GETRANGE` and
-    /// `SETRANGE`, which make long queues cheaper. The second is true if the store has `names=plain`, and the user may not use the key
-    /// `tenure:clock`, from which clients of all prefixes then take their fences.
+    /// Opens the store of the URL, and reports which optional rights the user lacks.
     ///
     /// # Errors
     ///
@@ -135,7 +143,7 @@ impl Server {
     /// # Cancel safety
     ///
     /// Nothing is left behind.
-    pub async fn lacking_rights(&self) -> Result<(bool, bool)> {
+    pub async fn lacking_rights(&self) -> Result<LackingRights> {
         let user_connection = None;
         let store = super::Redis::open(Config::clone(&self.store), user_connection).await?;
         let probed = &store.0.probed;
@@ -143,8 +151,7 @@ impl Server {
         if let Some(error) = &probed.read_only_reason {
             return Err(error.clone());
         }
-        let lacks_ranges = !probed.may_use_ranges;
-        Ok((lacks_ranges, probed.lacks_common_clock))
+        Ok(LackingRights { lacks_ranges: !probed.may_use_ranges, lacks_common_clock: probed.lacks_common_clock })
     }
 
     /// Connects and logs in.

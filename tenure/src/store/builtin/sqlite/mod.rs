@@ -227,16 +227,28 @@ pub use self::{create::create as sqlite_create, errors::explain as sqlite_explai
 #[cfg(feature = "internals")]
 pub const SQLITE_SCHEMA: (i64, [&str; 2]) = (format::APPLICATION_ID, [format::SCHEMA, notes::TABLE]);
 
-/// The file of a `sqlite:` URL, by its absolute path, its `busy_timeout`, and whether it may be created.
+/// What a `sqlite:` URL says about its file.
+#[cfg(feature = "internals")]
+#[derive(Debug)]
+pub struct SqliteOptions {
+    /// The absolute path of the file.
+    pub path: PathBuf,
+    /// How long to wait while others keep the file locked.
+    pub busy_timeout: std::time::Duration,
+    /// Whether the file may be created if it is missing.
+    pub may_create: bool,
+}
+
+/// Parses a `sqlite:` URL.
 ///
 /// # Errors
 ///
 /// [`ErrorKind::Invalid`] for an invalid URL.
 #[cfg(feature = "internals")]
-pub fn sqlite_options(url: &str) -> Result<(PathBuf, std::time::Duration, bool)> {
+pub fn sqlite_options(url: &str) -> Result<SqliteOptions> {
     let options = Options::parse(url)?;
     let may_create = options.create != url::Create::Nothing;
-    Ok((options.path, options.busy_timeout, may_create))
+    Ok(SqliteOptions { path: options.path, busy_timeout: options.busy_timeout, may_create })
 }
 
 impl fmt::Debug for Sqlite {

@@ -15,7 +15,7 @@ use crate::base::env::{self, Executor, split_into_task_and_result};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::process::Process;
 use crate::store::builtin::postgres::errors::unexpected;
-use crate::store::builtin::postgres::schema::{self, LockTable, quoted};
+use crate::store::builtin::postgres::schema::{self, LockTables, quoted};
 use crate::store::builtin::postgres::sqlstate;
 
 /// Clones the program's client.
@@ -144,7 +144,7 @@ impl Database {
     }
 
     /// The table for locks that [`schema::choose`] picks, and all others.
-    pub(crate) async fn find_table(&self, named: &[String]) -> Result<(LockTable, Vec<LockTable>)> {
+    pub(crate) async fn find_table(&self, named: &[String]) -> Result<LockTables> {
         schema::choose(self.location(), &self.query(StatementClass::QUICK, schema::TABLES, &[]).await?, named)
     }
 
