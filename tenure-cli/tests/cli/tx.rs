@@ -251,6 +251,19 @@ async fn an_unreadable_transaction_does_not_block_the_others() {
     assert!(scene.tx(&["recover"]).status.success());
 }
 
+#[tokio::test]
+async fn a_forced_forget_fails_if_the_record_stays() {
+    let scene = Scene::new();
+    let id = scene.leave("prepare").await.to_string();
+    // The deletion finds no row, as if a coordinator had written a new version just before.
+    let file = rusqlite::Connection::open(scene.store.path("journal.db")).unwrap();
+    file.execute_batch("CREATE TRIGGER keep BEFORE DELETE ON entry BEGIN SELECT RAISE(IGNORE); END").unwrap();
+    let forgotten = scene.tx(&["forget", "--force", &id]);
+    assert_eq!(forgotten.status.code(), Some(69), "{forgotten:?}");
+    assert!(text(&forgotten.stderr).contains("was not deleted"), "{forgotten:?}");
+    assert_eq!(scene.list(&[]).len(), 1);
+}
+
 #[test]
 fn a_journal_has_to_be_named_and_the_tables_are_printed() {
     let store = Store::sqlite();

@@ -18,7 +18,7 @@ use tenure_transactions::{Coordinator, TransactionId};
 use self::recover::{Recovery, recover};
 use self::summary::{Summary, list, summaries};
 use crate::shared::duration;
-use crate::shared::exit::{Failure, Result};
+use crate::shared::exit::{self, Failure, Result};
 use crate::shared::help::help;
 use crate::shared::output::{Output, print};
 
@@ -131,7 +131,12 @@ pub(crate) async fn tx(options: &Tx, out: Output) -> Result<u8> {
             let journal = open_chosen_journal(url).await?;
             let entry = journal.load(id).await?;
             let entry = entry.ok_or_else(|| no_record(&*journal, id))?;
-            journal.forget(id, entry.version).await?;
+            let is_deleted = journal.forget(id, entry.version).await?;
+            // Somebody else may have deleted it meanwhile, which is as good.
+            if !is_deleted && journal.load(id).await?.is_some() {
+                let message = "the record was not deleted, because a coordinator has just changed it. Look at it again";
+                return Err(Failure::new(exit::STORE, message));
+            }
         }
     }
     Ok(0)
