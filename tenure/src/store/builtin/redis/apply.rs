@@ -19,7 +19,7 @@ use super::locks::lock_script;
 use super::locks::take_free::{self, TakeOutcome};
 use super::scripts::{LOCK, Script, ScriptCalls};
 use super::topologies::Servers;
-use super::topologies::server::{Joining, Ready, ServerConnection};
+use super::topologies::server::{Joining, Ready};
 use super::{Inner, Redis, errors};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
@@ -83,7 +83,9 @@ impl Redis {
         // With `replicas=k`, the command `WAIT` has to follow each write, and only the long way sends it.
         let master_for_short_way = if replicas.is_none() { servers.master_of(&lock) } else { None };
         let mut is_taken_without_fence = false;
-        if let Some(session) = master_for_short_way.as_deref().and_then(ServerConnection::ready) {
+        if let Some(master) = &master_for_short_way
+            && let Some(session) = master.ready_session()
+        {
             if self.is_joinable(op) {
                 let result = self.renew_or_release(&session, &lock, &clock, op, release_by).await;
                 if result.is_err() {
@@ -149,8 +151,7 @@ impl Redis {
         }
     }
 
-    /// Tries a joinable operation on the present session. A release may first try a conditional delete, a command of newer servers
-    /// that deletes the key only if it still has the value that the session has remembered.
+    /// Tries a joinable operation on the present session, and finds out whether the server has run it.
     async fn renew_or_release(
         &self,
         session: &Ready<'_>,
@@ -159,23 +160,7 @@ impl Redis {
         op: &Op,
         release_by: ReleaseBy,
     ) -> Result<ShortWay> {
-        let tries_delete =
-            matches!(op, Op::Release(_)) && release_by == ReleaseBy::DeleteOrScript && self.is_delete_faster(session);
-        let delete_or_call_script = async {
-            if tries_delete {
-                let has_deleted = Box::pin(session.release(lock, op.id())).await?;
-                if has_deleted {
-                    // This imitates the answer of the script to a release, which is the number of deleted keys.
-                    return Ok(Value::Int(1));
-                }
-            }
-            // The script may change the lock's value, so a later delete could not use the remembered one.
-            session.conditional_delete().forget(op.id());
-            let call = Part::Call([self.command(lock, clock, op)]);
-            let mut replies = session.write(Joining::InSlot(self.0.keys.slot(lock)), call).await?;
-            Ok::<_, Error>(replies.pop().unwrap_or_default())
-        };
-        let answer = match delete_or_call_script.await {
+        let answer = match self.delete_or_call_script(session, lock, clock, op, release_by).await {
             Ok(answer) => answer,
             // `Unavailable` means that nothing was sent.
             Err(error) if error.kind() == ErrorKind::Unavailable => return Ok(ShortWay::NotRun),
@@ -193,9 +178,36 @@ impl Redis {
         Ok(ShortWay::Answered(answer))
     }
 
+    /// Sends a joinable operation, and returns the answer. A release may first try a *conditional delete*. That is a command of newer
+    /// servers, which deletes the key only if the key still has the value that the session has remembered.
+    async fn delete_or_call_script(
+        &self,
+        session: &Ready<'_>,
+        lock: &str,
+        clock: &str,
+        op: &Op,
+        release_by: ReleaseBy,
+    ) -> Result<Value> {
+        let may_delete = matches!(op, Op::Release(_)) && release_by == ReleaseBy::DeleteOrScript;
+        if may_delete && self.is_delete_faster(session) {
+            let has_deleted = Box::pin(session.delete_if_unchanged(lock, op.id())).await?;
+            if has_deleted {
+                // The script answers a release with the number of deleted keys, so we give the same answer.
+                return Ok(Value::Int(1));
+            }
+        }
+        // The script may change the lock's value. A later conditional delete with the remembered value would then fail.
+        session.forget_value_for_release(op.id());
+        let commands = [self.command(lock, clock, op)];
+        // The session may join our call with the calls of other tasks whose locks are in the same cluster slot.
+        let joining = Joining::InSlot(self.0.keys.slot(lock));
+        let mut replies = session.write(joining, Part::Call(commands)).await?;
+        Ok(replies.pop().unwrap_or_default())
+    }
+
     /// Whether a conditional delete is the better way to release a lock now.
     fn is_delete_faster(&self, session: &Ready<'_>) -> bool {
-        if !session.conditional_delete().is_usable() {
+        if !session.has_conditional_delete() {
             return false;
         }
         // A delete between the commands of other tasks would keep those commands from being joined. That does not matter with shards,
@@ -224,9 +236,11 @@ impl Redis {
             let operations = owned_ops.iter().map(|(key, op)| store.apply_one(key, op, ReleaseBy::Script));
             Ok(join_all(operations).await)
         };
+        // Another task will run the operations. If our caller has a timer for them, that task must not add a time limit of its own.
+        let apply_each = under_same_timer(apply_each);
         // The executor runs the operations on the thread that also writes to the sockets. So no socket writes before all operations
-        // are ready, and they can be joined. `under_same_timer` tells that task whether our caller has a time limit of its own.
-        match self.0.executor.run(under_same_timer(apply_each)).await {
+        // are ready, and the operations can be joined.
+        match self.0.executor.run(apply_each).await {
             Ok(replies) => replies,
             Err(error) => vec![Err(error); ops.len()],
         }
@@ -350,8 +364,8 @@ impl Redis {
     /// is contended, and subscribes to notifications if the request may get one.
     fn process_answer(&self, key: &Key, op: &Op, answer: Value, acknowledged: &Acknowledged) -> Result<Reply> {
         let is_refused_by_replica = matches!(&answer, Value::ServerError(error) if error.code() == "READONLY");
-        // If the server has been a replica from the start, the URL is wrong, and trying again would not help.
-        if is_refused_by_replica && self.0.is_replica.load(Relaxed) {
+        // If the server has been a replica since the store was opened, the URL is wrong, and trying again would not help.
+        if is_refused_by_replica && self.0.has_never_been_master.load(Relaxed) {
             let message = format!(
                 "lock {key:?}: Redis at {} is a replica and cannot grant locks. Connect to its master, or use redis-sentinel://",
                 self.0.server
@@ -362,8 +376,8 @@ impl Redis {
         let reply = lock_script::reply(op, &answer).map_err(|error| self.explain(key, &error))?;
         // The server has carried out an operation, so it is a master. The flag is only written when it changes, because a write on
         // each reply would make the threads compete for this memory.
-        if self.0.is_replica.load(Relaxed) {
-            self.0.is_replica.store(false, Relaxed);
+        if self.0.has_never_been_master.load(Relaxed) {
+            self.0.has_never_been_master.store(false, Relaxed);
         }
         if let Op::Acquire(_) = op {
             // The next request for a contended lock skips `SET NX`, which would probably fail.

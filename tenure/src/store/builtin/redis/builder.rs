@@ -94,8 +94,12 @@ impl RedisBuilder {
         let mut config = match (&self.source, &self.notification_client) {
             (Source::Url(url), _) => Config::parse(url)?,
             (Source::Connection(_), Some(client)) => Config::of(client)?,
-            // Notifications need a connection of our own, which only a client lets us make. `is_resp2` turns them off.
-            (Source::Connection(_), None) => Config { is_resp2: true, ..Config::new("the program's connection") },
+            (Source::Connection(_), None) => {
+                let server_name_in_messages = "the program's connection";
+                // Notifications need a connection of our own, and without a client we cannot open one. The store uses no notifications
+                // with the protocol RESP2, so we choose RESP2 to turn them off.
+                Config { is_resp2: true, ..Config::new(server_name_in_messages) }
+            }
         };
         if let Some(prefix) = &self.prefix {
             config.prefix = url::check_prefix(prefix.clone())?;

@@ -10,7 +10,7 @@ pub use super::scripts::Script as RedisScript;
 use super::scripts::ScriptCalls;
 use super::topologies::server::ServerConnection;
 use super::topologies::target::Target;
-use super::url::{Config, PREFIX, Topology};
+use super::url::{Config, DEFAULT_PREFIX, Topology};
 use super::{errors, scripts};
 use crate::base::env::Env;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -106,7 +106,7 @@ impl RedisCommands {
             call.arg(word);
         }
         let mut replies = scripts::run(&self.connection, ScriptCalls::new(script, &[call])).await?;
-        errors::check(&self.server, || what.to_owned(), replies.pop().unwrap_or_default())
+        errors::fail_on_error_reply(&self.server, || what.to_owned(), replies.pop().unwrap_or_default())
     }
 
     /// Checks that the server keeps everything that it acknowledges. Messages call the data `kept`, such as "a decision".
@@ -156,7 +156,7 @@ impl RedisCommands {
         let answers = self.connection.send(&questions).await.map_err(errors::no_reply_as_unavailable)?;
         let mut settings = BTreeMap::new();
         for answer in answers {
-            let answer = errors::check(&self.server, || what.to_owned(), answer)?;
+            let answer = errors::fail_on_error_reply(&self.server, || what.to_owned(), answer)?;
             let found: BTreeMap<String, String> = redis::from_redis_value(answer).map_err(|_| self.unreadable(what))?;
             settings.extend(found);
         }
@@ -183,7 +183,7 @@ fn url_without_login(config: &Config, url: &str) -> String {
             public += &format!("/{database}");
         }
     }
-    if config.prefix != PREFIX {
+    if config.prefix != DEFAULT_PREFIX {
         options.push(format!("prefix={}", config.prefix));
     }
     if options.is_empty() { public } else { format!("{public}?{}", options.join("&")) }

@@ -17,7 +17,7 @@ use crate::base::error::{Cause, Error, ErrorKind, Result};
 use crate::base::system;
 
 /// The reply, unless it is an error. `what` says what the command was for, such as a lock.
-pub(super) fn check(server: &str, what: impl FnOnce() -> String, value: Value) -> Result<Value> {
+pub(super) fn fail_on_error_reply(server: &str, what: impl FnOnce() -> String, value: Value) -> Result<Value> {
     match value {
         Value::ServerError(error) => Err(refused(server, &what(), &error)),
         value => Ok(value),
@@ -217,7 +217,8 @@ pub(super) fn check_greeting(config: &Config, password: Option<&str>, answer: &V
     let Value::ServerError(error) = answer else { return Ok(()) };
     let server = &config.server;
     let detail = error.details().unwrap_or_default();
-    // We have sent a password although the server needs none. That is no error for `HELLO` and redis-cli, and so not for us.
+    // `AUTH` answers with this error if it gets a password although the server needs none. `HELLO` and redis-cli accept such a password,
+    // so we ignore the error.
     if detail.contains("without any password configured") {
         return Ok(());
     }
@@ -276,8 +277,8 @@ pub(super) fn no_reply(server: &str, error: &io::Error) -> Error {
     Error::new(ErrorKind::NoReply, problem).with_ambiguity_hint(MAY_HAVE_RUN).with_cause(cause)
 }
 
-/// A command on a connection of the program got no reply.
-pub(super) fn no_reply_to_user(server: &str, error: RedisError) -> Error {
+/// The error for a command that got no reply on a connection which the program has given to the store.
+pub(super) fn no_reply_on_connection_of_program(server: &str, error: RedisError) -> Error {
     let cause = if error.is_connection_dropped() {
         Cause::HungUp
     } else if error.is_timeout() {

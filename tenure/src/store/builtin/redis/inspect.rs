@@ -127,8 +127,9 @@ impl Server {
             rights.push("+select");
         }
         if store.has_plain_names {
-            // With `names=plain`, the keys of locks lack the prefix, and all prefixes take their fences from `tenure:clock`.
-            // `LOCK-NAMES` is a placeholder, which the operator replaces.
+            // The usual rule only covers the keys that begin with the prefix. With `names=plain`, the store also uses other keys: the
+            // locks themselves, and `tenure:clock`, which gives the fences for clients of all prefixes. `LOCK-NAMES` is a placeholder,
+            // which the operator replaces.
             rights.push("~tenure:clock* ~LOCK-NAMES*");
         }
         rights

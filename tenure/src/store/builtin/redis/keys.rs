@@ -23,7 +23,7 @@ use std::sync::LazyLock;
 use bytes::Bytes;
 use percent_encoding::percent_decode_str;
 
-use super::url::{Config, PREFIX, Topology};
+use super::url::{Config, DEFAULT_PREFIX, Topology};
 use crate::base::error::{Result, invalid};
 use crate::base::key::Key;
 use crate::record::Txid;
@@ -55,11 +55,11 @@ impl Keys {
 
     /// The key of a lock's record.
     pub(super) fn encode(&self, key: &Key) -> String {
-        if self.is_plain { key.as_str().to_owned() } else { self.in_braces(key) }
+        if self.is_plain { key.as_str().to_owned() } else { self.prefixed_key(key) }
     }
 
     /// `prefix:{name}`, also if the key of the lock is its name.
-    pub(super) fn in_braces(&self, key: &Key) -> String {
+    pub(super) fn prefixed_key(&self, key: &Key) -> String {
         let name = key.as_str();
         let mut encoded = String::with_capacity(self.prefix.len() + name.len() + ":{}".len());
         encoded.push_str(&self.prefix);
@@ -76,12 +76,13 @@ impl Keys {
         let name = percent_decode_str(encoded_name).decode_utf8().ok()?;
         let key = Key::new(name.into_owned()).ok()?;
         // A name can be encoded in several ways, but only ours is the key of its lock.
-        let is_our_encoding = self.in_braces(&key).as_bytes() == encoded;
+        let is_our_encoding = self.prefixed_key(&key).as_bytes() == encoded;
         is_our_encoding.then_some(key)
     }
 
-    /// The lock whose record has this key. The caller knows that it is the key of a lock, because with plain names any key may be.
-    pub(super) fn decode_known_lock(&self, encoded: &[u8]) -> Option<Key> {
+    /// The name of the lock that would have this key. `None` if no lock can have the key. With plain names, that is only so for a key
+    /// that is no valid name, so `Some` does not show that the key belongs to a lock.
+    pub(super) fn decode_as_lock(&self, encoded: &[u8]) -> Option<Key> {
         if self.is_plain { Key::new(std::str::from_utf8(encoded).ok()?).ok() } else { self.decode(encoded) }
     }
 
@@ -93,7 +94,7 @@ impl Keys {
     }
 
     /// The pattern of all records for `SCAN`; none with plain names. A prefix has no wildcards.
-    pub(super) fn pattern(&self) -> Option<String> {
+    pub(super) fn scan_pattern(&self) -> Option<String> {
         (!self.is_plain).then(|| format!("{}:{{*}}", self.prefix))
     }
 
@@ -107,16 +108,16 @@ impl Keys {
     /// With plain names, clients of all prefixes share their locks, so their fences have to come from one clock: that of the default
     /// prefix. They keep their own clock too, because older clients use only that.
     pub(super) fn for_common_clock(&self) -> Option<Self> {
-        if !self.is_plain || self.prefix == PREFIX {
+        if !self.is_plain || self.prefix == DEFAULT_PREFIX {
             return None;
         }
-        Some(Self { is_plain: true, is_sharded: self.is_sharded, ..Self::new(PREFIX) })
+        Some(Self { is_plain: true, is_sharded: self.is_sharded, ..Self::new(DEFAULT_PREFIX) })
     }
 
     /// The key of a transaction's outcome, in the slot of its lock: `prefix:tx:{name}:id`.
     pub(super) fn outcome_key(&self, txid: &Txid) -> String {
-        let in_braces = self.in_braces(&txid.lock);
-        let after_prefix = &in_braces[self.prefix.len()..];
+        let prefixed_key = self.prefixed_key(&txid.lock);
+        let after_prefix = &prefixed_key[self.prefix.len()..];
         format!("{}:tx{after_prefix}:{:032x}", self.prefix, txid.bits)
     }
 
@@ -160,11 +161,16 @@ impl Keys {
         if !self.is_sharded {
             return Ok(());
         }
-        // The key of the outcome is always in the slot of the first lock.
-        let slot_of_lock = slot_of(&keys[0]);
-        let Some(stray_key) = keys.iter().find(|key| slot_of(key) != slot_of_lock) else { return Ok(()) };
+        let outcome_key = &keys[0];
+        let required_slot = slot_of(outcome_key);
+        let Some(stray_key) = keys.iter().find(|key| slot_of(key) != required_slot) else {
+            // All keys are in one slot.
+            return Ok(());
+        };
+        // The user does not know the key of the outcome. So the message names the first lock, which is in the same slot.
+        let first_lock = &keys[1];
         let key = KeyForMessage(stray_key);
-        let lock = KeyForMessage(&keys[1]);
+        let lock = KeyForMessage(first_lock);
         Err(invalid(format!(
             "the key {key:?} is not in the slot of the lock {lock:?}, and a cluster commits only in one slot. Put the lock's name in \
              braces into each key: \"balance:{{account-42}}\" for the lock \"account-42\""

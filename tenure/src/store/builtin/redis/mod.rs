@@ -188,7 +188,7 @@ struct Inner {
     servers: Servers,
     replicas: Option<Replicas>,
     /// The server was a replica when the store was opened, and has carried out nothing since.
-    is_replica: AtomicBool,
+    has_never_been_master: AtomicBool,
     stale_reads: bool,
     executor: Executor,
 }
@@ -319,8 +319,11 @@ impl Store for Redis {
     }
 
     async fn read_many(&self, keys: &[Key]) -> Vec<Result<Snapshot>> {
-        // The locks of a batch are read at the same time, and the locks of a group with one write. With shards, each lock is a
-        // group of its own, because the locks share no clock, and each may be on its way to another node.
+        // We read the locks batch by batch, and split each batch into groups. The commands of a group are sent together, and all groups
+        // of a batch are read at the same time.
+        //
+        // Without shards, the whole batch is one group. With shards, each lock is a group of its own, because the locks share no clock,
+        // and each lock may be moving to another node.
         let group_size = if self.0.keys.is_sharded { 1 } else { locks::read::BATCH };
         let mut snapshots = Vec::with_capacity(keys.len());
         for batch in keys.chunks(locks::read::BATCH) {

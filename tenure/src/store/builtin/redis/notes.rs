@@ -20,8 +20,8 @@ impl NoteStore for Redis {
     async fn get(&self, key: &Key) -> Result<Option<Note>> {
         let redis_key = self.0.keys.notes().encode(key);
         let get = [redis::cmd("GET").arg(&redis_key).take()];
-        // Only the master may answer, and `servers.run` ensures that. It expects a script, but never loads `NOTE` for a plain `GET`.
-        let answers = self.0.servers.run(&redis_key, ScriptCalls::new(&NOTE, &get)).await;
+        // Only the master may answer. So we use `servers.run`, because `servers.read` may ask a replica.
+        let answers = self.0.servers.run(&redis_key, ScriptCalls::without_script(&get)).await;
         match answers.map_err(errors::no_reply_as_unavailable)?.pop().unwrap_or_default() {
             Value::Nil => Ok(None),
             value => decode(self, &redis_key, value).map(Some),
@@ -32,8 +32,9 @@ impl NoteStore for Redis {
     async fn raise(&self, key: &Key, note: &Note) -> Result<Note> {
         let redis_key = self.0.keys.notes().encode(key);
         let value = [format!("n:{:032x} ", note.version).as_bytes(), &note.value].concat();
-        // With `replicas=k`, a `WAIT` follows, which only waits for this connection's last write. So the script then writes the stored
-        // note again even if it does not change.
+        // With `replicas=k`, the command `WAIT` follows the script. `WAIT` only waits until the replicas have the writes of this
+        // connection. If the script wrote nothing, `WAIT` would not show that the replicas have the stored note. So the script has to
+        // write the note even if the note does not change.
         let always_writes = self.0.replicas.is_some();
         let key_count = 1;
         let mut command = redis::cmd("EVALSHA");
@@ -45,8 +46,8 @@ impl NoteStore for Redis {
     async fn list(&self) -> Result<Vec<Key>> {
         let note_keys = self.0.keys.notes();
         let masters = self.0.servers.masters();
-        // The keys of notes always have the prefix, so there always is a pattern.
-        let pattern = note_keys.pattern().unwrap_or_default();
+        // `scan_pattern` is only `None` for keys without the store's prefix. The keys of notes have that prefix, even with `names=plain`.
+        let pattern = note_keys.scan_pattern().unwrap_or_default();
         let found = try_join_all(masters.iter().map(|master| master.scan("listing the notes", &pattern))).await;
         if found.is_err() {
             self.0.servers.look_for_new_master();
@@ -71,7 +72,7 @@ async fn write(store: &Redis, redis_key: &str, command: Cmd) -> Result<Value> {
 }
 
 fn check(store: &Redis, redis_key: &str, value: Value) -> Result<Value> {
-    errors::check(&store.0.server, || format!("note {redis_key:?}"), value)
+    errors::fail_on_error_reply(&store.0.server, || format!("note {redis_key:?}"), value)
 }
 
 /// The note in the server's answer.

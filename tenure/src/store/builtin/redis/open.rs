@@ -88,6 +88,8 @@ impl Redis {
             // A user who may only read gets no fences, and so needs no warning about them.
             let may_take_locks = probed.read_only_reason.is_none();
             if probed.lacks_common_clock && may_take_locks {
+                // Without the common clock, the fences of clients with different prefixes are not ordered. The warning names the ACL
+                // rule that lets the user write to the common clock.
                 let warning = "with names=plain, fences only rise among clients of one prefix until this Redis user gets ~tenure:clock*";
                 env::log(Level::WARN, move || tracing::warn!("{warning}"));
             }
@@ -103,7 +105,7 @@ impl Redis {
                 notifies_holders: AtomicBool::new(false),
                 servers,
                 replicas,
-                is_replica: AtomicBool::new(probed.is_replica),
+                has_never_been_master: AtomicBool::new(probed.is_replica),
                 probed,
                 stale_reads: config.read_replica,
                 executor,

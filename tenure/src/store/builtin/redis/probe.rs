@@ -18,6 +18,12 @@ use super::{errors, scripts};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
 
+// Arguments for the writes that only test a right.
+const INVALID_ENTRY_ID: &str = "0-0";
+const INVALID_EXPIRY: &str = "";
+const ANY_FIELD: &str = "";
+const ANY_VALUE: &str = "";
+
 /// What the servers can do for this user.
 #[derive(Clone, Debug)]
 pub(super) struct Probed {
@@ -52,9 +58,10 @@ struct Rights {
 /// master that can be reached is enough. `channel` is the channel of this client's notifications.
 pub(super) async fn probe(servers: &Servers, config: &Config, keys: &Keys, channel: &str) -> Result<Probed> {
     // Rights depend on the key, so the check uses the key of an example lock. Nothing is written to it.
-    let lock = keys.in_braces(&Key::new("rights")?);
+    let example_name = Key::new("rights")?;
+    let example_key = keys.prefixed_key(&example_name);
     // The script `probe.lua` only asks whether the user may run these commands, and does not run them.
-    let mut commands = commands_of_locks(&lock, channel);
+    let mut commands = commands_of_locks(&example_key, channel);
     if config.replicas > 0 {
         commands += ", WAIT 0 1";
     }
@@ -63,7 +70,7 @@ pub(super) async fn probe(servers: &Servers, config: &Config, keys: &Keys, chann
         Servers::One { master, .. } => {
             // The example lock and the clock are in different slots. A server with shards refuses a script with both keys, and
             // `probe_one` recognises such a server by that refusal.
-            let script_keys = vec![lock.clone(), keys.clock_key(&lock).into_owned()];
+            let script_keys = vec![example_key.clone(), keys.clock_key(&example_key).into_owned()];
             shards.push(Shard { master: master.clone(), script_keys });
         }
         Servers::Cluster(cluster) => {
@@ -83,7 +90,8 @@ pub(super) async fn probe(servers: &Servers, config: &Config, keys: &Keys, chann
     })
 }
 
-/// The result for two masters together. A lasting failure of either one is the result. A transient failure only is if both have failed.
+/// The result for two masters together. A lasting failure of either master is the result. A transient failure is the result only if both
+/// masters have failed.
 fn combine(first: Result<Probed>, second: Result<Probed>) -> Result<Probed> {
     match (first, second) {
         (Ok(first), Ok(second)) => Ok(Probed {
@@ -111,7 +119,7 @@ fn commands_of_locks(key: &str, channel: &str) -> String {
 async fn probe_one(shard: &Shard, keys: &Keys, commands: &str) -> Result<Probed> {
     let server = &shard.master;
     let (identity, has_pushes) = server.identity().await?;
-    identity.check(server.server())?;
+    identity.check_can_store_locks(server.server())?;
     let mut commands: Vec<&str> = commands.split(", ").collect();
     // Without pushes there are no notifications, so the user needs no rights for them.
     if !has_pushes {
@@ -131,14 +139,18 @@ async fn probe_one(shard: &Shard, keys: &Keys, commands: &str) -> Result<Probed>
         // The URL names a single server, but that one has shards. So the store needs a clock in each slot.
         check_serves_all_slots(server, &keys).await?;
         keys.is_sharded = true;
-        answer = ask_rights(server, &[key.clone(), keys.clock_key(key).into_owned()], &commands).await?;
+        // With `is_sharded`, `clock_key` gives the clock in the slot of `key`. So the server accepts both keys when we ask again.
+        let clock_in_same_slot = keys.clock_key(key).into_owned();
+        answer = ask_rights(server, &[key.clone(), clock_in_same_slot], &commands).await?;
     }
 
     let Rights { may_use_ranges, read_only_reason } = rights_in(answer, server, key).await?;
     let mut lacks_common_clock = false;
     if let Some(common_keys) = keys.for_common_clock() {
-        // The id `0-0` is invalid, so this `XADD` only tests the right, and adds nothing.
-        let [may_add] = may_run(server, &common_keys.clock_key(key), [&["XADD", "0-0", "", ""]]).await?;
+        let common_clock = common_keys.clock_key(key);
+        // `may_run` inserts the key after `XADD`. The id is invalid, so the command only tests the right, and adds no entry.
+        let invalid_xadd: &[&str] = &["XADD", INVALID_ENTRY_ID, ANY_FIELD, ANY_VALUE];
+        let [may_add] = may_run(server, &common_clock, [invalid_xadd]).await?;
         lacks_common_clock = !may_add;
     }
     Ok(Probed {
@@ -163,9 +175,11 @@ async fn check_serves_all_slots(server: &ServerConnection, keys: &Keys) -> Resul
     // `PTTL` serves as a harmless command with a key in the slot.
     let questions: Vec<Cmd> = slots.map(|slot| redis::cmd("PTTL").arg(keys.clock_of_slot(slot)).take()).collect();
     for answer in server.send(&questions).await? {
-        if has_code(&answer, "MOVED") {
-            // The slot is on another node. This always fails, with the advice to use `redis-cluster://`.
-            check(server, answer)?;
+        if let Value::ServerError(error) = &answer
+            && has_code(&answer, "MOVED")
+        {
+            // The slot is on another node. The message for `MOVED` advises the user to use `redis-cluster://`.
+            return Err(errors::refused(server.server(), "connecting", error));
         }
     }
     Ok(())
@@ -173,26 +187,25 @@ async fn check_serves_all_slots(server: &ServerConnection, keys: &Keys) -> Resul
 
 /// Reads the answer of `probe.lua`. If the user lacks a right, this only succeeds for a user who may read `key`, but not write it.
 async fn rights_in(answer: Value, server: &ServerConnection, key: &str) -> Result<Rights> {
-    let refusal = match check(server, answer) {
+    let refusal = match errors::fail_on_error_reply(server.server(), || "connecting".into(), answer) {
         // The script answers 1 if the user may also call `GETRANGE` and `SETRANGE`.
         Ok(answer) => return Ok(Rights { may_use_ranges: answer == Value::Int(1), read_only_reason: None }),
         Err(error) if error.kind() == ErrorKind::Denied => error,
         Err(error) => return Err(error),
     };
-    // A right is missing, so we find out whether the user is one who may only read. The empty expiry makes both writes invalid, so
-    // they change nothing.
-    let commands: [&[&str]; 4] = [&["GET"], &["SET", "", "PX", ""], &["PEXPIRE", ""], &["GETRANGE", "0", "0"]];
-    let [may_get, may_set, may_expire, may_get_range] = may_run(server, key, commands).await?;
+    // A right is missing, so we find out whether the user is one who may only read. `may_run` inserts the key after the name of each
+    // command. Both writes have an invalid expiry, so they change nothing.
+    let get: &[&str] = &["GET"];
+    let set: &[&str] = &["SET", ANY_VALUE, "PX", INVALID_EXPIRY];
+    let expire: &[&str] = &["PEXPIRE", INVALID_EXPIRY];
+    let get_range: &[&str] = &["GETRANGE", "0", "0"];
+    let [may_get, may_set, may_expire, may_get_range] = may_run(server, key, [get, set, expire, get_range]).await?;
     let may_write = may_set || may_expire;
     if may_get && !may_write {
         Ok(Rights { may_use_ranges: may_get_range, read_only_reason: Some(refusal) })
     } else {
         Err(refusal)
     }
-}
-
-fn check(server: &ServerConnection, answer: Value) -> Result<Value> {
-    errors::check(server.server(), || "connecting".into(), answer)
 }
 
 /// Whether the user may run these commands on a key. Each has its name, and the arguments after the key.
@@ -212,12 +225,12 @@ async fn ask_rights(server: &ServerConnection, keys: &[String], commands: &[&str
     let mut call = redis::cmd("EVALSHA");
     call.arg(&PROBE.sha).arg(keys.len()).arg(keys).arg(commands);
     let mut answers = server.send(&[LOCK.load(), COMMIT.load(), RESOLVE.load(), PROBE.load(), call.clone()]).await?;
-    let answer = answers.pop().unwrap_or_default();
-    // The answer to loading `LOCK` shows whether the user may load scripts. The answers for `COMMIT` and `RESOLVE` do not, because
-    // Redis before 7.0 refuses those scripts for every user.
-    let may_load = !matches!(answers[0], Value::ServerError(_));
-    if may_load && !has_code(&answer, "NOSCRIPT") {
-        return Ok(answer);
+    // We judge by `LOCK` alone whether the user may load scripts. Redis before 7.0 refuses `COMMIT` and `RESOLVE` for every user.
+    let answer_to_loading_lock = &answers[0];
+    let may_load = !matches!(answer_to_loading_lock, Value::ServerError(_));
+    let answer_to_call = answers.pop().unwrap_or_default();
+    if may_load && !has_code(&answer_to_call, "NOSCRIPT") {
+        return Ok(answer_to_call);
     }
     if !may_load {
         // Without `SCRIPT LOAD`, the store has to send the text of a missing script with `EVAL`. So we add `EVAL` to the commands whose

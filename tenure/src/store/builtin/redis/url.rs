@@ -88,7 +88,7 @@ impl fmt::Debug for Config {
     }
 }
 
-pub(super) const PREFIX: &str = "tenure";
+pub(super) const DEFAULT_PREFIX: &str = "tenure";
 const PORT: u16 = 6379;
 const SENTINEL_PORT: u16 = 26_379;
 /// The shortest and the longest time limit that an option may give.
@@ -126,7 +126,7 @@ impl Config {
             topology: Topology::Server(ConnectionAddr::Tcp(String::new(), 0)),
             tls: None,
             login: Login::default(),
-            prefix: PREFIX.into(),
+            prefix: DEFAULT_PREFIX.into(),
             has_plain_names: false,
             connect_timeout: Duration::from_secs(2),
             response_timeout: Duration::from_millis(1_500),
@@ -179,9 +179,10 @@ impl Config {
         if matches!(config.topology, Topology::Cluster { .. }) && config.login.database != 0 {
             return Err(invalid("a cluster has only one database: remove its number from the URL"));
         }
-        // This discards the options of other clients. `options` remembers each name that we ask for, and its error for an unknown option
-        // lists those names as valid. To keep that list short, we only ask for names that occur in the URL.
+        // We accept the options of other clients, and discard their values.
         for name in IGNORED {
+            // `take_all` also adds the name to the valid options, which the error for an unknown option lists. To keep that list short, we
+            // skip the names that the URL does not contain.
             if text.contains(name) {
                 url.options.take_all(name);
             }
@@ -215,8 +216,8 @@ impl Config {
         {
             self.read_replica = is_replica;
         }
-        let is_resp2_by_value = [("2", true), ("3", false), ("resp2", true), ("resp3", false)];
-        if let Some(is_resp2) = options.take_choice("protocol", &is_resp2_by_value)? {
+        let protocol_choices = [("2", true), ("3", false), ("resp2", true), ("resp3", false)];
+        if let Some(is_resp2) = options.take_choice("protocol", &protocol_choices)? {
             self.is_resp2 = is_resp2;
         }
         Ok(())
@@ -356,7 +357,9 @@ fn login(url: &mut Url<'_>, database_in_path: Option<String>) -> Result<Login> {
     let user = url.user()?;
     let password = url.password()?;
     let options = &mut url.options;
-    let database: u16 = match agreed_value("the database", [database_in_path, options.take("db")?])? {
+    let database_in_option = options.take("db")?;
+    let database_text = agreed_value("the database", [database_in_path, database_in_option])?;
+    let database: u16 = match database_text {
         Some(number) => number.parse().map_err(|_| invalid("invalid database number: expected 0 to 65535"))?,
         None => 0,
     };
@@ -406,19 +409,23 @@ fn agreed_file(ours: Option<PathBuf>, other_name: &'static str, options: &mut Op
 
 /// Whether the URL turns the check of certificates off, in any of three ways.
 fn skips_check_of_certificates(url: &mut Url<'_>) -> Result<bool> {
-    // This parses the option `ssl_cert_reqs` of redis-py, which is `none`, `optional` or `required`, perhaps as `CERT_NONE`.
-    let parse_skips_check = |text: &str| match text.to_ascii_lowercase().trim_start_matches("cert_") {
+    // The fragment is `#insecure`. If it is missing, the options may still turn the check off.
+    let by_fragment = if url.is_insecure { Some(true) } else { None };
+    let by_cert_reqs = url.options.take_parsed("ssl_cert_reqs", "required, optional or none", is_cert_reqs_none)?;
+    let by_skip_verify = url.options.take_choice("skip_verify", &YES_NO)?;
+    let skips = agreed_value("the check of certificates", [by_fragment, by_cert_reqs, by_skip_verify])?;
+    Ok(skips.unwrap_or(false))
+}
+
+/// Whether the value of redis-py's option `ssl_cert_reqs` is `none`, which turns the check of certificates off. The value may also be
+/// written as `CERT_NONE`. Returns `None` for an invalid value.
+fn is_cert_reqs_none(value: &str) -> Option<bool> {
+    match value.to_ascii_lowercase().trim_start_matches("cert_") {
         "none" => Some(true),
         // For a client, `optional` is the same as `required`.
         "optional" | "required" => Some(false),
         _ => None,
-    };
-    // The fragment is `#insecure`. If it is missing, the options may still turn the check off.
-    let by_fragment = if url.is_insecure { Some(true) } else { None };
-    let by_cert_reqs = url.options.take_parsed("ssl_cert_reqs", "required, optional or none", parse_skips_check)?;
-    let by_skip_verify = url.options.take_choice("skip_verify", &YES_NO)?;
-    let skips = agreed_value("the check of certificates", [by_fragment, by_cert_reqs, by_skip_verify])?;
-    Ok(skips.unwrap_or(false))
+    }
 }
 
 /// A time limit by our name, or by that of redis-py, which counts seconds. If the URL has both, ours wins.

@@ -32,8 +32,8 @@ pub(crate) struct Run {
     /// Whether the server writes to disk before it replies.
     is_durable: bool,
     marker: Option<Marker>,
-    /// When this client noticed a failover to this run; zero without one.
-    taken_over_at: Micros,
+    /// When this client noticed a failover to this run, if there was one.
+    taken_over_at: Option<Micros>,
 }
 
 /// The value of the marker: since when the data is complete, and the `run_id` of the server that wrote the marker.
@@ -51,7 +51,8 @@ impl Run {
             redis::cmd("INFO").arg("server").take(),
             redis::cmd("INFO").arg("persistence").take(),
             redis::cmd("INFO").arg("replication").take(),
-            // Before Redis 7.0, `CONFIG GET` takes only one argument. This pattern also finds `no-appendfsync-on-rewrite`.
+            // We need two settings, `appendfsync` and `no-appendfsync-on-rewrite`. Before Redis 7.0, `CONFIG GET` takes only one
+            // argument, so we give a pattern that matches both.
             redis::cmd("CONFIG").arg("GET").arg("*appendfsync*").take(),
         ];
         if let Some(key) = marker_key {
@@ -73,18 +74,20 @@ impl Run {
         {
             return Err(errors::refused(server, "connecting", error));
         }
-        let [time, server_info, persistence_info, replication_info, fsync_settings, marker_answer @ ..] = answers
-        else {
+        let Some((usual_answers, further_answers)) = answers.split_first_chunk::<5>() else {
+            // Answers are missing, so we cannot tell what the server has kept.
             return Ok(Self::default());
         };
+        let [time, server_info, persistence_info, replication_info, fsync_settings] = usual_answers;
+        // Only some callers ask for the marker.
+        let marker_answer = further_answers.first();
         let (seconds, micros): (u64, u64) = redis::from_redis_value_ref(time).unwrap_or_default();
         let now = seconds * SECOND + micros;
         let id = field(server_info, "run_id").unwrap_or_default();
         let uptime: u64 = field(server_info, "uptime_in_seconds").and_then(|text| text.parse().ok()).unwrap_or(0);
         // The server counts whole seconds, so it may have run for up to a second less than it says.
         let certain_uptime = uptime.saturating_sub(1) * SECOND;
-        // `marker_answer` is empty if the questions did not ask for the marker.
-        let marker = marker_answer.first().and_then(Marker::read);
+        let marker = marker_answer.and_then(Marker::read);
         // A replica copies the marker of its master. So a former replica with the marker of another run has taken over in a failover.
         let has_marker_of_other_run = marker.as_ref().is_some_and(|marker| marker.run_id != id);
         let has_taken_over = may_have_been_replica(replication_info) && has_marker_of_other_run;
@@ -94,23 +97,24 @@ impl Run {
             started: now.saturating_sub(certain_uptime),
             is_durable: is_durable(persistence_info, fsync_settings),
             marker,
-            taken_over_at: if has_taken_over { now } else { 0 },
+            taken_over_at: if has_taken_over { Some(now) } else { None },
         })
     }
 
     /// Gives this run a new marker if it needs one, and returns the command that stores that marker under `key`. A marker is needed if
     /// the server `is_new`, has no marker, or has one from before a failover. Otherwise this changes nothing, and returns `None`.
-    pub(crate) fn update_marker(&mut self, key: &str, is_new: bool) -> Option<Cmd> {
+    pub(crate) fn prepare_new_marker(&mut self, key: &str, is_new: bool) -> Option<Cmd> {
         let since = if is_new {
             // A new server has never granted a lock, so its data has always been complete.
             0
         } else {
-            match &self.marker {
+            match (&self.marker, self.taken_over_at) {
                 // The server has lost its marker, and so perhaps everything before now.
-                None => self.now,
-                // The failover may have lost the last writes before it.
-                Some(marker) if marker.since < self.taken_over_at => self.taken_over_at,
-                Some(_) => return None,
+                (None, _) => self.now,
+                // There was a failover after the time in the marker, and a failover may lose the last writes.
+                (Some(marker), Some(taken_over_at)) if marker.since < taken_over_at => taken_over_at,
+                // The marker is still right.
+                (Some(_), _) => return None,
             }
         };
         let marker = Marker { since, run_id: self.id.clone() };
@@ -125,10 +129,14 @@ impl Run {
     }
 
     /// The time in the marker, if this run wrote it.
-    pub(crate) fn marked_since(&self) -> Option<Micros> {
+    pub(crate) fn time_in_own_marker(&self) -> Option<Micros> {
         let marker = self.marker.as_ref()?;
-        let is_of_this_run = !self.id.is_empty() && marker.run_id == self.id;
-        is_of_this_run.then_some(marker.since)
+        self.has_written(marker).then_some(marker.since)
+    }
+
+    /// Whether this run is known to have written the marker.
+    fn has_written(&self, marker: &Marker) -> bool {
+        !self.id.is_empty() && marker.run_id == self.id
     }
 
     /// Whether both are the same run.
@@ -138,7 +146,7 @@ impl Run {
 
     /// Returns this run, with the time of a failover if the comparison with `before` shows one. `before` is the run that the client's last
     /// connection reached.
-    pub(crate) fn compared_with(self, before: &Self) -> Self {
+    pub(crate) fn with_failover_since(self, before: &Self) -> Self {
         if self.is_same_as(before) {
             return Self { taken_over_at: before.taken_over_at, ..self };
         }
@@ -146,22 +154,22 @@ impl Run {
         // started earlier, it is another server, which has taken over.
         let is_last_run_known = !before.id.is_empty();
         let has_taken_over = is_last_run_known && self.started < before.now;
-        if has_taken_over { Self { taken_over_at: self.now, ..self } } else { self }
+        if has_taken_over { Self { taken_over_at: Some(self.now), ..self } } else { self }
     }
 
     /// Since when the server has kept everything, by its own clock.
     pub(crate) fn kept_since(&self) -> Micros {
         // Without a marker, the server may have lost everything just now.
         let Some(marker) = &self.marker else { return self.now };
-        let since = match self.marked_since() {
-            // This run wrote the marker, so there was no restart since.
-            Some(since) => since,
-            // An earlier run wrote the marker, but the server syncs each write to its disk, and so has lost nothing in the restart.
-            None if self.is_durable => marker.since,
-            // The restart may have lost writes.
-            None => self.started,
-        };
-        since.max(self.taken_over_at)
+        let may_have_restarted = !self.has_written(marker);
+        // A durable server syncs each write to its disk, and so loses nothing in a restart.
+        let may_have_lost_writes_in_restart = may_have_restarted && !self.is_durable;
+        let since = if may_have_lost_writes_in_restart { self.started } else { marker.since };
+        match self.taken_over_at {
+            // A failover may have lost the writes before it, even on a durable server.
+            Some(taken_over_at) => since.max(taken_over_at),
+            None => since,
+        }
     }
 }
 
@@ -231,7 +239,7 @@ mod tests {
             ("a restart without a disk", run("b", 5, 0, "always", new), &before, NOW - 4_000_000),
             ("a failover", run("b", 30, 1, "always", new), &before, NOW),
         ] {
-            assert_eq!(run.compared_with(before).kept_since(), since, "{what}");
+            assert_eq!(run.with_failover_since(before).kept_since(), since, "{what}");
         }
     }
 

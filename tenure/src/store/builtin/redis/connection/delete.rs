@@ -17,7 +17,7 @@ const LONGEST_VALUE: usize = 512;
 const ENTRIES: usize = 256;
 
 /// The conditional delete of one session.
-pub(crate) struct Delete {
+pub(crate) struct ConditionalDelete {
     is_valkey: bool,
     /// The server has the command, and has not refused it.
     is_usable: AtomicBool,
@@ -32,8 +32,9 @@ struct Entry {
     value: Vec<u8>,
 }
 
-impl Delete {
-    pub(crate) fn of(server: &Identity) -> Self {
+impl ConditionalDelete {
+    /// Finds out from the server's version whether it has a conditional delete.
+    pub(crate) fn for_server(server: &Identity) -> Self {
         let version: Vec<u32> = server.version.split('.').map_while(|number| number.parse().ok()).collect();
         // Valkey has `DELIFEQ` since 9.0, and Redis has `DELEX` since 8.4. Vectors compare number by number, as versions do.
         let first_version_with_command = if server.is_valkey { vec![9, 0] } else { vec![8, 4] };
@@ -59,7 +60,7 @@ impl Delete {
     }
 
     /// Remembers the value with which a request takes a lock.
-    pub(crate) fn remember(&self, id: RequestId, value: &[u8]) {
+    pub(crate) fn remember_value_of(&self, id: RequestId, value: &[u8]) {
         if value.len() > LONGEST_VALUE {
             return;
         }
@@ -70,7 +71,7 @@ impl Delete {
     }
 
     /// Forgets a value that has changed. Then the release needs no second round trip.
-    pub(crate) fn forget(&self, id: RequestId) {
+    pub(crate) fn forget_value_of(&self, id: RequestId) {
         if let Some(mut entry) = self.entry(id)
             && entry.id == Some(id)
         {
@@ -86,8 +87,9 @@ impl Delete {
             return None;
         }
         entry.id = None;
-        // The command has at most 4 words, and 16 bytes are enough for those besides the key and the value.
-        let mut command = Cmd::with_capacity(4, 16 + lock.len() + entry.value.len());
+        let most_words = 4;
+        let most_bytes_of_keywords = 16;
+        let mut command = Cmd::with_capacity(most_words, most_bytes_of_keywords + lock.len() + entry.value.len());
         if self.is_valkey {
             command.arg("DELIFEQ").arg(lock).arg(&entry.value);
         } else {

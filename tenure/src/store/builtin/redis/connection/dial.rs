@@ -59,6 +59,12 @@ struct Credentials<'a> {
     password: Option<&'a str>,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Protocol {
+    Resp2,
+    Resp3,
+}
+
 async fn open_and_log_in(
     config: Config,
     env: Env,
@@ -67,18 +73,18 @@ async fn open_and_log_in(
 ) -> Result<(Socket, Identity)> {
     let stream = open_stream(&config, &env).await?;
     let mut socket = Socket::new(env.clone(), &config.server, stream, config.response_timeout, on_event);
-    // This makes `greet` try RESP3, unless the URL asks for RESP2.
-    socket.has_pushes = !config.is_resp2;
+    let wanted_protocol = if config.is_resp2 { Protocol::Resp2 } else { Protocol::Resp3 };
 
     let user = config.login.user.as_deref();
     let is_user_without_password = user.is_some() && password.is_none();
     // The server expects a password with each user name, even if the user has none.
     let password = if is_user_without_password { Some("") } else { password.as_deref() };
-    let mut greeted = greet(&mut socket, &config, Credentials { user, password }).await;
+    let mut greeted = greet(&mut socket, &config, wanted_protocol, Credentials { user, password }).await;
     let is_login_refused = greeted.as_ref().is_err_and(|error| error.cause() == Cause::WrongLogin);
     if is_user_without_password && is_login_refused {
-        // We took the word in `redis://word@host` for a user, but redis-cli takes it for the password. So we try that too.
-        greeted = greet(&mut socket, &config, Credentials { user: None, password: user }).await;
+        let present_protocol = if socket.has_pushes { Protocol::Resp3 } else { Protocol::Resp2 };
+        // We took the word in `redis://word@host` for a user, but redis-cli takes it for the password. So we try it as the password.
+        greeted = greet(&mut socket, &config, present_protocol, Credentials { user: None, password: user }).await;
     }
     Ok((socket, greeted?))
 }
@@ -125,11 +131,16 @@ fn is_hang_up(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset)
 }
 
-/// Chooses the protocol, logs in, and selects the database. It tries RESP3 if `socket.has_pushes` is set, and clears that field if
-/// the server only speaks RESP2.
-async fn greet(socket: &mut Socket, config: &Config, credentials: Credentials<'_>) -> Result<Identity> {
+/// Chooses the protocol, logs in, and selects the database. If RESP3 is wanted but the server lacks it, this uses RESP2. It records in
+/// `socket.has_pushes` whether the server has switched to RESP3.
+async fn greet(
+    socket: &mut Socket,
+    config: &Config,
+    wanted: Protocol,
+    credentials: Credentials<'_>,
+) -> Result<Identity> {
     let Credentials { user, password } = credentials;
-    if !socket.has_pushes {
+    if wanted == Protocol::Resp2 {
         return greet_with_resp2(socket, config, credentials).await;
     }
     let mut hello = redis::cmd("HELLO").arg(3).take();
@@ -194,20 +205,24 @@ async fn send_greeting(
     password: Option<&str>,
     commands: &[Cmd],
 ) -> Result<Vec<Value>> {
-    let error = match socket.send(commands).await {
+    let socket_error = match socket.send(commands).await {
         Ok(replies) => return Ok(replies),
         Err(error) => error,
     };
-    // A server that turns a client away sends an error before it hangs up, and that error is the best reason. But `check_greeting`
-    // classes an error that it does not know as `Unsupported`, which would make the caller give up for good. So we ignore such an error.
-    if let Some(unclaimed_reply) = socket.unclaimed_reply()
-        && let Err(refusal) = errors::check_greeting(config, password, &unclaimed_reply)
-        && refusal.kind() != ErrorKind::Unsupported
+    // A server that turns a client away says why in a last reply, and then hangs up. The socket keeps that reply.
+    let last_reply = socket.unclaimed_reply();
+    if let Some(last_reply) = last_reply
+        && let Err(refusal) = errors::check_greeting(config, password, &last_reply)
     {
-        return Err(refusal);
+        // A refusal that we do not recognise has the kind `Unsupported`. We do not report such a refusal, because the caller would give
+        // up for good.
+        let is_recognised = refusal.kind() != ErrorKind::Unsupported;
+        if is_recognised {
+            return Err(refusal);
+        }
     }
     // An error of TLS says more than the end of the connection that follows it.
-    Err(errors::unreachable(config, socket.tls_error().unwrap_or(error)))
+    Err(errors::unreachable(config, socket.tls_error().unwrap_or(socket_error)))
 }
 
 /// Opens a Unix or TCP connection, with TLS if the configuration asks for it.

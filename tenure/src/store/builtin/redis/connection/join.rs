@@ -38,7 +38,7 @@ thread_local! {
 }
 
 /// An empty command. It uses the memory of an earlier one if possible.
-pub(crate) fn empty_command() -> Cmd {
+pub(crate) fn recycled_command() -> Cmd {
     match SPARE_COMMANDS.try_with(|spare| spare.borrow_mut().pop()) {
         Ok(Some(command)) => command,
         // No command is left over, or the thread is ending and its list is gone.
@@ -53,7 +53,7 @@ pub(crate) type Replies = SmallVec<[Value; 2]>;
 pub(crate) enum Part {
     /// `SET lock …`, and `XADD clock … id`.
     Take([Cmd; 2]),
-    /// `EVALSHA sha count lock clocks… name id fence ms`, for a renewal, or for a release without a fence and a tombstone.
+    /// `EVALSHA sha count lock clocks… operation_name id fence ms`, for a renewal, or for a release without a fence and a tombstone.
     Call([Cmd; 1]),
 }
 
@@ -84,7 +84,7 @@ impl Part {
 }
 
 impl Drop for Part {
-    /// Keeps the memory of the commands for [`empty_command`].
+    /// Keeps the memory of the commands for [`recycled_command`].
     fn drop(&mut self) {
         let commands: &mut [Cmd] = match self {
             Self::Take(commands) => commands,
@@ -97,6 +97,7 @@ impl Drop for Part {
                 // The list keeps at most as many commands as a batch has operations.
                 if spare.len() < MAX_BATCH_SIZE {
                     command.clear();
+                    // The list gets the emptied command together with its buffers.
                     spare.push(command.take());
                 }
             }
@@ -134,8 +135,8 @@ impl<T> Operation<T> {
 /// Operations that are not written yet.
 pub(super) struct Batch<T> {
     operations: Vec<Operation<T>>,
-    /// The hashes of the locks that the operations take.
-    taken: Vec<u64>,
+    /// The hash of the lock of each [`Part::Take`] among the operations.
+    hashes_of_taken_locks: Vec<u64>,
 }
 
 /// The tasks that wait for the replies to commands that were written together.
@@ -149,7 +150,7 @@ pub(super) enum Tasks<T> {
 
 impl<T> Default for Batch<T> {
     fn default() -> Self {
-        Self { operations: Vec::new(), taken: Vec::new() }
+        Self { operations: Vec::new(), hashes_of_taken_locks: Vec::new() }
     }
 }
 
@@ -161,13 +162,13 @@ impl<T> Batch<T> {
     /// Whether the part may be added before the batch is written. If the batch takes a lock, it must not get another operation on
     /// that lock: a call would overtake the `SET`, and a second holder would get the same fence.
     pub(super) fn has_room_for(&self, part: &Part) -> bool {
-        self.operations.len() < MAX_BATCH_SIZE && !self.taken.contains(&part.lock_hash())
+        self.operations.len() < MAX_BATCH_SIZE && !self.hashes_of_taken_locks.contains(&part.lock_hash())
     }
 
     /// Adds an operation. Only those of the same `slot` are joined.
     pub(super) fn add(&mut self, slot: u16, part: Part, task: T) {
         if let Part::Take(_) = part {
-            self.taken.push(part.lock_hash());
+            self.hashes_of_taken_locks.push(part.lock_hash());
         }
         self.operations.push(Operation { slot, part, task });
     }
@@ -175,7 +176,7 @@ impl<T> Batch<T> {
     /// Empties the batch, and appends its encoded commands to `out`: first all calls, and then all takes. For each set of operations that
     /// share their commands, it calls `expect_replies` with the number of replies to those commands, and the tasks that wait for them.
     pub(super) fn write(&mut self, out: &mut Vec<u8>, mut expect_replies: impl FnMut(usize, Tasks<T>)) {
-        self.taken.clear();
+        self.hashes_of_taken_locks.clear();
         // Sorting brings the operations together that may be joined: those of the same kind and slot.
         self.operations.sort_by_key(Operation::group);
         let mut operations = self.operations.drain(..).peekable();
@@ -195,11 +196,15 @@ impl<T> Batch<T> {
                 Kind::Call => LOCKS_PER_CALL,
                 Kind::Take => LOCKS_PER_TICK,
             };
-            // This takes further operations of the same group out of `operations`, up to the limit. The rest of the group is left for
-            // the next round of the loop.
-            let followers = std::iter::from_fn(|| operations.next_if(is_in_group));
-            let joined = std::iter::once(first).chain(followers).take(limit);
-            let (parts, tasks): (Vec<Part>, Vec<T>) = joined.map(|operation| (operation.part, operation.task)).unzip();
+            let mut parts = Vec::new();
+            let mut tasks = Vec::new();
+            let mut next_to_join = Some(first);
+            while let Some(operation) = next_to_join {
+                parts.push(operation.part);
+                tasks.push(operation.task);
+                // If the group is larger than the limit, its rest stays in `operations` for the next round of the outer loop.
+                next_to_join = if parts.len() < limit { operations.next_if(is_in_group) } else { None };
+            }
             match group.kind {
                 Kind::Call => {
                     write_calls(&parts, out);
@@ -281,36 +286,46 @@ fn join_ticks(ticks: &[&Cmd]) -> Cmd {
 /// for a release. The script tells the two apart by the length of the head. Only renewals have a ttl.
 pub(crate) fn join_calls(calls: &[&Cmd]) -> Cmd {
     let first_call: Vec<&[u8]> = words(calls[0]).collect();
-    let [evalsha, sha, _key_count, _lock, ref clocks @ .., _name, _id, _fence, _ttl] = first_call[..] else {
+    let [evalsha, sha, _key_count, _lock, ref clocks @ .., _operation_name, _id, _fence, _ttl] = first_call[..] else {
         unreachable!("a call has the form of `Part::Call`")
     };
-    // The capacity is an estimate. Each call adds up to three words: its lock, its head and its ttl.
-    let mut joined = Cmd::with_capacity(8 + 3 * calls.len(), 128 + 96 * calls.len());
+    // We reserve room for what all calls share, and for the lock, the head and the ttl of each call.
+    let estimated_words = 8 + 3 * calls.len();
+    let estimated_bytes = 128 + 96 * calls.len();
+    let mut joined = Cmd::with_capacity(estimated_words, estimated_bytes);
     let key_count = calls.len() + clocks.len();
     joined.arg(evalsha).arg(sha).arg(key_count);
     for lock in calls.iter().filter_map(|call| lock_of_call(call)) {
         joined.arg(lock);
     }
-    joined.arg(clocks).arg("joined").arg(calls.len());
+    for clock in clocks {
+        joined.arg(clock);
+    }
+    joined.arg(JOINED_OPERATION_NAME).arg(calls.len());
     // Each call has its own lock and the clocks as its keys.
     let keys_per_call = 1 + clocks.len();
     let mut ttls = Vec::new();
     for call in calls {
         let mut after_keys = words(call).skip(WORDS_BEFORE_LOCK + keys_per_call);
-        let name = after_keys.next().unwrap_or_default();
+        let operation_name = after_keys.next().unwrap_or_default();
         let id = after_keys.next().unwrap_or_default();
         let fence = after_keys.next().unwrap_or_default();
         let ttl = after_keys.next().unwrap_or_default();
-        if name == b"renew" {
+        if operation_name == b"renew" {
             add_concatenated(&mut joined, [id, b" ", fence, b" "]);
             ttls.push(ttl);
         } else {
             add_concatenated(&mut joined, [id, b" "]);
         }
     }
-    joined.arg(ttls);
+    for ttl in ttls {
+        joined.arg(ttl);
+    }
     joined
 }
+
+/// This name tells the script that the call has several operations.
+const JOINED_OPERATION_NAME: &str = "joined";
 
 /// In a call, `EVALSHA`, the hash and the number of keys come before the lock.
 const WORDS_BEFORE_LOCK: usize = 3;

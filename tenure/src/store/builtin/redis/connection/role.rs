@@ -68,7 +68,7 @@ impl Identity {
     }
 
     /// Refuses a server that can store no locks. `name` is its address.
-    pub(crate) fn check(&self, name: &str) -> Result<()> {
+    pub(crate) fn check_can_store_locks(&self, name: &str) -> Result<()> {
         let Self { version, mode, .. } = self;
         // A proxy may tell no version. Such a server is accepted.
         let major_version: Option<u32> = version.split('.').next().and_then(|major| major.parse().ok());

@@ -77,14 +77,17 @@ impl Silence {
     /// the timed request, if that is among them.
     pub(super) fn record_replies(&mut self, answered_tasks: usize, now: Moment) -> Option<Duration> {
         // After `silent_after`, our timer changes the standing to silent. If twice that time has passed without such a change, this
-        // process was suspended. The measured time then says nothing about the server, so we drop it.
+        // process was suspended.
         let was_process_suspended =
             self.standing == Standing::Answering && now - self.quiet_since > 2 * self.silent_after;
         self.standing = Standing::Answering;
         self.quiet_since = now;
         self.under_way -= answered_tasks;
-        let timed = self.timed.take()?;
+
+        let timed = self.timed?;
         if was_process_suspended {
+            // The measured time would include the suspension, and so would say nothing about the server.
+            self.timed = None;
             return None;
         }
         // Replies come in the order of the requests, so the timed request moves up by the number of answered tasks.
@@ -93,6 +96,7 @@ impl Silence {
             self.timed = Some(TimedRequest { position: timed.position - answered_tasks, ..timed });
             return None;
         }
+        self.timed = None;
         Some(now - timed.sent)
     }
 
@@ -108,15 +112,15 @@ impl Silence {
         }
         // The server is silent now. It may answer at any moment and then fall silent again, and an answer does not wake the timer. So the
         // next check has to come within `silent_after`, to notice such a new silence in time.
-        let latest_check = now + self.silent_after;
+        let next_check_by = now + self.silent_after;
         // `overdue_after` may have grown since the last call, but an overdue connection stays overdue until the server answers.
         let is_overdue = now >= overdue_at || self.standing == Standing::Overdue;
         if is_overdue {
             self.standing = Standing::Overdue;
-            Some(latest_check)
+            Some(next_check_by)
         } else {
             self.standing = Standing::Silent;
-            Some(overdue_at.min(latest_check))
+            Some(overdue_at.min(next_check_by))
         }
     }
 }

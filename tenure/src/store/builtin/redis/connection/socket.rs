@@ -148,7 +148,7 @@ pub(crate) enum Subscribed {
 }
 
 impl Socket {
-    /// Uses a connection from now on.
+    /// Uses a connection from now on. A new connection speaks RESP2, and so has no pushes until `dial.rs` switches it to RESP3.
     pub(crate) fn new(
         env: Env,
         server: &str,
@@ -166,7 +166,7 @@ impl Socket {
             standing: watch::Sender::default(),
         });
         Executor::OwnThread.spawn(Task { shared: shared.clone(), on_event }.run(stream));
-        Self { shared, process: Process::current(), has_pushes: true }
+        Self { shared, process: Process::current(), has_pushes: false }
     }
 
     /// Sends commands in one write. The replies have the order of the commands. An error that the server answers is a reply.
@@ -206,8 +206,8 @@ impl Socket {
     /// As [`send`](Self::send).
     pub(crate) fn join(&self, slot: u16, part: Part) -> impl Future<Output = io::Result<Replies>> {
         self.request(move |state, reply_to| {
-            // The commands are written at once, so there is nothing to join them with.
             if state.may_write_now() {
+                // `request` will write these commands right after this closure, so they skip the batch.
                 let commands = part.commands();
                 state.enqueue(commands, Until::Count(commands.len()), reply_to);
                 return;
@@ -255,6 +255,7 @@ impl Socket {
             tokio::select! {
                 biased;
                 replies = replies => replies,
+                // The box keeps the future of each request small.
                 () = Box::pin(self.until_overdue()) => return Err(io::Error::from(io::ErrorKind::TimedOut)),
             }
         };
@@ -529,7 +530,11 @@ impl Shared {
                     if under_way > 1 {
                         tokio::task::yield_now().await;
                     }
-                    let Some(mut writer) = self.begin_write(&mut unsent) else { return Ok(()) };
+                    // While we have the writer, the calling tasks cannot write.
+                    let Some(mut writer) = self.take_writer_and_unsent(&mut unsent) else {
+                        // Our side has closed the connection.
+                        return Ok(());
+                    };
                     let limit = self.server.grown_limit(self.response_timeout);
                     let Some(written) = self.env.timeout(limit, write_and_flush(&mut writer, &unsent)).await else {
                         return Err(io::Error::from(io::ErrorKind::TimedOut));
@@ -556,7 +561,7 @@ impl Shared {
 
     /// Moves all unsent commands into the empty `buffer`, and takes the writer, so that no other task writes meanwhile. Returns
     /// `None` if the connection was closed.
-    fn begin_write(&self, buffer: &mut Vec<u8>) -> Option<Writer> {
+    fn take_writer_and_unsent(&self, buffer: &mut Vec<u8>) -> Option<Writer> {
         let mut state = self.state.lock();
         state.enqueue_batch();
         std::mem::swap(&mut state.unsent, buffer);

@@ -34,11 +34,11 @@ pub(crate) trait Transport: Send + Sync {
         async { Ok(self.send(std::slice::from_ref(command)).await?.pop().unwrap_or_default()) }
     }
 
-    /// Sends a command that only reads. Errors call it `what`.
+    /// Sends a command that only reads. `what` describes the command in error messages.
     fn ask(&self, what: &str, command: &Cmd) -> impl Future<Output = Result<Value>> + Send {
         async move {
             let value = self.send_one(command).await.map_err(errors::no_reply_as_unavailable)?;
-            errors::check(self.server(), || what.to_owned(), value)
+            errors::fail_on_error_reply(self.server(), || what.to_owned(), value)
         }
     }
 
@@ -56,7 +56,8 @@ pub(crate) trait Transport: Send + Sync {
         }
     }
 
-    /// One step of `SCAN`. `filter` is an option of that command with its value, such as `["MATCH", pattern]`. Errors call the step `what`.
+    /// One step of `SCAN`. `filter` is an option of that command with its value, such as `["MATCH", pattern]`.
+    /// `what` describes the scan in error messages.
     fn scan_page(&self, what: &str, cursor: &[u8], filter: [&str; 2]) -> impl Future<Output = Result<Page>> + Send {
         async move {
             let answer =

@@ -72,7 +72,7 @@ pub(crate) async fn send(connection: &dyn RedisConnection, server: &str, command
                 let message = format!("Redis at {server} cannot be reached: {error}");
                 return Err(Error::with_source(ErrorKind::Unavailable, message, error));
             }
-            Err(error) => return Err(errors::no_reply_to_user(server, error)),
+            Err(error) => return Err(errors::no_reply_on_connection_of_program(server, error)),
         }
     }
     Ok(replies)

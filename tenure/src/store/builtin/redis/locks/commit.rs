@@ -112,13 +112,12 @@ fn check_size(steps: &[CommitStep]) -> Result<()> {
     )))
 }
 
-/// Checks the arguments that the script does not check.
+/// Checks the arguments that the script does not check. `args` are the words of the command after the key.
 fn check_args(command: &str, key: &Bytes, args: &[Bytes]) -> Result<()> {
+    const INVALID_EXPIRY: &str = "the expiry is out of range: expected 1 ms to 100 years";
     let problem = match (command, args) {
-        // The arguments come after the key, so those of `SET` are the value, `PX`, and the expiry.
-        ("PEXPIRE", [millis]) | ("SET", [_, _, millis]) if !is_valid_expiry(millis) => {
-            "the expiry is out of range: expected 1 ms to 100 years"
-        }
+        ("PEXPIRE", [millis]) if !is_valid_expiry(millis) => INVALID_EXPIRY,
+        ("SET", [_value, _px, millis]) if !is_valid_expiry(millis) => INVALID_EXPIRY,
         ("ZADD", scores_and_members) if has_nan(scores_and_members) => "the score is not a number",
         _ => return Ok(()),
     };
@@ -143,7 +142,7 @@ fn has_nan(scores_and_members: &[Bytes]) -> bool {
 pub(crate) fn verdict(server: &str, keys: &Keys, txid: &Txid, value: Value) -> Result<Verdict> {
     let name = format!("transaction {txid}");
     let damaged = |problem: &str| Error::new(ErrorKind::Corrupt, format!("{name}: Redis at {server} {problem}"));
-    let Value::BulkString(answer) = errors::check(server, || name.clone(), value)? else {
+    let Value::BulkString(answer) = errors::fail_on_error_reply(server, || name.clone(), value)? else {
         return Err(damaged("sent an unexpected answer"));
     };
     // The answer begins with a letter for the outcome. `B` means that a write has failed after all checks had passed, and is followed
@@ -162,7 +161,7 @@ fn decode(keys: &Keys, answer: &[u8]) -> Option<Verdict> {
     let (letter, rest) = answer.split_first()?;
     Some(match letter {
         b'C' => Verdict::Committed,
-        b'L' => Verdict::NotHeld { lock: keys.decode_known_lock(rest)? },
+        b'L' => Verdict::NotHeld { lock: keys.decode_as_lock(rest)? },
         b'X' => Verdict::Unexpected { key: Bytes::copy_from_slice(rest) },
         b'W' => Verdict::WrongType { key: Bytes::copy_from_slice(rest) },
         b'N' => Verdict::NotANumber { key: Bytes::copy_from_slice(rest) },

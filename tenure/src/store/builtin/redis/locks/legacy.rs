@@ -5,8 +5,8 @@
 //!   entry    until  since  fence  ticket  id (16 bytes)  permits  owner (2 + n bytes)  rest (4 + n bytes): inbox (2 + n bytes), meta
 //! ```
 //!
-//! Numbers are doubles, and all is little-endian. A small record is a string: the header, then the entries. A large one is a hash
-//! with the header in `h`, and an entry in each `e<id>`. A tombstone has no permits, and a waiter no fence. Tickets order the queue.
+//! Numbers are doubles. Numbers and lengths are little-endian. A small record is a string: the header, then the entries. A large one is a
+//! hash with the header in `h`, and an entry in each `e<id>`. A tombstone has no permits, and a waiter no fence. Tickets order the queue.
 
 use std::collections::HashMap;
 
@@ -101,6 +101,7 @@ fn take_entry(bytes: &mut Bytes) -> Option<TicketedEntry> {
     let since = take_number(bytes)? as u64;
     let fence = take_number(bytes)? as u64;
     let ticket = take_number(bytes)? as i64;
+    // Unlike the other fields, the id is big-endian.
     let id = RequestId::new(bytes.try_get_u128().ok()?);
     let permits = take_number(bytes)? as u32;
 

@@ -34,7 +34,7 @@ pub(crate) fn command_with_clocks(lock: &str, clocks: &[&str], op: &Op, inbox: &
     let mut cmd = match op {
         Op::Acquire(_) => Cmd::with_capacity(MAX_WORDS_OF_ACQUIRE, USUAL_BYTES_OF_ACQUIRE),
         // These calls are small, so they can reuse the memory of an earlier command.
-        Op::Renew(_) | Op::Release(_) => join::empty_command(),
+        Op::Renew(_) | Op::Release(_) => join::recycled_command(),
     };
     // The keys are the lock and the clocks.
     let key_count = 1 + clocks.len();
@@ -291,8 +291,8 @@ fn our_sole_holder(text: &Bytes, until: Micros) -> Option<Entry> {
     let meta = text.slice_ref(words.next()?);
     let mut holder = Entry { id, owner: None, permits: Permits::ALL, since: 0, until, fence: 0, inbox, meta };
     if let Ok(ttl_in_millis) = ttl_or_fence.parse::<u64>() {
-        // The value has no fence yet, so the fence stays 0, and we compute the time of the grant from the expiry. A key lives for its
-        // ttl, and then until the end of that millisecond, which adds one more.
+        // The value has no fence yet, so the fence stays 0, and we compute the time of the grant from the expiry. A key lives until the
+        // end of its last millisecond, so its lifetime is the ttl plus 1 ms.
         let lifetime_in_micros = ttl_in_millis.saturating_add(1).saturating_mul(1_000);
         holder.since = until.saturating_sub(lifetime_in_micros);
     } else {

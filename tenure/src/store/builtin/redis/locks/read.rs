@@ -38,19 +38,19 @@ pub(crate) enum Search {
     NearTheGrants,
 }
 
-/// Reads locks that share a server and a clock. `keys` must not be empty.
-pub(crate) async fn read(store: &Redis, keys: &[Key], search: Search) -> Result<Vec<Result<Snapshot>>> {
-    let locks: Vec<String> = keys.iter().map(|key| store.0.keys.encode(key)).collect();
-    // All locks have the same server, so any of them leads to it.
-    let any_lock = &locks[0];
+/// Reads the locks with these names, which share a server and a clock. `names` must not be empty.
+pub(crate) async fn read(store: &Redis, names: &[Key], search: Search) -> Result<Vec<Result<Snapshot>>> {
+    let redis_keys: Vec<String> = names.iter().map(|name| store.0.keys.encode(name)).collect();
+    // All locks have the same server, so the key of any lock leads to that server.
+    let any_redis_key = &redis_keys[0];
     let mut commands = Vec::new();
-    for lock in &locks {
+    for redis_key in &redis_keys {
         // One `TIME` at the end serves all locks.
-        let [get, pttl, _time] = read_commands(lock);
+        let [get, pttl, _time] = read_commands(redis_key);
         commands.extend([get, pttl]);
     }
     commands.push(redis::cmd("TIME"));
-    let mut answers = store.0.servers.read(any_lock, &commands).await?;
+    let mut answers = store.0.servers.read(any_redis_key, &commands).await?;
     let mut time = answers.pop().unwrap_or_default();
     // A user with only the rights `+@read` may not call `TIME`. Then we use the time of this machine.
     if errors::has_code(&time, "NOPERM") {
@@ -59,22 +59,22 @@ pub(crate) async fn read(store: &Redis, keys: &[Key], search: Search) -> Result<
 
     // Each lock has two answers: that of `GET`, and that of `PTTL`.
     let mut answers = answers.into_iter();
-    let mut snapshots = Vec::with_capacity(keys.len());
-    for (key, lock) in keys.iter().zip(&locks) {
+    let mut snapshots = Vec::with_capacity(names.len());
+    for (name, redis_key) in names.iter().zip(&redis_keys) {
         let value = answers.next().unwrap_or_default();
         let millis_left = answers.next().unwrap_or_default();
-        let snapshot = match legacy::find(&store.0.servers, lock, &value).await? {
+        let snapshot = match legacy::find(&store.0.servers, redis_key, &value).await? {
             Some(legacy_value) => {
-                decode_snapshot(store, key, [legacy_value, millis_left, time.clone()], legacy::decode)
+                decode_snapshot(store, name, [legacy_value, millis_left, time.clone()], legacy::decode)
             }
-            None => decode_snapshot(store, key, [value, millis_left, time.clone()], lock_script::decode),
+            None => decode_snapshot(store, name, [value, millis_left, time.clone()], lock_script::decode),
         };
         snapshots.push(snapshot);
     }
 
     // If a holder has no fence in its record yet, we look the fence up in the clock.
-    if let Some(command) = fences_command(&store.0.keys.clock_key(any_lock), &snapshots, search) {
-        let entries = store.0.servers.read(any_lock, &[command]).await?.pop().unwrap_or_default();
+    if let Some(command) = fences_command(&store.0.keys.clock_key(any_redis_key), &snapshots, search) {
+        let entries = store.0.servers.read(any_redis_key, &[command]).await?.pop().unwrap_or_default();
         add_fences(&mut snapshots, entries);
     }
     Ok(snapshots)
@@ -145,7 +145,7 @@ fn add_fences(snapshots: &mut [Result<Snapshot>], answer: Value) {
 
 /// The names of all locks that have a record, sorted.
 pub(crate) async fn scan(store: &Redis) -> Result<Vec<Key>> {
-    if let Some(pattern) = store.0.keys.pattern() {
+    if let Some(pattern) = store.0.keys.scan_pattern() {
         let redis_keys = store.0.servers.scan(LISTING, &pattern).await?;
         return Ok(store.0.keys.decode_all(redis_keys));
     }
@@ -166,7 +166,8 @@ async fn scan_plain(store: &Redis, master: &ServerConnection) -> Result<Vec<Key>
         let page = master.scan_page(LISTING, &cursor, ["TYPE", "string"]).await?;
         // `decode` only accepts keys of the form `prefix:{name}`. Those belong to clients without plain names, so we skip them.
         let plain_keys = page.keys.iter().filter(|key| keys.decode(key).is_none());
-        let candidates: Vec<Key> = plain_keys.filter_map(|key| keys.decode_known_lock(key)).collect();
+        // A key that is empty, too long or not UTF-8 is no valid name of a lock, so we skip it too.
+        let candidates: Vec<Key> = plain_keys.filter_map(|key| keys.decode_as_lock(key)).collect();
         let commands: Vec<Cmd> = candidates.iter().map(|key| head_command(store, key)).collect();
         let heads = master.send(&commands).await.map_err(errors::no_reply_as_unavailable)?;
         for (key, head) in candidates.into_iter().zip(&heads) {

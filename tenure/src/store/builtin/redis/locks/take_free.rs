@@ -12,7 +12,7 @@
 //! Further requests for that lock go to the script at once, until one is granted with nobody waiting.
 //!
 //! The clock comes second. So the fence is later than those of all earlier holders, whose locks had to end before the `SET`.
-//! Different locks of one write share the `XADD`; see `connection/join.rs`.
+//! If the session sends the commands for several locks together, it *joins* them, so that they share one `XADD`; see `connection/join.rs`.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io::Write;
@@ -71,9 +71,10 @@ pub(crate) async fn take(
     let [set, xadd] = commands(lock, clock, inbox, acquire);
     // The release can later delete the key without the script, but only if it knows the exact value.
     if let Some(value) = value_of(&set) {
-        session.conditional_delete().remember(acquire.id, value);
+        session.remember_value_for_release(acquire.id, value);
     }
-    // Operations that are joined share one entry in the clock, but a candidate in an election needs an entry of its own.
+    // Joined requests share one entry in the clock, and clients of earlier releases find no fence in a shared entry. If such a client
+    // observes an election, it sees no leader without the leader's fence. So a candidate in an election is never joined.
     let joining = if is_candidate(&acquire.meta) { Joining::Never } else { Joining::InSlot(slot) };
     let replies = match session.write(joining, Part::Take([set, xadd])).await {
         Ok(replies) => replies,
@@ -83,12 +84,13 @@ pub(crate) async fn take(
     };
     let [Value::Okay, reply_to_xadd] = &replies[..] else {
         // `SET` has not answered `OK`, so it has not stored our value.
-        session.conditional_delete().forget(acquire.id);
+        session.forget_value_for_release(acquire.id);
         return Ok(TakeOutcome::NotTaken);
     };
     let Value::BulkString(entry_id) = reply_to_xadd else { return Ok(TakeOutcome::WithoutFence) };
     let Some(fence) = fence_of(entry_id) else { return Ok(TakeOutcome::WithoutFence) };
-    // `now` is 0 if the fence does not show the time. The caller then counts `until` from the arrival of the reply.
+    // A fence usually shows the server's time of the grant. If this fence does not, `now` is 0. Even then, `until - now` tells the caller
+    // how long the hold lasts.
     let now = server_time_in(fence);
     let outcome = Outcome::Held { fence, until: now + micros(acquire.ttl), waiting: 0 };
     Ok(TakeOutcome::Granted(Reply { outcome, now }))
@@ -111,8 +113,7 @@ fn server_time_in(fence: u64) -> Micros {
     if number == 0 { fence } else { 0 }
 }
 
-/// Whether this is the metadata of a candidate in an election. A candidate needs an entry of its own in the clock: clients of earlier
-/// releases find no fence in a shared entry, and their observers see no leader without its fence.
+/// Whether this is the metadata of a candidate in an election.
 fn is_candidate(meta: &[u8]) -> bool {
     std::str::from_utf8(meta).is_ok_and(|meta| meta.contains(r#""leader":true"#))
 }
@@ -144,7 +145,7 @@ pub fn commands(lock: &str, clock: &str, inbox: &str, acquire: &Acquire) -> [Cmd
     let id = request_text(acquire.id);
     let ttl = millis(acquire.ttl);
 
-    let mut set = join::empty_command();
+    let mut set = join::recycled_command();
     set.arg("SET").arg(lock);
     {
         // The value is `t:<id> <ttl> <inbox> <meta>`. The argument is complete when this block drops its writer.
@@ -158,7 +159,7 @@ pub fn commands(lock: &str, clock: &str, inbox: &str, acquire: &Acquire) -> [Cmd
 
     // `MAXLEN ~` trims the stream, and `*` lets the server choose the entry's id. The entry has one field, whose value is the id of
     // the request. The field's name is "plain" or "prefixed", so that `tenure doctor` can find clients that disagree on the option `names`.
-    let mut xadd = join::empty_command();
+    let mut xadd = join::recycled_command();
     xadd.arg("XADD").arg(clock).arg("MAXLEN").arg("~").arg(CLOCK_ENTRIES).arg("*");
     xadd.arg(names_option(lock, clock)).write_arg(&id);
     [set, xadd]

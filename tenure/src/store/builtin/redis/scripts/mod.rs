@@ -6,6 +6,7 @@
 
 #![allow(unreachable_pub, reason = "tests and benchmarks reach the scripts through the `internals` feature")]
 
+use std::borrow::Cow;
 use std::sync::LazyLock;
 
 use redis::{Arg, Cmd, ServerErrorKind, Value};
@@ -96,6 +97,12 @@ impl<'a> ScriptCalls<'a> {
     pub(super) fn new(script: &'a Script, commands: &'a [Cmd]) -> Self {
         Self { script, commands, wait: None }
     }
+
+    /// Plain commands that are to take the same way to the master as the calls of a script.
+    pub(super) fn without_script(commands: &'a [Cmd]) -> Self {
+        // A script is only loaded when the server misses it, which never happens for a plain command. So any script will do.
+        Self::new(&LOCK, commands)
+    }
 }
 
 /// Sends the calls, and returns their replies. If the server lacks the script, it has not run a call. Then this loads the script, or
@@ -105,8 +112,11 @@ impl<'a> ScriptCalls<'a> {
 ///
 /// As [`Transport::send`].
 pub(super) async fn run(transport: &impl Transport, calls: ScriptCalls<'_>) -> Result<Vec<Value>> {
-    let commands_and_wait = calls.wait.map(|wait| [calls.commands, std::slice::from_ref(wait)].concat());
-    let mut replies = transport.write(commands_and_wait.as_deref().unwrap_or(calls.commands)).await?;
+    let all_commands: Cow<'_, [Cmd]> = match calls.wait {
+        Some(wait) => Cow::Owned([calls.commands, std::slice::from_ref(wait)].concat()),
+        None => Cow::Borrowed(calls.commands),
+    };
+    let mut replies = transport.write(&all_commands).await?;
     if !replies.iter().any(is_script_missing) {
         return Ok(replies);
     }

@@ -26,19 +26,24 @@ pub(crate) struct KnownCluster {
     seeds: Vec<Config>,
     /// The ids in the last map. `None` before the first map.
     ids: Mutex<Option<BTreeSet<String>>>,
-    /// Reads the map again. It is set when the first map has been read.
-    pub(super) refresh_map: OnceLock<Box<dyn Fn() + Send + Sync>>,
+    /// Makes the client read the map again. It is set when the first map has been read.
+    on_silent_node: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
 
 impl KnownCluster {
     pub(super) fn new(env: Env, seeds: Vec<Config>) -> Self {
-        Self { env, seeds, ids: Mutex::default(), refresh_map: OnceLock::new() }
+        Self { env, seeds, ids: Mutex::default(), on_silent_node: OnceLock::new() }
+    }
+
+    /// Sets the function that [`node_is_silent`](Self::node_is_silent) calls. Only the first function counts.
+    pub(super) fn set_on_silent_node(&self, callback: impl Fn() + Send + Sync + 'static) {
+        let _ = self.on_silent_node.set(Box::new(callback));
     }
 
     /// Reads the map again, because a replica may have replaced a master that is silent.
     pub(super) fn node_is_silent(&self) {
-        if let Some(refresh_map) = self.refresh_map.get() {
-            refresh_map();
+        if let Some(callback) = self.on_silent_node.get() {
+            callback();
         }
     }
 
@@ -68,9 +73,12 @@ impl KnownCluster {
             }
             Err(error) => return Err(error),
         };
+        // The client's map may have changed while we waited for the answer. If the new map has no ids, there is again nothing to compare.
+        if our_ids.is_empty() {
+            return Ok(());
+        }
         let has_common_node = !its_ids.is_disjoint(&our_ids);
-        // A map without ids may have replaced the client's map while we waited for the answer.
-        if has_common_node || our_ids.is_empty() {
+        if has_common_node {
             return Ok(());
         }
         // All ids are new to us. If the seeds belong to the same cluster as this node, the operator has created the cluster again.
@@ -106,12 +114,12 @@ async fn ids_at(node: &Config, socket: &Socket) -> Result<BTreeSet<String>> {
     let question = redis::cmd("CLUSTER").arg("SLOTS").take();
     let mut answers = socket.send(&[question]).await.map_err(|error| errors::unreachable(node, error))?;
     let answer = answers.pop().unwrap_or_default();
-    let slots = errors::check(&node.server, || "reading the cluster's map".into(), answer)?;
-    let ranges = slots.as_sequence().unwrap_or_default();
-    if ranges.is_empty() {
+    let map = errors::fail_on_error_reply(&node.server, || "reading the cluster's map".into(), answer)?;
+    let ranges_of_slots = map.as_sequence().unwrap_or_default();
+    if ranges_of_slots.is_empty() {
         return Err(without_slots(&node.server));
     }
-    Ok(node_ids(&slots))
+    Ok(node_ids(&map))
 }
 
 pub(super) fn without_slots(server: &str) -> Error {

@@ -34,7 +34,7 @@ use crate::base::sync::Mutex;
 use crate::store::builtin::redis::connection::transport::Transport;
 use crate::store::builtin::redis::keys::{SLOTS, slot_of};
 use crate::store::builtin::redis::scripts;
-use crate::store::builtin::redis::scripts::{LOCK, ScriptCalls};
+use crate::store::builtin::redis::scripts::ScriptCalls;
 use crate::store::builtin::redis::url::{Address, Config};
 
 /// The pause after the map was read, because that asks all masters.
@@ -49,6 +49,7 @@ pub(crate) struct Cluster {
     config: Config,
     /// The nodes in the URL.
     seeds: Vec<Address>,
+    /// The connections to all nodes share this.
     known: Arc<KnownCluster>,
     connect: Connect,
     map: Mutex<Map>,
@@ -81,6 +82,14 @@ enum Hop {
     Receiver(Arc<Master>),
 }
 
+impl Hop {
+    fn master(&self) -> &Master {
+        match self {
+            Self::Owner(master) | Self::Receiver(master) => master,
+        }
+    }
+}
+
 /// The cluster as one node knows it.
 struct NodeMap<'a> {
     address: &'a Address,
@@ -108,15 +117,14 @@ impl Cluster {
         let cluster = Self { env, config, seeds, known, connect, map: Mutex::default() };
         cluster.read_map().await?;
         let cluster = Arc::new(cluster);
-        // The connection to a node calls this function when the node stops answering. The cluster owns that connection, so a strong
-        // reference would be a cycle.
-        let weak = Arc::downgrade(&cluster);
-        let refresh_map = move || {
-            if let Some(cluster) = weak.upgrade() {
+        // The connections to the nodes share `known`, and call the closure below when their node stops answering. The cluster owns those
+        // connections, so a strong reference in the closure would be a cycle.
+        let weak_cluster = Arc::downgrade(&cluster);
+        cluster.known.set_on_silent_node(move || {
+            if let Some(cluster) = weak_cluster.upgrade() {
                 cluster.refresh_map();
             }
-        };
-        cluster.known.refresh_map.get_or_init(|| Box::new(refresh_map));
+        });
         Ok(cluster)
     }
 
@@ -167,7 +175,7 @@ impl Cluster {
         for _ in 0..MAX_HOPS {
             // The map may have no owner for the slot.
             let Some(hop) = next else { break };
-            let (Hop::Owner(master) | Hop::Receiver(master)) = &hop;
+            let master = hop.master();
             let answers = match hop {
                 Hop::Owner(_) => scripts::run(&master.connection, calls).await,
                 Hop::Receiver(_) => scripts::run(&Asking(&master.connection), calls).await,
@@ -176,7 +184,11 @@ impl Cluster {
                 self.refresh_map();
             }
             let answers = answers?;
-            let Some(Value::ServerError(error)) = answers.first() else { return Ok(answers) };
+            let error = match answers.first() {
+                Some(Value::ServerError(error)) => error,
+                // This is the usual case: the node has run the commands.
+                _ => return Ok(answers),
+            };
             let redirection = redirection_address(error, &master.address.host);
             match (error.code(), redirection) {
                 // The slot has a new owner. We correct the map for this slot at once, and read the whole map in the background.
@@ -214,8 +226,8 @@ impl Cluster {
                 return Ok(answers);
             }
         }
-        // We use `run` because it follows redirections. It expects a script, but never loads `LOCK` for commands that do not call it.
-        self.run(key, ScriptCalls::new(&LOCK, commands)).await
+        // We use `run` because it follows redirections.
+        self.run(key, ScriptCalls::without_script(commands)).await
     }
 
     /// All keys that match a pattern.
@@ -269,7 +281,8 @@ impl Cluster {
     async fn newest_map<'a>(&self, nodes: &'a [Address]) -> Result<NodeMap<'a>> {
         let mut pending: FuturesUnordered<_> = nodes.iter().map(|address| self.map_of(address)).collect();
         let mut maps: Vec<NodeMap<'_>> = Vec::new();
-        let mut failure = Error::new(ErrorKind::Unavailable, "no node of the cluster is known");
+        // This first error is transient, so the error of any node replaces it.
+        let mut error_to_report = Error::new(ErrorKind::Unavailable, "no node of the cluster is known");
         loop {
             // We wait for the first map without a limit of our own, and for each further one only briefly.
             let answer = if maps.is_empty() {
@@ -284,8 +297,9 @@ impl Cluster {
                 Err(error) => {
                     // We report the first lasting error, or else the last transient one. A refused login, for example, explains more than
                     // a node that cannot be reached.
-                    if failure.is_transient() {
-                        failure = error;
+                    let has_lasting_error_already = !error_to_report.is_transient();
+                    if !has_lasting_error_already {
+                        error_to_report = error;
                     }
                 }
             }
@@ -293,7 +307,7 @@ impl Cluster {
         check_one_cluster(&maps)?;
         // Of several maps with the highest epoch, the first that arrived counts.
         let newest = maps.into_iter().reduce(|newest, map| if map.epoch > newest.epoch { map } else { newest });
-        newest.ok_or(failure)
+        newest.ok_or(error_to_report)
     }
 
     /// Asks one node for its map.
@@ -401,13 +415,18 @@ fn check_one_cluster(maps: &[NodeMap<'_>]) -> Result<()> {
     // slots, and so would look like a separate cluster. And a proxy may leave the ids out.
     let mut comparable = maps.iter().filter(|map| map.has_all_slots() && !map.ids.is_empty());
     let Some(first) = comparable.next() else { return Ok(()) };
-    let Some(other) = comparable.find(|map| map.ids.is_disjoint(&first.ids)) else { return Ok(()) };
-    let message = format!(
-        "Redis at {} and at {} belong to separate clusters, each of which would grant the same lock. Name the nodes of \
-         only one cluster",
-        first.address, other.address
-    );
-    Err(Error::new(ErrorKind::Invalid, message))
+    for other in comparable {
+        let has_common_node = !other.ids.is_disjoint(&first.ids);
+        if !has_common_node {
+            let message = format!(
+                "Redis at {} and at {} belong to separate clusters, each of which would grant the same lock. Name the nodes of \
+                 only one cluster",
+                first.address, other.address
+            );
+            return Err(Error::new(ErrorKind::Invalid, message));
+        }
+    }
+    Ok(())
 }
 
 /// The epoch in the answer to `CLUSTER INFO`.

@@ -155,8 +155,8 @@ impl Servers {
         }
     }
 
-    /// All keys that match a pattern. With `read=replica` it asks replicas first, and a master only if its replica fails. Errors call the
-    /// scan `what`.
+    /// All keys that match a pattern. With `read=replica` it asks replicas first, and a master only if its replica fails.
+    /// `what` describes the scan in error messages.
     pub(super) async fn scan(&self, what: &str, pattern: &str) -> Result<BTreeSet<Vec<u8>>> {
         match self {
             Self::One { master, replica } => {

@@ -67,10 +67,11 @@ struct Answer<'a> {
 impl Sentinels {
     /// The Sentinels in the URL, if it names any. They are not connected yet.
     pub(crate) fn new(config: &Config, env: Env) -> Option<Arc<Self>> {
-        let Topology::Sentinel { sentinels, login, master } = &config.topology else { return None };
+        let Topology::Sentinel { sentinels, login: sentinel_login, master } = &config.topology else { return None };
         let sentinel_at = |address: &Address| Sentinel {
             address: address.clone(),
-            config: Config { login: Login::clone(login), ..config.at(address) },
+            // The login in `config` is for the master and its replicas. The Sentinels have a login of their own.
+            config: Config { login: Login::clone(sentinel_login), ..config.at(address) },
             socket: Mutex::default(),
         };
         Some(Arc::new(Self {
@@ -123,7 +124,8 @@ impl Sentinels {
             (ErrorKind::Unavailable, format!("the Sentinels do not agree on the master: {majority} of {count} have to"))
         };
         let details = answers.iter().map(Answer::describe).collect::<Vec<_>>().join("; ");
-        let cause = Cause::most_hopeful_of(errors.into_iter().filter(|error| error.kind() == kind));
+        let errors_of_reported_kind = errors.into_iter().filter(|error| error.kind() == kind);
+        let cause = Cause::most_hopeful_of(errors_of_reported_kind);
         Error::new(kind, format!("Redis at {}: {problem} ({details})", self.config.server)).with_cause(cause)
     }
 
@@ -219,7 +221,7 @@ impl Sentinels {
                 Err(_) => sentinel.forget_socket(),
             }
         }
-        let connected = dial::connect(&sentinel.config, &self.env, self.report_switches()).await;
+        let connected = dial::connect(&sentinel.config, &self.env, self.switch_reporter()).await;
         let (socket, _) = connected.map_err(explain_refused_login)?;
         let socket = Arc::new(socket);
         // Only with RESP3, which has pushes, can a connection subscribe and still take commands.
@@ -232,7 +234,7 @@ impl Sentinels {
     }
 
     /// The function by which the socket of a Sentinel reports each `+switch-master` of our master.
-    fn report_switches(&self) -> OnEvent {
+    fn switch_reporter(&self) -> OnEvent {
         let master_name = self.master_name.clone();
         let switched = self.switched.clone();
         Box::new(move |event| {
@@ -292,24 +294,24 @@ fn majority_address<'a>(
 /// They differ while this Sentinel leads a failover: the first command then already gives the new master, and the second the old one.
 fn read_vote(answers: Vec<Value>) -> Result<Vote> {
     let unexpected_answer_error = || unavailable("unexpected answer, not that of a Sentinel");
-    let [by_name, details] = <[Value; 2]>::try_from(answers).map_err(|_| unexpected_answer_error())?;
-    if by_name == Value::Nil {
+    let [address_reply, details_reply] = <[Value; 2]>::try_from(answers).map_err(|_| unexpected_answer_error())?;
+    if address_reply == Value::Nil {
         return Err(Error::new(ErrorKind::Invalid, "unknown master"));
     }
-    for answer in [&by_name, &details] {
+    for answer in [&address_reply, &details_reply] {
         if let Value::ServerError(error) = answer {
             return Err(unavailable(format!("{} {}", error.code(), error.details().unwrap_or_default())));
         }
     }
-    let (host, port) = redis::from_redis_value(by_name).map_err(|_| unexpected_answer_error())?;
-    let address_by_name = Address { host, port };
-    let details: Fields = redis::from_redis_value(details).unwrap_or_default();
+    let (host, port) = redis::from_redis_value(address_reply).map_err(|_| unexpected_answer_error())?;
+    let announced_address = Address { host, port };
+    let details: Fields = redis::from_redis_value(details_reply).unwrap_or_default();
     let address_in_details = address(&details).ok_or_else(unexpected_answer_error)?;
     let epoch = details.get("config-epoch").and_then(|epoch| epoch.parse().ok()).ok_or_else(unexpected_answer_error)?;
-    if address_by_name != address_in_details {
-        return Err(unavailable(format!("it leads a failover from {address_in_details} to {address_by_name}")));
+    if announced_address != address_in_details {
+        return Err(unavailable(format!("it leads a failover from {address_in_details} to {announced_address}")));
     }
-    Ok(Vote { address: address_by_name, epoch })
+    Ok(Vote { address: announced_address, epoch })
 }
 
 /// The replicas in the answer to `SENTINEL REPLICAS` that are up and connected to their master.

@@ -23,7 +23,6 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::sync::Mutex;
 use crate::record::{Micros, RequestId};
 use crate::store::builtin::redis::connection::data_loss::Run;
-use crate::store::builtin::redis::connection::delete::Delete;
 use crate::store::builtin::redis::connection::join::{Part, Replies};
 use crate::store::builtin::redis::connection::role::{self, Identity, Role};
 use crate::store::builtin::redis::connection::transport::Transport;
@@ -135,19 +134,21 @@ impl ServerConnection {
     pub(crate) async fn mark(&self, is_new: bool) -> Result<()> {
         let Some(key) = &self.0.marker_key else { return Ok(()) };
         let answers = self.send(&Run::questions(Some(key))).await?;
-        // `run` describes the server's process: when it started, its marker, and whether it has taken over in a failover.
-        let mut run = self.0.compare_with_last_run(Run::of(self.server(), &answers)?);
-        let set_marker = run.update_marker(key, is_new);
-        if let Some(command) = set_marker {
+        // A run describes the server's process: when it started, its marker, and whether it has taken over in a failover.
+        let reported_run = Run::of(self.server(), &answers)?;
+        let mut run = self.0.with_failover_since_last_session(reported_run);
+        // If the marker is missing or outdated, `run` gets a new marker, and we get the command that stores it on the server.
+        let command_to_store_marker = run.prepare_new_marker(key, is_new);
+        if let Some(command) = command_to_store_marker {
             let reply = self.write(&[command]).await?.remove(0);
-            errors::check(self.server(), || "marking the server's data".into(), reply)?;
+            errors::fail_on_error_reply(self.server(), || "marking the server's data".into(), reply)?;
         }
         self.0.adopt_marker_of(&run);
         Ok(())
     }
 
     /// The present session, if commands would be sent on it at once and in their order.
-    pub(crate) fn ready(&self) -> Option<Ready<'_>> {
+    pub(crate) fn ready_session(&self) -> Option<Ready<'_>> {
         // After a fork, the session belongs to the parent process.
         if self.0.user_connection.is_some() || self.0.process.has_forked() {
             return None;
@@ -310,15 +311,15 @@ impl Transport for ServerConnection {
         }
         let session = self.0.session().await?;
         let pending_replies = self.write_on(Route::Session(&session), commands);
-        // Callers also use this function for reads that only the master may answer. We take the call of a script for a write, which
-        // waits for its reply even if the session is replaced. All other commands count as reads, which give up then.
-        let is_write = commands.first().is_some_and(is_script);
-        let replies = if is_write {
+        let is_script_call = commands.first().is_some_and(is_script);
+        let replies = if is_script_call {
+            // A script may change a lock, so we wait for its reply even if a new session replaces this one.
             let replies = pending_replies.await?;
             // The first answer to a write proves that this session works, so the connector closes the sessions that it has replaced.
             self.0.write_was_answered(&session);
             replies
         } else {
+            // Other commands are mostly reads that only the master may answer. They fail as soon as a new session replaces this one.
             Box::pin(self.unless_replaced(&session, pending_replies)).await?
         };
         session.remember_missing_right(&replies);
@@ -350,9 +351,19 @@ impl Ready<'_> {
         self.session.lacks_a_right()
     }
 
-    /// The session's state for conditional deletes.
-    pub(crate) fn conditional_delete(&self) -> &Delete {
-        &self.session.delete
+    /// Whether the server has a conditional delete, and has not refused it; see [`delete_if_unchanged`](Self::delete_if_unchanged).
+    pub(crate) fn has_conditional_delete(&self) -> bool {
+        self.session.conditional_delete.is_usable()
+    }
+
+    /// Remembers the value with which a request takes its lock, so that the release can use a conditional delete.
+    pub(crate) fn remember_value_for_release(&self, id: RequestId, value: &[u8]) {
+        self.session.conditional_delete.remember_value_of(id, value);
+    }
+
+    /// Forgets the remembered value of a request, so that its release uses the script at once.
+    pub(crate) fn forget_value_for_release(&self, id: RequestId) {
+        self.session.conditional_delete.forget_value_of(id);
     }
 
     /// Whether an operation would be written alone now.
@@ -391,11 +402,11 @@ impl Ready<'_> {
     /// # Errors
     ///
     /// As [`Transport::send`].
-    pub(crate) async fn release(&self, lock: &str, id: RequestId) -> Result<bool> {
-        let Some(command) = self.session.delete.take_command(lock, id) else { return Ok(false) };
+    pub(crate) async fn delete_if_unchanged(&self, lock: &str, id: RequestId) -> Result<bool> {
+        let Some(command) = self.session.conditional_delete.take_command(lock, id) else { return Ok(false) };
         let replies = self.connection.write_on(Route::Session(&self.session), &[command]).await?;
         self.connection.0.write_was_answered(&self.session);
-        self.session.delete.disable_if_refused(&replies[0]);
+        self.session.conditional_delete.disable_if_refused(&replies[0]);
         let has_deleted = replies[0] == Value::Int(1);
         Ok(has_deleted)
     }

@@ -52,7 +52,7 @@ pub(super) struct Sessions {
     /// The standing of the present session.
     standing: Standing,
     /// The oldest comes first.
-    replaced: Vec<Begun>,
+    replaced: Vec<Replaced>,
     /// The oldest comes first.
     attempts: Vec<Begun>,
     search: Search,
@@ -62,11 +62,18 @@ pub(super) struct Sessions {
     actions: Vec<Action>,
 }
 
-/// An attempt or a session, and since when it is in its state.
+/// An attempt, or the present session.
 #[derive(Clone, Copy, Debug)]
 struct Begun {
     id: Id,
-    at: Moment,
+    begun_at: Moment,
+}
+
+/// A session that only stays open for its late replies.
+#[derive(Clone, Copy, Debug)]
+struct Replaced {
+    id: Id,
+    replaced_at: Moment,
 }
 
 /// Whether another session is wanted.
@@ -127,7 +134,7 @@ impl Sessions {
     pub(super) fn begin_attempt(&mut self, now: Moment) -> Id {
         self.last_id += 1;
         let id = Id(self.last_id);
-        self.attempts.push(Begun { id, at: now });
+        self.attempts.push(Begun { id, begun_at: now });
         id
     }
 
@@ -141,10 +148,10 @@ impl Sessions {
         }
         self.end_search();
         self.standing = Standing::Answering;
-        let previous = self.present.replace(Begun { id, at: now });
+        let previous = self.present.replace(Begun { id, begun_at: now });
         // We only search beside a present session if that is silent. It stays open for the replies that it still owes.
         if let Some(silent) = previous {
-            self.replaced.push(Begun { id: silent.id, at: now });
+            self.replaced.push(Replaced { id: silent.id, replaced_at: now });
             self.actions.push(Action::Retire(silent.id));
         }
     }
@@ -168,13 +175,18 @@ impl Sessions {
 
     /// The session has ended, or its server is the wrong one now. If it was the present session, this starts the search for another.
     pub(super) fn lost(&mut self, id: Id, env: &Env, now: Moment) {
-        // The session may be a replaced one or the present one.
-        self.end_replaced(|session| session.id == id);
-        let Some(session) = self.present.filter(|session| session.id == id) else { return };
+        let session = match self.present {
+            Some(present) if present.id == id => present,
+            _ => {
+                // The lost session is not the present one, but it may be one of the replaced sessions.
+                self.end_replaced(|replaced| replaced.id == id);
+                return;
+            }
+        };
         self.present = None;
         self.actions.push(Action::End(id));
         // A session that ends this soon counts as a failed attempt, so that we do not reconnect in a tight loop.
-        if now - session.at < MIN_HEALTHY_LIFE {
+        if now - session.begun_at < MIN_HEALTHY_LIFE {
             self.next_attempt_at = now + self.backoff.next_jittered_delay(env);
         } else {
             // The session was healthy, so the delays start again from the shortest.
@@ -191,7 +203,7 @@ impl Sessions {
     /// Decides what is due now, and returns all actions that the caller has not got yet. Call it after each event, and at
     /// [`wakes_at`](Self::wakes_at). `is_awaited` says whether a command waits for a session, or a waiter for a notification.
     pub(super) fn actions(&mut self, is_awaited: bool, now: Moment) -> Vec<Action> {
-        self.end_replaced(|session| now >= session.at + WAIT_FOR_LATE_REPLIES);
+        self.end_replaced(|session| now >= session.replaced_at + WAIT_FOR_LATE_REPLIES);
         let is_attempt_due = self.attempt_is_due_at().is_some_and(|at| now >= at);
         if is_attempt_due {
             // A session that is silent, but not yet overdue, still takes commands. Those do not wait for a session, so `is_awaited`
@@ -210,7 +222,7 @@ impl Sessions {
 
     /// When the next action is due, if no event comes before.
     pub(super) fn wakes_at(&self) -> Option<Moment> {
-        let replies_end_at = self.replaced.first().map(|session| session.at + WAIT_FOR_LATE_REPLIES);
+        let replies_end_at = self.replaced.first().map(|session| session.replaced_at + WAIT_FOR_LATE_REPLIES);
         match (replies_end_at, self.attempt_is_due_at()) {
             (Some(replies_end_at), Some(attempt_at)) => Some(replies_end_at.min(attempt_at)),
             (Some(at), None) | (None, Some(at)) => Some(at),
@@ -220,7 +232,7 @@ impl Sessions {
 
     /// The replaced session that has to end to make room, before the present one can be replaced too. `None` if there is room. It is the
     /// youngest one, because on a server that is only slow, the oldest gets its replies first.
-    fn session_to_evict(&self) -> Option<Begun> {
+    fn session_to_evict(&self) -> Option<Replaced> {
         let youngest_allowed = self.replaced.get(MOST_REPLACED - 1).copied();
         if self.present.is_some() { youngest_allowed } else { None }
     }
@@ -233,10 +245,10 @@ impl Sessions {
         }
         let mut due_at = self.next_attempt_at;
         if let Some(last_attempt) = self.attempts.last() {
-            due_at = due_at.max(last_attempt.at + HEAD_START);
+            due_at = due_at.max(last_attempt.begun_at + HEAD_START);
         }
         if let Some(session) = self.session_to_evict() {
-            due_at = due_at.max(session.at + MAKE_ROOM_AFTER);
+            due_at = due_at.max(session.replaced_at + MAKE_ROOM_AFTER);
         }
         Some(due_at)
     }
@@ -270,7 +282,7 @@ impl Sessions {
         }
     }
 
-    fn end_replaced(&mut self, is_over: impl Fn(&Begun) -> bool) {
+    fn end_replaced(&mut self, is_over: impl Fn(&Replaced) -> bool) {
         for session in self.replaced.extract_if(.., |session| is_over(session)) {
             self.actions.push(Action::End(session.id));
         }

@@ -17,7 +17,7 @@ use crate::base::env::{self, Env, Executor};
 use crate::base::error::Result;
 use crate::base::sync::Mutex;
 use crate::store::builtin::redis::connection::data_loss::Run;
-use crate::store::builtin::redis::connection::delete::Delete;
+use crate::store::builtin::redis::connection::delete::ConditionalDelete;
 use crate::store::builtin::redis::connection::dial;
 use crate::store::builtin::redis::connection::role::{Identity, Role};
 use crate::store::builtin::redis::connection::socket::{Event, OnEvent};
@@ -57,8 +57,8 @@ impl Attempt {
     /// Connects, and reports the result to the connector.
     pub(super) fn run(self) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            // The server may be silent because it has failed, and then no error tells us of the failover. So a cluster reads again which
-            // master has which slots. Each attempt causes that, because a failover takes longer than one attempt.
+            // A node of a cluster may be silent because it has failed. No error would tell us that a replica has taken over its slots, so
+            // we read the cluster's map of slots again. We read the map with each attempt, because a failover takes longer than one attempt.
             if self.is_beside_silent_session {
                 self.target.refresh_cluster_map();
             }
@@ -74,7 +74,7 @@ impl Attempt {
     /// Opens a session, and checks that it leads to the right server.
     pub(super) async fn connect(&self) -> Result<Session> {
         let has_ended = Arc::new(watch::Sender::new(false));
-        let on_event = self.report_events(has_ended.clone());
+        let on_event = self.event_reporter(has_ended.clone());
         let address_from_sentinels = self.target.address_from_sentinels().await?;
         let config = match &address_from_sentinels {
             Some(address) => self.config.at(address),
@@ -82,7 +82,7 @@ impl Attempt {
         };
         let asked_at = self.env.now();
         let (socket, identity) = dial::connect(&config, &self.env, on_event).await?;
-        identity.check(&config.server)?;
+        identity.check_can_store_locks(&config.server)?;
 
         let mut questions = vec![Role::read_only_question()];
         questions.extend(Run::questions(self.marker_key.as_deref()));
@@ -106,14 +106,14 @@ impl Attempt {
             self.watch_for_failover(address, &has_ended);
         }
         // Newer servers have a conditional delete, which releases a lock without the script.
-        let delete = Delete::of(&identity);
+        let conditional_delete = ConditionalDelete::for_server(&identity);
         Ok(Session {
             id: self.id,
             socket,
             identity,
             role,
             run,
-            delete,
+            conditional_delete,
             has_written: AtomicBool::new(false),
             lacks_a_right: AtomicBool::new(false),
             is_replaced: watch::Sender::new(false),
@@ -122,7 +122,7 @@ impl Attempt {
     }
 
     /// The function by which the socket reports its pushes and its end to the connector.
-    fn report_events(&self, has_ended: Arc<watch::Sender<bool>>) -> OnEvent {
+    fn event_reporter(&self, has_ended: Arc<watch::Sender<bool>>) -> OnEvent {
         let id = self.id;
         let connector = self.connector.clone();
         Box::new(move |event| {

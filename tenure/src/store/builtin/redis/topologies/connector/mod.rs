@@ -5,7 +5,7 @@
 //! A *session* is one open connection, and the *present* one gets the commands. Its *standing* says whether it is answering, has been
 //! silent for a while, or is overdue and takes no commands. The *hub* passes notifications on to the waiters and holders in this
 //! process. A *run* is the life of one server process. The *marker* is a key by whose absence a quorum notices that a server has lost
-//! its data.
+//! its data. The *search* is the series of attempts to open another session.
 //!
 //! A command waits for the first session as long as connecting may take, and for later ones up to [`CONNECT_WAIT`].
 
@@ -44,6 +44,9 @@ mod subscription;
 
 /// How long a command waits for a session that is not the first one, unless half of `response_timeout` is longer.
 const CONNECT_WAIT: Duration = Duration::from_secs(1);
+
+/// The value of `kept_since` if we cannot know what the server has lost. No time is later, so we promise nothing about any write.
+const KEPT_SINCE_UNKNOWN: Micros = Micros::MAX;
 
 pub(super) struct Connector {
     pub(super) env: Env,
@@ -136,9 +139,8 @@ impl Connector {
     ) -> Self {
         let mut connector = Self { user_connection, hub, channel, ..Self::new(config, target, env) };
         if connector.user_connection.is_some() {
-            // We cannot notice when the program's connection reaches a server that has restarted and lost data. So we set the time since
-            // which the server has kept its data to the far future, which means that it never counts as complete.
-            connector.kept_since = AtomicU64::new(Micros::MAX);
+            // The program's connection may reconnect to a server that has restarted and lost data, and we would not notice.
+            connector.kept_since = AtomicU64::new(KEPT_SINCE_UNKNOWN);
         } else {
             connector.marker_key = Some(Keys::new(&connector.config.prefix).marker_key());
         }
@@ -177,12 +179,13 @@ impl Connector {
             for attempt in std::mem::take(&mut state.connecting).into_values() {
                 attempt.abort();
             }
-            // Commands that already wait for a session still need one, so we connect again for them.
+            // Commands that already wait for a session still need one, so we start the search for a new session.
             if has_waiting_commands {
                 state.sessions.search_if_needed();
             }
         });
-        // An attempt to connect that has passed its time limit goes on in the background. This ends it too.
+        // An attempt that has passed its time limit is no longer in `connecting`. It goes on in the background, in the entry that this
+        // process has for the server. We end such an attempt too.
         KnownServer::find_or_create(&self.config.server).late_answer_waiter.give_up();
         if let Target::Master(sentinels) = &*self.target {
             sentinels.disconnect();
@@ -205,6 +208,7 @@ impl Connector {
 
     /// Starts to connect, and waits for the next session. Fails if an attempt fails, or if no session opens soon.
     async fn next_session(self: &Arc<Self>) -> Result<Arc<Session>> {
+        // `has_waiting_commands` counts the receivers of the state. So from here on, our command counts as waiting for a session.
         let mut changes = self.state.subscribe();
         let attempts_before = changes.borrow_and_update().finished_attempts;
         self.reconnect();
@@ -256,9 +260,9 @@ impl Connector {
         self.kept_since.load(Ordering::Acquire)
     }
 
-    /// Adds to `run` whether there was a failover since the last session.
-    pub(super) fn compare_with_last_run(&self, run: Run) -> Run {
-        run.compared_with(&self.state.borrow().run)
+    /// Returns `run`, with the time of a failover if there was one since the last session.
+    pub(super) fn with_failover_since_last_session(&self, run: Run) -> Run {
+        run.with_failover_since(&self.state.borrow().run)
     }
 
     /// Sets `kept_since` to the time in the marker of `run`. It does nothing if `run` has not written its marker itself, or if the last
@@ -267,7 +271,7 @@ impl Connector {
         // The state stays locked until the time is stored. Otherwise a new session could reach another run meanwhile, and the
         // time of the old run would overwrite that of the new one.
         let state = self.state.borrow();
-        if let Some(since) = run.marked_since()
+        if let Some(since) = run.time_in_own_marker()
             && state.run.is_same_as(run)
         {
             self.kept_since.store(since, Ordering::Release);
@@ -311,9 +315,9 @@ impl Connector {
             state.sessions.connected(id, now);
             let is_present = state.sessions.present() == Some(id);
             if is_present {
-                // A restart or a failover since the last session may have lost writes. The comparison of the runs shows that, and then
-                // moves the time forward since which the server's data is complete.
-                state.run = session.run.clone().compared_with(&state.run);
+                state.run = session.run.clone().with_failover_since(&state.run);
+                // A restart or a failover since the last session may have lost writes. The new run then has a later `kept_since`, which
+                // replaces ours.
                 self.kept_since.fetch_max(state.run.kept_since(), Ordering::AcqRel);
                 state.finished_attempts += 1;
             }
@@ -361,17 +365,21 @@ impl Connector {
     /// Delivers a message that the server has pushed, if it is a notification.
     fn deliver_notification(&self, push: &Push) {
         let Some(text) = push.published_text() else { return };
-        // The inbox is the channel to which a notification is sent. This one has arrived, so its inbox may stay empty.
-        let Some(notification) = Notification::parse(&String::from_utf8_lossy(text), Inbox::from("")) else { return };
-        // The session remembers the value that a request has stored, to release its lock with a conditional delete. A notification
-        // means that the script has probably changed that value, so the delete would fail.
+        let text = String::from_utf8_lossy(text);
+        // `parse` wants the name of the channel to which the notification will be sent. We only receive, so we give no name.
+        let no_channel = Inbox::from("");
+        let Some(notification) = Notification::parse(&text, no_channel) else { return };
+        let request_id = notification.id;
+        // The session remembers the value that a request has stored, to release the lock with a conditional delete. A notification
+        // means that the script has probably changed that value, and the delete would fail. So we forget the value, and the release
+        // uses the script at once.
         if let Some(session) = self.state.borrow().present() {
-            session.delete.forget(notification.id);
+            session.conditional_delete.forget_value_of(request_id);
         }
         match notification.kind {
             // With `replicas=k`, a grant only counts when the replicas have it, and a notification does not show that. So we only wake the
             // waiter. It asks the server again, and that request waits for the replicas.
-            NotificationKind::Granted(_) if self.config.replicas > 0 => self.hub.wake(notification.id),
+            NotificationKind::Granted(_) if self.config.replicas > 0 => self.hub.wake(request_id),
             _ => self.hub.deliver(&notification),
         }
     }
@@ -404,7 +412,7 @@ impl Connector {
         Executor::OwnThread.spawn(async move {
             env.sleep_until(moment).await;
             if let Some(connector) = connector.upgrade() {
-                // Only time has passed, so there is no event to report.
+                // `update` carries out the actions that are due now. The state needs no other change, so the closure is empty.
                 connector.update(|_, _| {});
             }
         })

@@ -8,7 +8,7 @@ use tokio::sync::watch;
 
 use crate::base::sync::Mutex;
 use crate::store::builtin::redis::connection::data_loss::Run;
-use crate::store::builtin::redis::connection::delete::Delete;
+use crate::store::builtin::redis::connection::delete::ConditionalDelete;
 use crate::store::builtin::redis::connection::role::{Identity, Role};
 use crate::store::builtin::redis::connection::socket::Socket;
 use crate::store::builtin::redis::errors;
@@ -20,7 +20,7 @@ pub(crate) struct Session {
     pub(crate) identity: Identity,
     pub(crate) role: Mutex<Role>,
     pub(super) run: Run,
-    pub(crate) delete: Delete,
+    pub(crate) conditional_delete: ConditionalDelete,
     /// The server has answered a write.
     pub(super) has_written: AtomicBool,
     /// The server has refused a command, because the user lacks a right.

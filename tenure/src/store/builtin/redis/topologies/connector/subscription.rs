@@ -34,10 +34,13 @@ pub(super) fn start(connector: &Connector, session: &Arc<Session>) {
         subscription.is_first_try = false;
         this_try.listen(listener)
     });
-    // The future is polled once right here, so the server gets `SUBSCRIBE` before this client's next command. Then it is spawned
-    // on the runtime that we enter, which is that of tenure's own thread.
-    let Some(runtime) = Executor::OwnThread.runtime() else { return };
+    let Some(runtime) = Executor::OwnThread.runtime() else {
+        // Tenure's own thread cannot start. So we do not subscribe, and waiters poll.
+        return;
+    };
+    // We enter the runtime of tenure's own thread, so that the task below is spawned there.
     let _entered = runtime.enter();
+    // The first poll happens right here, so the server gets `SUBSCRIBE` before this client's next command.
     env::poll_once_and_spawn(async move {
         tokio::select! {
             biased;
@@ -59,7 +62,10 @@ struct Subscription {
 impl Subscription {
     /// Sends `SUBSCRIBE`. If the server accepts it, this never completes: the session itself delivers the notifications.
     async fn listen(self, listener: Listener) -> Result<()> {
-        let Some(session) = self.session.upgrade() else { return Ok(()) };
+        let Some(session) = self.session.upgrade() else {
+            // The session is gone, so there is nothing to subscribe. The task of `start` ends with the session, and so stops trying.
+            return Ok(());
+        };
         let command = redis::cmd("SUBSCRIBE").arg(&*self.channel).take();
         let answer =
             session.socket.subscribe(&command).await.map_err(|error| errors::no_reply(&self.server, &error))?;
@@ -73,8 +79,10 @@ impl Subscription {
             }
             Subscribed::Refused(refusal) => {
                 let error = errors::refused(&self.server, "subscribing", &refusal);
+                // After the first refusal, the waiters poll and the user has been warned. So later refusals need neither step.
                 if self.is_first_try {
-                    // Although no subscription has begun, we wake all waiters once, because they may have missed a notification.
+                    // The waiters may have missed a notification, so we wake them. The call also confirms a subscription that does not
+                    // exist. That does no harm, because only a try that goes on to listen resets the pause between tries.
                     listener.confirm_and_wake_waiters();
                     let error = error.clone();
                     env::log(
