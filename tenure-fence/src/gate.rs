@@ -42,16 +42,16 @@ struct State {
     /// A fence for an unknown resource has to be at least this new.
     floor: Fence,
     known: HashMap<Arc<str>, Known>,
-    /// The names of the known resources, by the number of their last use. The least recently used one comes first.
+    /// The names of the known resources, by the turn of their last use. The least recently used one comes first.
     by_last_use: BTreeMap<u64, Arc<str>>,
-    /// Each use of a resource gets the next number from this counter, as its *turn*.
-    next_use_number: u64,
+    /// Each use of a resource gets the next number from this counter. That number is the *turn* of the use.
+    next_turn: u64,
 }
 
 /// What the gate remembers of a resource.
 struct Known {
     newest: Fence,
-    /// The number of its last use, which is its key in `by_last_use`.
+    /// The turn of its last use, which is its key in `by_last_use`.
     last_use: u64,
 }
 
@@ -60,8 +60,7 @@ const MAX_NAME_BYTES: usize = 1024;
 impl FenceGate {
     /// An empty gate that remembers up to `capacity` resources, at least one. Each takes about 150 bytes and its name.
     pub fn new(capacity: usize) -> Self {
-        let state =
-            State { floor: Fence::NONE, known: HashMap::new(), by_last_use: BTreeMap::new(), next_use_number: 0 };
+        let state = State { floor: Fence::NONE, known: HashMap::new(), by_last_use: BTreeMap::new(), next_turn: 0 };
         Self { state: Mutex::new(state), capacity: capacity.max(1) }
     }
 
@@ -142,23 +141,24 @@ impl State {
     /// Marks the resource as the most recently used one, and stores `fence` for it if that is newer. If the gate then has more than
     /// `capacity` resources, this forgets the least recently used ones.
     fn remember(&mut self, resource: &str, fence: Fence, capacity: usize) {
-        let this_use = self.next_use_number;
-        self.next_use_number += 1;
-        // Both maps share one allocation of the name. For a known resource, it moves to a new key in `by_last_use`.
+        let this_turn = self.next_turn;
+        self.next_turn += 1;
+        // `known` and `by_last_use` share one allocation of the name.
         let name = match self.known.get_mut(resource) {
             Some(known) => {
-                let previous_use = known.last_use;
+                let previous_turn = known.last_use;
                 known.newest = known.newest.max(fence);
-                known.last_use = this_use;
-                self.by_last_use.remove(&previous_use).expect("each known resource has a turn")
+                known.last_use = this_turn;
+                let removed_name = self.by_last_use.remove(&previous_turn);
+                removed_name.expect("each known resource has a turn")
             }
             None => {
                 let name: Arc<str> = Arc::from(resource);
-                self.known.insert(name.clone(), Known { newest: fence, last_use: this_use });
+                self.known.insert(name.clone(), Known { newest: fence, last_use: this_turn });
                 name
             }
         };
-        self.by_last_use.insert(this_use, name);
+        self.by_last_use.insert(this_turn, name);
         self.shrink_to(capacity);
     }
 
