@@ -76,14 +76,15 @@ struct Mutable {
 
 impl Hold {
     /// The hold that begins with a grant. `estimate` is the store's measured speed, which decides when the first renewal is due.
-    /// `serial` is the hold's number in the schedule of renewals. Tasks of this process may pass the hold on for `pass_for`.
+    /// `serial` is the hold's number in the schedule of renewals. Tasks of this process may pass the hold on until
+    /// `time_for_passing_on` has passed.
     pub(crate) fn new(
         env: &Env,
         terms: Arc<Terms>,
         granted: Granted,
         estimate: Estimate,
         serial: u64,
-        pass_for: Duration,
+        time_for_passing_on: Duration,
     ) -> Self {
         let state = State::new(&granted, &terms, estimate);
         let exit_limit = ExitLimit::new(env, state.deadline());
@@ -93,7 +94,7 @@ impl Hold {
             granted_fence: granted.fence,
             ambiguous: granted.ambiguous,
             serial,
-            pass_until: granted.now + pass_for,
+            pass_until: granted.now + time_for_passing_on,
             late_attempts: AtomicU8::new(0),
             mutable: Mutex::new(Mutable { state, span: HoldSpan::default() }),
             changed: Notify::new(),
@@ -204,7 +205,8 @@ impl SharedHold {
             None => self.exit_limit.set_deadline(state.deadline()),
             // The limit stays until the store has answered the release.
             Some(End::Released) => {}
-            // The work under a lost hold may still be running, so the process must not delay its exit any more.
+            // Work may still run without the lock, and the program may exit in order to stop that work. After `note_loss`, the process
+            // exits without waiting for its releases.
             Some(End::Lost(_)) => self.exit_limit.note_loss(),
         }
         result

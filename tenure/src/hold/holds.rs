@@ -103,17 +103,18 @@ impl Holds {
         let estimate = self.store.health.estimate();
         // Tasks may pass the hold on for longer if the store will tell us when another process wants the lock.
         let notifies_holders = self.notifies_holders.load(Ordering::Relaxed);
-        let pass_for = if notifies_holders { LONGEST_PASSING } else { LONGEST_UNNOTIFIED_PASSING };
+        let time_for_passing_on = if notifies_holders { LONGEST_PASSING } else { LONGEST_UNNOTIFIED_PASSING };
         let mut schedule = self.schedule();
-        // The notification that another process wants the lock may have arrived before the grant. Then `wanted` has left the id here.
+        // The notification that another process wants the lock may have arrived before the grant. Then `HoldListener::wanted` has
+        // stored the request's id in `wanted_early`.
         if schedule.wanted_early == Some(granted.id) {
             schedule.wanted_early = None;
             granted.is_wanted = true;
         }
         let serial = schedule.next_serial();
-        let hold = Hold::new(&self.store.env, terms, granted, estimate, serial, pass_for);
+        let hold = Hold::new(&self.store.env, terms, granted, estimate, serial, time_for_passing_on);
         let due = schedule.add(&hold.shared);
-        self.unlock_and_wake_task_by(schedule, due);
+        self.wake_task_no_later_than(due, schedule);
         self.add_to_held_gauge(&hold.shared, 1);
         hold
     }
@@ -139,11 +140,11 @@ impl Holds {
         if has_ended && hold.has_lock() {
             self.add_to_held_gauge(hold, -1);
         }
-        self.unlock_and_wake_task_by(schedule, due);
+        self.wake_task_no_later_than(due, schedule);
 
         let was_passed_on = matches!(decision, Some(Decision::PassedOn { .. }));
-        // This wakes the futures of `lost`.
         if has_ended || was_passed_on {
+            // Wake the tasks that wait in `Holds::lost`.
             hold.changed.notify_waiters();
         }
         match decision {
@@ -186,17 +187,25 @@ impl Holds {
     /// Returns false if the hold is over, and the commit must not be sent.
     pub(crate) fn begin_commit(self: &Arc<Self>, hold: &Hold) -> bool {
         let decision = self.handle(&hold.shared, Event::CommitBegun);
-        let has_ended = decision.is_none();
-        if has_ended {
+        let has_ended_for_all_tasks = decision.is_none();
+        if has_ended_for_all_tasks {
             return false;
         }
-        // The hold may have been passed on to the next task by now. Then the caller sends no commit, so `CommitAnswered` takes back
-        // the `CommitBegun` from above.
-        let is_ours = hold.end().is_none();
-        if !is_ours {
+        // `hold.shared` goes on when it is passed on to the next task, but `hold` is only this task's part, and ends then.
+        let has_ended_for_this_task = hold.end().is_some();
+        if has_ended_for_this_task {
+            // The caller sends no commit, so we take back the `CommitBegun` from above.
             self.handle(&hold.shared, Event::CommitAnswered);
+            return false;
         }
-        is_ours
+        true
+    }
+
+    /// Makes sure that the hold is never passed on, so that it is released in the store. Returns false if the hold is over.
+    #[cfg(feature = "postgres")]
+    pub(crate) fn try_forbid_passing_on(self: &Arc<Self>, hold: &Hold) -> bool {
+        // A hold is not passed on while a commit is open, and nothing ever ends this commit.
+        self.begin_commit(hold)
     }
 
     /// How a hold was lost, if it was.
@@ -277,8 +286,8 @@ impl Holds {
         self.schedule.lock()
     }
 
-    /// Makes sure that the renewal task runs and looks at the schedule by the time `due`, and unlocks the schedule.
-    fn unlock_and_wake_task_by(self: &Arc<Self>, mut schedule: MutexGuard<'_, Schedule>, due: Moment) {
+    /// Makes sure that the renewal task runs and looks at the schedule by the time `due`. It also unlocks the schedule's mutex.
+    fn wake_task_no_later_than(self: &Arc<Self>, due: Moment, mut schedule: MutexGuard<'_, Schedule>) {
         if due == NEVER {
             return;
         }

@@ -22,7 +22,7 @@
 //! a later task. Once another process has asked for the lock, the hold is *wanted*, and is no longer passed on.
 //!
 //! A *commit* is a write that the store only carries out while it has the hold. The option `max_hold` limits how long one task may
-//! have the hold, however often it is renewed. The option `keep_for` also shortens the first ttl of a hold (see `Terms::ttl_after`).
+//! have the hold, however often it is renewed. A hold with the option `keep_for` has `keep_for` as its first ttl.
 //! A *look* is a time at which the client's renewal task has to renew the hold or to end it.
 //! An [`Estimate`] is the measured speed of the store. The difference of two moments is zero if it would be negative.
 
@@ -42,6 +42,8 @@ use crate::record::{Micros, Reply, RequestId};
 const MAX_FENCE_LEAD: Micros = 3_000;
 /// A store's clock may count whole milliseconds. This is that step, in microseconds.
 const CLOCK_STEP: Micros = 1_000;
+/// The shortest delay between a failed renewal and the next attempt.
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(1);
 
 #[derive(Debug)]
 pub(super) struct State {
@@ -218,8 +220,9 @@ impl State {
         state.plan_renewal(terms, now, estimate);
         let is_renewal_planned = state.renew_at < NEVER;
         if is_renewal_planned {
-            // The plan assumes a whole ttl. A hold that is made from a lease has only the lease's remaining time, which may be much
-            // less. So the first renewal comes at the latest after a third of the time that is left.
+            // A hold can begin with much less than its ttl, for example if it continues a lock that an earlier process has taken (a lease).
+            // `plan_renewal` only corrects a renewal that would miss the deadline, and not one that would come just before it.
+            // So we limit the wait for the first renewal to a third of the time that is left.
             let time_left = state.deadline - now;
             state.renew_at = state.renew_at.min(now + time_left / 3);
         }
@@ -238,8 +241,7 @@ impl State {
             // A hold that has ended ignores all other events.
             _ if self.end.is_some() => {}
 
-            // No further renewal is planned until this one is answered.
-            Event::RenewalDue => self.renew_at = NEVER,
+            Event::RenewalDue => self.suspend_renewals_until_answer(),
             Event::Interrupted => self.repeat_interrupted_renewal(terms, now),
             Event::CommitBegun => {
                 self.open_commits += 1;
@@ -254,36 +256,37 @@ impl State {
             }
             Event::Kept => return self.keep(terms, now),
             Event::Accepted => return self.accept(now),
-            // The hold was offered or kept, and no task takes it.
-            Event::Declined if self.user != User::Task => return self.end_as_released(Decision::Unused),
-            // The task has finished in time.
-            Event::Finished if now < self.deadline => return self.end_as_released(Decision::Release),
-            // `Declined` gets here if a task has accepted the hold meanwhile, and `Finished` if the deadline has passed.
-            Event::Declined | Event::Finished | Event::TimePassed => return self.end_if_expired(terms, now),
+            Event::Declined => return self.decline(terms, now),
+            Event::Finished => return self.finish(terms, now),
+            Event::TimePassed => return self.end_if_expired(terms, now),
         }
         None
     }
 
     // -- renewing --------------------------------------------------------------------------------------------------------
 
+    /// Plans no further renewal while one is on its way. The answer to that renewal plans the next one.
+    fn suspend_renewals_until_answer(&mut self) {
+        self.renew_at = NEVER;
+    }
+
     /// Counts a renewal as open, and decides which ttl it asks for.
     fn begin_renewal(&mut self, kind: RenewalKind, terms: &Terms, sent: Moment) -> Decision {
         self.open_renewals += 1;
-        // With `Renewal::Off`, the client sends a renewal by itself only to check a notification that the lock was broken.
         let wanted_ttl = if kind == RenewalKind::Manual {
             terms.ttl
         } else if terms.renewal == Renewal::Off {
-            // The check must not extend the hold, so it asks for the shortest possible ttl.
+            // With renewals off, the client only sends one to check a notification that the lock was broken. That check must not
+            // extend the hold, so it asks for the shortest possible ttl.
             Duration::from_micros(1)
         } else {
-            // Early in a hold, `ttl_after` gives `keep_for`, which may be longer than the ttl.
-            terms.ttl_after(sent - self.since).min(terms.ttl)
+            let age = sent - self.since;
+            // With the option `keep_for`, a young hold has `keep_for` as its ttl. But a renewal never asks for more than `terms.ttl`.
+            terms.ttl_at_age(age).min(terms.ttl)
         };
-        // The store should not have the hold for longer than `max_hold`. So the renewal asks at most for the time until then, plus
-        // twice the margin that `certain_until` takes off for clock drift (1 % and 2 ms).
+        // The store should not have the hold for much longer than `max_hold`.
         let until_max_hold = terms.max_hold_end(self.since) - sent;
-        let margin = (until_max_hold / 50).saturating_add(Duration::from_millis(4));
-        let ttl = wanted_ttl.min(until_max_hold.saturating_add(margin));
+        let ttl = wanted_ttl.min(ttl_to_be_certain_for(until_max_hold));
         Decision::SendRenewal(Attempt { fence: self.fence, ttl, sent, deadline: self.deadline })
     }
 
@@ -321,9 +324,10 @@ impl State {
         let new_deadline = renewed_until.min(terms.max_hold_end(self.since));
         self.deadline = self.deadline.max(new_deadline);
         self.failures = 0;
-        // The next renewal is due already if a notification of a break has arrived after this renewal was sent. Then it must stay
-        // due, so it is not planned anew.
-        if self.renew_at > now {
+        // `renew_at` is usually `NEVER` here. But a notification of a break may have made the next renewal due while this one was on
+        // its way. A renewal that is due must not be postponed.
+        let is_next_renewal_due = self.renew_at <= now;
+        if !is_next_renewal_due {
             self.plan_renewal(terms, attempt.sent, estimate);
         }
         Some(Decision::Renewed(self.deadline - now))
@@ -337,11 +341,12 @@ impl State {
             return None;
         }
         let time_left = self.deadline - now;
-        // The backoff counts from when the attempt was sent, so an attempt that took long to fail is repeated at once. During a
-        // further pause, the hold could miss a short time in which the store works.
+        // The backoff counts from when the attempt was sent, so an attempt that took long to fail is repeated at once. If we
+        // paused for the whole backoff after such an attempt, we could miss a short time in which the store works.
         let rest_of_backoff = backoff.saturating_sub(now - attempt.sent);
-        // The delay leaves most of the remaining time for further attempts, and is never zero.
-        let delay = rest_of_backoff.min(time_left / 4).max(Duration::from_millis(1));
+        // Most of the remaining time has to be left for further attempts.
+        let longest_delay = time_left / 4;
+        let delay = rest_of_backoff.min(longest_delay).max(MIN_RETRY_DELAY);
         self.renew_at = if terms.renewal == Renewal::Off { NEVER } else { now + delay };
         self.failures = self.failures.saturating_add(1);
         let is_first_failure = self.failures == 1;
@@ -354,7 +359,8 @@ impl State {
             self.renew_at = NEVER;
             return;
         }
-        let ttl = terms.ttl_after(sent - self.since);
+        let age = sent - self.since;
+        let ttl = terms.ttl_at_age(age);
         // The ttl differs from the whole ttl only at the start of a hold with `keep_for`.
         let has_whole_ttl = ttl == terms.ttl;
         let interval = match terms.renewal {
@@ -363,9 +369,10 @@ impl State {
             _ => estimate.renewal_interval(ttl, terms.op_timeout),
         };
         self.renew_at = sent + interval;
-        // The deadline can be nearer than a whole interval: the last renewal may have asked for less time, because of the `max_hold`
-        // of the task that had the hold before. Then the hold is renewed after a third of the time until the deadline.
-        if self.renew_at >= self.deadline {
+        // A renewal asks for less than the ttl if its task is near the end of `max_hold`. If the hold is passed on while that renewal
+        // is on its way, `max_hold` begins again for the next task. The hold then needs renewals, but may end within one interval.
+        let would_miss_deadline = self.renew_at >= self.deadline;
+        if would_miss_deadline {
             self.renew_at = sent + (self.deadline - sent) / 3;
         }
     }
@@ -405,25 +412,27 @@ impl State {
         if self.is_wanted {
             return None;
         }
-        // A hold whose deadline is set by `max_hold` is not renewed any more. It is only passed on in the first half of its time,
-        // so that there is time to renew it for the next task.
+        // No renewal is planned for a hold whose deadline is the end of `max_hold`. But `max_hold` begins again for the next task, so
+        // the hold will need a renewal. Once half of the hold's time is used, too little may be left for that renewal.
         let ends_by_max_hold = self.ends_by_max_hold(terms);
         let time_used = now - self.since;
         let time_left = self.deadline - now;
-        if ends_by_max_hold && time_left < time_used {
+        let is_past_half = time_left < time_used;
+        if ends_by_max_hold && is_past_half {
             return None;
         }
+        // The hold is not passed on if no reply has told us the store's time, because the check of the fence below needs that time.
+        let store_clock = self.store_clock?;
         // The store takes its fences from its clock, in microseconds, and its next grant must get a higher fence than ours. So the
-        // next task waits until that clock has passed its fence (see `fence_usable_at`). The hold is not passed on if the clock is
-        // unknown, or if that wait would be long.
-        let store_time = self.store_clock?.earliest_at(now);
+        // next task waits until that clock has passed the new fence (see `fence_usable_at`). That wait must be short.
+        let store_time = store_clock.earliest_at(now);
         let fence = Fence::new(self.fence.get() + 1);
         if fence.get() >= store_time + MAX_FENCE_LEAD {
             return None;
         }
 
         if ends_by_max_hold {
-            // No renewal was planned, because the hold would have ended. But `max_hold` begins again for the next task.
+            // Plan the renewal that the next task needs.
             self.renew_at = now + time_left / 3;
         }
         self.fence = fence;
@@ -440,8 +449,12 @@ impl State {
         if time_left > terms.keep_for || self.open_renewals > 0 {
             return None;
         }
-        // The next task needs a third of `keep_for` to renew the hold. A hold with less time left is not kept.
-        let time_to_keep = time_left.checked_sub(terms.keep_for / 3)?;
+        // The next task needs some time to renew the hold before the deadline.
+        let time_to_renew = terms.keep_for / 3;
+        if time_left < time_to_renew {
+            return None;
+        }
+        let time_to_keep = time_left - time_to_renew;
         self.pass_on(User::Kept { until: now + time_to_keep }, terms, now)
     }
 
@@ -468,6 +481,23 @@ impl State {
     }
 
     // -- ending ----------------------------------------------------------------------------------------------------------
+
+    /// Releases a hold that was offered or kept, because no task is going to take it.
+    fn decline(&mut self, terms: &Terms, now: Moment) -> Option<Decision> {
+        if self.user == User::Task {
+            // A task has accepted the hold meanwhile. That task keeps the hold, unless the deadline has passed.
+            return self.end_if_expired(terms, now);
+        }
+        self.end_as_released(Decision::Unused)
+    }
+
+    /// Ends the hold because its task has finished. If the deadline has passed, the hold has expired instead.
+    fn finish(&mut self, terms: &Terms, now: Moment) -> Option<Decision> {
+        if now >= self.deadline {
+            return self.end_if_expired(terms, now);
+        }
+        self.end_as_released(Decision::Release)
+    }
 
     /// A hold that no task has accepted in time is released. A hold that a task uses is lost at its deadline.
     fn end_if_expired(&mut self, terms: &Terms, now: Moment) -> Option<Decision> {
@@ -566,8 +596,8 @@ impl State {
         Some(planned.min(self.deadline))
     }
 
-    /// Whether a look at this time is for a renewal. Otherwise it is for the end of the hold.
-    pub(super) fn is_look_for_renewal(&self, look: Moment) -> bool {
+    /// Whether the renewal task can renew the hold at this look. Otherwise the look is for the end of the hold.
+    pub(super) fn is_renewable_at(&self, look: Moment) -> bool {
         self.user == User::Task && look < self.deadline
     }
 
@@ -619,6 +649,14 @@ impl ClockReading {
         // The store's clock may count whole milliseconds, so this rounds down.
         store_time - store_time % CLOCK_STEP
     }
+}
+
+/// A ttl with which a hold is certain for at least `time`.
+fn ttl_to_be_certain_for(time: Duration) -> Duration {
+    // `certain_until` takes 1 % and 2 ms off a ttl, for clock drift. It also takes 1 % off whatever we add here, so adding the same
+    // margin would be too little. We add 2 % and 4 ms.
+    let margin = (time / 50).saturating_add(Duration::from_millis(4));
+    time.saturating_add(margin)
 }
 
 #[cfg(test)]

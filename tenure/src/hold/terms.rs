@@ -33,18 +33,24 @@ pub(crate) enum Renewal {
 }
 
 impl Terms {
-    /// The ttl that the store is asked for when the lock has been held for so long. Without `keep_for` it is the whole ttl.
+    /// The ttl that a request for the lock asks for.
+    pub(crate) fn first_ttl(&self) -> Duration {
+        let age_of_new_hold = Duration::ZERO;
+        self.ttl_at_age(age_of_new_hold)
+    }
+
+    /// The ttl that the store is asked for when the lock has been held for `age`. Without `keep_for` it is the whole ttl.
     ///
     /// With `keep_for`, the process may die while it keeps a lock that no task uses. Others must then wait for no longer than
     /// `keep_for`. So such a hold begins with `keep_for` as its ttl, and gets its whole ttl with its first renewal.
-    pub(crate) fn ttl_after(&self, held_for: Duration) -> Duration {
+    pub(crate) fn ttl_at_age(&self, age: Duration) -> Duration {
         // The first renewal usually comes after a third of `keep_for`, and may be sent a little early.
-        let is_before_first_renewal = held_for < self.keep_for / 4;
+        let is_before_first_renewal = age < self.keep_for / 4;
         if is_before_first_renewal { self.keep_for } else { self.ttl }
     }
 
     /// For how long the answer to a request is awaited, although the request is repeated meanwhile.
-    pub(crate) fn latest_answer(&self) -> Duration {
+    pub(crate) fn longest_useful_wait(&self) -> Duration {
         self.ttl / 2
     }
 

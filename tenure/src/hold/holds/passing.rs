@@ -2,7 +2,7 @@
 //!
 //! With the option `keep_for`, a hold is also passed on to a task that has not come yet. Such a *kept* hold is not
 //! renewed, and is released as soon as another process wants the lock. The store has it for no longer than `keep_for`
-//! (see `Terms::ttl_after`), in case this process dies.
+//! (see `Terms::ttl_at_age`), in case this process dies.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,8 +20,8 @@ pub(crate) const LONGEST_PASSING: Duration = Duration::from_secs(5);
 /// The same if the store has no such notifications.
 pub(super) const LONGEST_UNNOTIFIED_PASSING: Duration = Duration::from_millis(100);
 
-/// Offers a hold to the next task, which has to [`accept`] it within that time. False if the store has to decide who
-/// is next.
+/// Offers a hold to the next task, which has to [accept](try_accept) it within that time. False if the store has to
+/// decide who is next.
 pub(crate) fn offer(holds: &Arc<Holds>, hold: &Hold, accept_within: Duration) -> bool {
     pass_on(holds, hold, Event::Offered { accept_within })
 }
@@ -73,9 +73,10 @@ pub(crate) async fn restore_ttl(holds: &Arc<Holds>, hold: &Hold) {
         let _ = task.await;
     }
 
-    // The caller may only use the hold once the store's clock has passed the fence. That wait is too long if the renewal has shown
-    // that the clock was set back.
-    let is_fence_far_ahead = hold.shared.fence_usable_at() > holds.store.env.now() + whole_time / 10;
+    // A fence is a time on the store's clock, and the caller has to wait until that clock has passed the fence. The renewal has just
+    // read the clock again. If the clock was set back, the wait could use up much of the hold's time.
+    let longest_wait_for_clock = whole_time / 10;
+    let is_fence_far_ahead = hold.shared.fence_usable_at() > holds.store.env.now() + longest_wait_for_clock;
     // The time is measured from before the renewal, so that the renewal's own round trip does not count against the hold.
     if is_fence_far_ahead || hold.remaining(before_renewal) < enough_time {
         decline(holds, hold);
@@ -88,7 +89,7 @@ async fn renew(holds: Arc<Holds>, batch: Vec<Arc<SharedHold>>) {
 }
 
 /// Accepts a hold that was passed on. False if that comes too late.
-pub(crate) fn accept(holds: &Arc<Holds>, hold: &mut Hold) -> bool {
+pub(crate) fn try_accept(holds: &Arc<Holds>, hold: &mut Hold) -> bool {
     let decision = holds.handle(&hold.shared, Event::Accepted);
     let Some(Decision::Taken { since }) = decision else { return false };
     hold.since = since;

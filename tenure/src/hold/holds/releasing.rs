@@ -58,11 +58,12 @@ pub(crate) fn release_hold(holds: &Arc<Holds>, hold: &Hold, held_for: Option<Dur
     let terms = hold.shared.terms.clone();
     let now = holds.store.env.now();
     let (deadline, has_open_renewals) = hold.shared.read(|state| (state.deadline(), state.has_open_renewals()));
-    // The store usually has the hold until shortly after the deadline: 2 % of the ttl allow for the margin for clock drift. But it
-    // may have the hold for a whole ttl if a renewal got no reply, or if the option `max_hold` has cut the deadline short.
+    // The deadline is a little before the expiry in the store, because the two clocks may drift apart. We allow 2 % for that.
+    let drift_margin = terms.ttl / 50;
+    // The store may have the hold for a whole ttl if a renewal got no reply, or if the option `max_hold` has cut the deadline short.
     let may_outlast_deadline = has_open_renewals || terms.max_hold.is_some();
-    let expires = if may_outlast_deadline { now + terms.ttl } else { deadline + terms.ttl / 50 };
-    // This allows for a renewal that is still on its way, and extends the hold by a ttl when it arrives.
+    let expires = if may_outlast_deadline { now + terms.ttl } else { deadline + drift_margin };
+    // A renewal may still be on its way, and extend the hold by a ttl when it arrives. So the retries go on for that long.
     let retry_until = now.max(deadline) + terms.ttl + terms.op_timeout;
     let pending = PendingRelease {
         terms,
@@ -95,10 +96,11 @@ pub(crate) fn release(holds: &Arc<Holds>, mut release: PendingRelease) {
     let mut schedule = holds.schedule();
     let now = holds.store.env.now();
     schedule.pending_releases += 1;
-    // `all_released` waits until `releases_expire` at most. That time allows for one attempt even if the request seems to have
-    // expired, because the store may have it for longer than the client knows.
-    let wait_until = release.expires.max(now + release.terms.op_timeout);
-    schedule.releases_expire = schedule.releases_expire.max(wait_until);
+    // The store may have the request for longer than the client knows. So the release gets the time for one attempt, even if the
+    // request seems to have expired.
+    let worth_waiting_until = release.expires.max(now + release.terms.op_timeout);
+    // A closing client waits for its pending releases, but not beyond `schedule.releases_expire`.
+    schedule.releases_expire = schedule.releases_expire.max(worth_waiting_until);
     holds.ensure_task_runs(&mut schedule);
     match runtime_to_send_at_once(&schedule) {
         Some(runtime) => {
@@ -107,7 +109,7 @@ pub(crate) fn release(holds: &Arc<Holds>, mut release: PendingRelease) {
         }
         None => {
             schedule.add_release(now, release);
-            holds.unlock_and_wake_task_by(schedule, now);
+            holds.wake_task_no_later_than(now, schedule);
         }
     }
 }
@@ -131,7 +133,7 @@ fn send_at_once(holds: &Arc<Holds>, release: PendingRelease, runtime: &Handle) {
         // A release that has failed is back in the schedule, so the renewal task has to wake for it.
         let schedule = holds.schedule();
         let due = schedule.next_due();
-        holds.unlock_and_wake_task_by(schedule, due);
+        holds.wake_task_no_later_than(due, schedule);
     };
     // The first poll, on this thread, sends the release.
     env::poll_once_and_spawn(span.instrument(sending));
@@ -166,20 +168,22 @@ pub(super) async fn send(holds: &Holds, batch: Vec<PendingRelease>) {
         let operations = unanswered.batch.len();
         // All keys of the batch are at the same node, so the first one stands for all.
         let plan = Plan { purpose: Purpose::Release, key: Some(&first.terms.key), operations, limit };
-        // `carry_out` waits until the node has room, and calls `send_some` with the number of releases that fit. If it fails before
-        // that call, the error applies to all releases.
-        let mut sent = operations;
-        let send_some = |room: usize| {
-            sent = room;
-            let ops = unanswered.batch[..room].iter().map(PendingRelease::key_and_op).collect();
+        // `carry_out` waits until the node has room. Then it calls `send_some` with the number of releases that fit.
+        let mut sent_count = None;
+        let send_some = |count: usize| {
+            sent_count = Some(count);
+            let ops = unanswered.batch[..count].iter().map(PendingRelease::key_and_op).collect();
             store.apply_many(ops)
         };
         // An answer that has missed its time limit becomes an error.
-        let replies = match attempt::carry_out(store, plan, send_some).await.into_timely_result(store) {
+        let result = attempt::carry_out(store, plan, send_some).await.into_timely_result(store);
+        // If `carry_out` has failed before it sent anything, its error applies to all releases.
+        let attempted_count = sent_count.unwrap_or(operations);
+        let replies = match result {
             Ok(answer) => answer.value,
-            Err(error) => vec![Err(error); sent],
+            Err(error) => vec![Err(error); attempted_count],
         };
-        for (release, reply) in unanswered.batch.drain(..sent).zip(replies) {
+        for (release, reply) in unanswered.batch.drain(..attempted_count).zip(replies) {
             handle_reply(holds, release, reply);
         }
     }
@@ -194,7 +198,7 @@ pub(super) async fn send(holds: &Holds, batch: Vec<PendingRelease>) {
 pub(super) fn handle_reply(holds: &Holds, mut release: PendingRelease, reply: Result<Reply>) {
     let store = &holds.store;
     let now = store.env.now();
-    // Dropping this lets the client's new requests for the lock go ahead. They only wait for the first attempt.
+    // The client's new requests for the lock only wait for the first attempt. Clearing `under_way` lets them go ahead.
     release.under_way = None;
     // A denied login, right or certificate is also retried, because somebody may be replacing it just now.
     let may_succeed_later = reply.as_ref().is_err_and(|error| error.is_transient() || error.is_denial());
@@ -205,8 +209,8 @@ pub(super) fn handle_reply(holds: &Holds, mut release: PendingRelease, reply: Re
     }
     // The release is over, with or without success. Its reply says whether the request still held the lock.
     let was_ours = reply.is_ok_and(|reply| reply.outcome == Outcome::NotHeld { was: Role::Holder });
-    // The hold's deadline no longer limits the wait of an exiting process. This is also so if the store did not have the hold any
-    // more. That does not count as a loss, because an earlier attempt may have released it.
+    // We remove the hold's exit limit even if the store no longer had the hold. An earlier attempt may have released the hold, so
+    // such a reply does not show a loss.
     if let Some(hold) = &release.hold {
         hold.exit_limit.remove_deadline();
     }

@@ -87,10 +87,10 @@ pub(crate) async fn refresh(holds: &Arc<Holds>, hold: &Arc<SharedHold>) -> Resul
 /// Sends a batch, and gives each of its holds the result. `limit` is the time limit for the answer.
 async fn renew(holds: Arc<Holds>, batch: Vec<Renewal>, limit: Duration) -> Result<()> {
     let store = &holds.store;
-    // Other operations wait for room under the client's load limit, and name a `key` for that. Renewals never wait, so they need
-    // no key, and the whole batch is sent.
+    // With a `key`, the batch would have to wait under the client's load limit. Renewals must never wait, so the plan has no key.
     let plan = Plan { purpose: Purpose::Renewal, key: None, operations: batch.len(), limit };
-    let send = |_room| call_store(store, &batch);
+    // `carry_out` passes the number of operations that may be sent. Without a key, that is always the whole batch.
+    let send = |_allowed_count| call_store(store, &batch);
     match attempt::carry_out(store, plan, send).await {
         Ending::Answered(answer) => {
             // `first_send_error` is set if the batch was sent again after a hang-up, and its first copy got no reply.
@@ -255,10 +255,10 @@ fn answer_from(reply: &Result<Reply>, hold: &SharedHold, store: &ClientStore) ->
         // Another program has overwritten the lock's record with its own data.
         Err(error) if error.kind() == ErrorKind::Foreign => Answer::Gone,
         Err(error) => {
-            let delays = if error.cause() == Cause::Silent { AFTER_SILENCE } else { Backoff::default() };
+            let backoff = if error.cause() == Cause::Silent { AFTER_SILENCE } else { Backoff::default() };
             let earlier_failures = u32::from(hold.read(State::failures));
-            let backoff = delays.after_failures(earlier_failures).next_jittered_delay(&store.env);
-            Answer::Failed { may_reach_store: error.is_ambiguous(), backoff }
+            let delay = backoff.after_failures(earlier_failures).next_jittered_delay(&store.env);
+            Answer::Failed { may_reach_store: error.is_ambiguous(), backoff: delay }
         }
     }
 }

@@ -158,8 +158,8 @@ impl Schedule {
         self.releases.insert(ByTime { time: due, serial }, release);
     }
 
-    /// Moves the releases and renewals that are due to the lists of their nodes. Returns the holds whose look is not for a renewal,
-    /// because their time is over. The caller has to end these.
+    /// Moves the releases and renewals that are due to the lists of their nodes. Returns the holds whose time is over,
+    /// which the caller has to end.
     pub(crate) fn take_due(&mut self, now: Moment, node_of: impl Fn(&Key) -> usize) -> Vec<Arc<SharedHold>> {
         while let Some(first) = self.releases.first_entry()
             && first.key().time <= now
@@ -170,7 +170,8 @@ impl Schedule {
         }
         let mut expired = Vec::new();
         for hold in self.due_holds(now) {
-            if !hold.read(|state| state.is_look_for_renewal(now)) {
+            let is_time_over = !hold.read(|state| state.is_renewable_at(now));
+            if is_time_over {
                 expired.push(hold);
                 continue;
             }
@@ -189,8 +190,10 @@ impl Schedule {
     /// in large batches.
     fn due_holds(&self, now: Moment) -> Vec<Arc<SharedHold>> {
         let mut due = Vec::new();
-        // The task also wakes for other reasons. If renewals could be early then too, they would be sent in ones and twos.
-        if first_time(&self.holds) > now {
+        // If no hold is due yet, we renew no hold early. Otherwise the task would send a tiny batch whenever it wakes, for example
+        // for a reply.
+        let is_any_hold_due = first_time(&self.holds) <= now;
+        if !is_any_hold_due {
             return due;
         }
         // With the highest serial number, the range includes every hold at that time.
@@ -258,10 +261,11 @@ impl Schedule {
             self.task = None;
             return NextStep::End;
         }
-        // A planned wake time that is still ahead is kept, even if the hold for which it was planned has ended. New holds are usually
-        // due after that time, so they need not wake the task to plan an earlier one.
         let due = self.next_due();
-        self.wakes_at = if self.wakes_at > now { due.min(self.wakes_at) } else { due };
+        // We never postpone a wake time that is still ahead, even if its hold has ended. A new hold has to wake the task if it is due
+        // before `wakes_at`, so an early `wakes_at` saves such wake-ups.
+        let is_planned_time_ahead = self.wakes_at > now;
+        self.wakes_at = if is_planned_time_ahead { due.min(self.wakes_at) } else { due };
         NextStep::SleepUntil(self.wakes_at)
     }
 
@@ -351,5 +355,5 @@ fn first_time<T>(map: &BTreeMap<ByTime, T>) -> Moment {
 /// Whether a renewal that is planned for `look` may be sent now already. A retry may not.
 fn may_be_early(hold: &SharedHold, look: Moment, now: Moment) -> bool {
     let is_due_soon = look - now <= hold.terms.renewal_leeway();
-    is_due_soon && hold.read(|state| state.is_look_for_renewal(look) && state.failures() == 0)
+    is_due_soon && hold.read(|state| state.is_renewable_at(look) && state.failures() == 0)
 }

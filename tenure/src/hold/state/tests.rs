@@ -94,7 +94,7 @@ fn play<const N: usize>(terms: &Terms, rows: [Row<'_>; N]) -> State {
         id: RequestId::new(1),
         fence: Fence::new(FENCE),
         now: second(0),
-        deadline: certain_until(second(0), terms.ttl_after(Duration::ZERO)),
+        deadline: certain_until(second(0), terms.first_ttl()),
         ambiguous: false,
         store_clock: Some(ClockReading { now: FENCE, at: second(0) }),
         is_wanted: false,
