@@ -33,15 +33,16 @@ impl Closing {
     pub(super) async fn until_finished(&self, env: &Env) {
         let begun = env.now();
         loop {
-            // This listens before it checks, so that it cannot miss the end of some work in between.
+            // We listen before we check, so that we cannot miss the end of some work in between.
             let finished = self.finished.notified();
             // When no work is left, the longest limit is zero, and the wait ends.
             let longest_limit = self.limits.lock().iter().copied().max().unwrap_or_default();
-            let left = (begun + longest_limit) - env.now();
-            if left.is_zero() {
+            let give_up_at = begun + longest_limit;
+            let now = env.now();
+            if now >= give_up_at {
                 return;
             }
-            env.timeout(left, finished).await;
+            env.timeout(give_up_at - now, finished).await;
         }
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use tokio::runtime;
 
-use crate::acquire::own_releases::apply_despite_releases;
+use crate::acquire::own_releases::apply_during_own_releases;
 use crate::acquire::request::Request;
 use crate::base::env::{self, Moment, NEVER, Started};
 use crate::base::error::{Error, Result};
@@ -77,7 +77,7 @@ async fn run(
     let store = &holds.store;
     let limit = time_limit(store, &request, purpose);
     let plan = Plan { purpose, key: Some(request.key()), operations: 1, limit };
-    // This is called once there is room for the operation, and once more if the connection hangs up.
+    // `carry_out` calls `send` once there is room for the operation, and once more if the connection hangs up.
     let send = |_room| {
         let now = store.env.now();
         let first_sent_at = *first_sent.get_or_init(|| now);
@@ -89,14 +89,17 @@ async fn run(
     match attempt::carry_out(store, plan, send).await {
         Ending::Answered(answer) => Ok(Progress::Replied(answer)),
         Ending::Failed(error) => Err(error),
-        Ending::Overdue { error, late } => {
-            // A late grant is still of use, so a background task awaits the answer for some more time. After that time, the task
-            // ends with the same error.
+        Ending::Overdue { error, late: pending_answer } => {
+            // A late grant is still of use, so a background task awaits the answer for some more time.
             let env = store.env.clone();
-            let whole_wait = request.terms.latest_answer().max(request.terms.op_timeout);
+            let whole_wait = request.terms.longest_useful_wait().max(request.terms.op_timeout);
             let rest_of_wait = whole_wait.saturating_sub(limit);
-            let too_late = Err(error.clone());
-            let late = store.start(async move { env.timeout(rest_of_wait, late).await.unwrap_or(too_late) });
+            let overdue_error = error.clone();
+            let wait_for_late_answer = async move {
+                let late_result = env.timeout(rest_of_wait, pending_answer).await;
+                late_result.unwrap_or(Err(overdue_error))
+            };
+            let late = store.start(wait_for_late_answer);
             Ok(Progress::Overdue { error, late })
         }
     }
@@ -132,18 +135,26 @@ impl Sending {
         let key = self.request.key();
         // The operation may also be a release, which does not queue.
         let queue_ttl = if let Op::Acquire(acquire) = &self.op { acquire.queue_ttl } else { Duration::ZERO };
-        // A new request must not overtake this client's releases of the same lock. For a queued request that does not matter, because
-        // it has its position in the store's queue already.
+        // A new request can overtake this client's releases of the same lock, and find the lock still held. For a queued request
+        // that does not matter, because it has its position in the store's queue already.
         let is_new = self.purpose == Purpose::Request;
-        // This is a future that completes when those releases are answered, or `None` if none is under way.
+        // `until_answered` returns a future that completes when those releases are answered, or `None` if no release is under way.
         let own_releases = if is_new { self.holds.releases_under_way.until_answered(key) } else { None };
         let reply = match own_releases {
             None => store.inner.apply(key, &self.op).await?,
             Some(own_releases) => {
                 let is_queued_if_busy = !queue_ttl.is_zero();
-                apply_despite_releases(own_releases, store, &self.request, &self.op, is_queued_if_busy, &mut self.sent)
-                    .boxed()
-                    .await?
+                // This call may send the operation only after the releases, or once more after them. Then it updates `self.sent`.
+                apply_during_own_releases(
+                    own_releases,
+                    store,
+                    &self.request,
+                    &self.op,
+                    is_queued_if_busy,
+                    &mut self.sent,
+                )
+                .boxed()
+                .await?
             }
         };
         Ok(Replied { reply, sent: self.sent, queue_ttl })

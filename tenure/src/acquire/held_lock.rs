@@ -70,8 +70,9 @@ impl HeldLock {
             store_clock: None,
             is_wanted: false,
         };
-        let pass_for = Duration::ZERO;
-        let hold = Hold::new(env, terms, granted, Estimate::default(), NO_SERIAL, pass_for);
+        // The hold is never passed on to another task.
+        let time_for_passing_on = Duration::ZERO;
+        let hold = Hold::new(env, terms, granted, Estimate::default(), NO_SERIAL, time_for_passing_on);
         Self { client, owner: None, hold, task: None, stage: Stage::Held, lost: None, span: Trace::default() }
     }
 
@@ -117,10 +118,10 @@ impl HeldLock {
         self.stage = Stage::Released;
         let was_last_guard = client.sharing.leave(self.owner.as_ref(), &self.hold);
         if !was_last_guard {
-            // Other guards keep the hold, so the store is not asked. The hold counts as ours unless the client knows of a loss.
+            // Other guards keep the hold, so the store is not asked. Only the client's own knowledge can show a loss.
             self.lost = client.holds.loss(&self.hold);
-            let was_ours = true;
-            self.report_release(was_ours);
+            let was_ours = self.lost.is_none();
+            self.report_release_unless_lost(was_ours);
             return None;
         }
         // The holder of a mutex leaves the local queue of this process, which may pass the hold on to the next task.
@@ -130,7 +131,7 @@ impl HeldLock {
                 return None;
             }
         }
-        // This stops the renewals. A lost hold is released too, because the store may still have it.
+        // `finish` stops the renewals. A lost hold is released too, because the store may still have it.
         match client.holds.finish(&self.hold) {
             Ok(span) => self.span = span,
             Err(loss) => self.lost = Some(loss),
@@ -161,7 +162,7 @@ impl HeldLock {
         // The reply to a release is always `NotHeld`, and says what the request was before.
         let was_ours = reply.outcome == Outcome::NotHeld { was: Role::Holder };
         self.stage = Stage::Released;
-        self.report_release(was_ours);
+        self.report_release_unless_lost(was_ours);
         if was_ours {
             self.hold.shared.exit_limit.remove_deadline();
         } else {
@@ -191,7 +192,7 @@ impl HeldLock {
     }
 
     /// Reports the release, unless the loss was reported before.
-    fn report_release(&self, was_ours: bool) {
+    fn report_release_unless_lost(&self, was_ours: bool) {
         if self.lost.is_none() {
             let event = EventKind::Released { held: self.held_for(), was_ours };
             self.client.holds.report(&self.hold.shared, &self.span, event);
@@ -210,14 +211,15 @@ impl HeldLock {
 impl Drop for HeldLock {
     fn drop(&mut self) {
         if self.stage == Stage::Held {
-            // This sets the stage to `Ended` if the store has to release the hold. `release_hold` below builds its own operation.
-            self.begin_release();
+            // `begin_release` sets the stage to `Ended` if the store has to release the hold. We discard the operation that it
+            // returns, because `release_hold` below builds its own.
+            let _unused_op = self.begin_release();
         }
         // The store still has to release an `Ended` hold. But if the option `max_hold` has ended it, that release has begun already.
         if self.stage == Stage::Ended && self.lost != Some(Loss::MaxHold) {
-            // The release is only reported if no loss was reported before.
-            let held_for = if self.lost.is_none() { Some(self.held_for()) } else { None };
-            releasing::release_hold(&self.client.holds, &self.hold, held_for, self.span.clone());
+            // A hold whose loss was reported is not also reported as released. With `None`, `release_hold` reports nothing.
+            let held_for_to_report = if self.lost.is_none() { Some(self.held_for()) } else { None };
+            releasing::release_hold(&self.client.holds, &self.hold, held_for_to_report, self.span.clone());
         }
     }
 }

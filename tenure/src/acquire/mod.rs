@@ -99,13 +99,14 @@ impl ClientCore {
         if self.store.process.has_forked() {
             return;
         }
-        // This marks the client as closed, and wakes the tasks that wait for a lock. Holds that have a guard stay valid.
+        // We mark the client as closed, and wake the tasks that wait for a lock. Holds that have a guard stay valid.
         self.holds.close();
         self.closing.begun.notify_waiters();
         // The option `keep_for` lets the process keep locks that no task uses. They are released now.
         passing::release_kept(&self.holds);
         // Leaders and jobs finish first, because they release their locks as they end.
         self.closing.until_finished(&self.store.env).await;
+        // Then we wait for the releases that have begun in the background. We do not wait for guards that still exist.
         releasing::all_released(&self.holds).await;
         self.store.close().await;
         self.store.env.timeout(LAST_EVENTS, self.store.telemetry.until_events_are_handled()).await;

@@ -13,7 +13,7 @@ use crate::store::ClientStore;
 /// So it is sent at once, and sent again after the releases only if the first answer would make the task give up.
 ///
 /// If the returned reply is to an operation that was sent later, this sets `sent` to that time, because a hold counts from then.
-pub(super) async fn apply_despite_releases(
+pub(super) async fn apply_during_own_releases(
     releases: impl Future<Output = ()>,
     store: &ClientStore,
     request: &Request,
@@ -27,14 +27,16 @@ pub(super) async fn apply_despite_releases(
     let time_for_releases = request.terms.op_timeout / 3;
     let wait_until = env.now() + time_for_releases;
     // The answer "busy" can make the task give up if the request is not queued, or if the user has limited its retries.
-    let may_end_if_busy = !is_queued_if_busy || request.retries.is_some();
+    let may_give_up_if_busy = !is_queued_if_busy || request.retries.is_some();
 
-    // Two kinds of requests wait for the releases before they ask at all:
-    // * The request of an owner that may hold the lock several times. It would enter its old hold again, and get the old fence.
-    // * A request that may have to ask twice, on a store without a queue, such as a quorum of nodes. Its first attempt could
-    //   stay at a slow node, and block the second one.
-    let could_block_itself = may_end_if_busy && !store.properties.has_queue;
-    if request.may_reenter || could_block_itself {
+    // An owner may hold the lock several times. If its request overtook the release, the request would enter the old hold again,
+    // and get the old fence.
+    let could_enter_old_hold = request.may_reenter;
+    // Before a task gives up, its request is sent a second time below. On a store without a queue, such as a quorum of nodes, the
+    // first operation could stay at a slow node, and block the second one.
+    let could_block_itself = may_give_up_if_busy && !store.properties.has_queue;
+    if could_enter_old_hold || could_block_itself {
+        // Such a request waits for the releases before it asks at all.
         env.timeout(time_for_releases, releases).await;
         *sent = env.now();
         return store.inner.apply(key, op).await;
@@ -42,7 +44,7 @@ pub(super) async fn apply_despite_releases(
 
     let first_reply = store.inner.apply(key, op).await?;
     let would_end_acquisition = match first_reply.outcome {
-        Outcome::Busy { .. } => may_end_if_busy,
+        Outcome::Busy { .. } => may_give_up_if_busy,
         Outcome::Refused(_) => true,
         Outcome::Held { .. } | Outcome::NotHeld { .. } => false,
     };

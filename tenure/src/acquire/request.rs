@@ -59,8 +59,7 @@ impl Request {
         Op::Acquire(Acquire {
             id,
             permits: self.terms.permits,
-            // This is the ttl of a new hold. With the option `keep_for`, it differs from the ttl of later renewals.
-            ttl: self.terms.ttl_after(Duration::ZERO),
+            ttl: self.terms.first_ttl(),
             queue_ttl,
             owner: self.owner.clone(),
             owner_limit: self.reentry_limit,

@@ -45,6 +45,8 @@ use crate::store::attempt::{self, Purpose};
 
 /// A waiter with so many ahead of it asks rarely.
 const FAR_BACK: u32 = 16;
+/// On a slow store, a waiter's entry in the queue has to outlast so many slow answers.
+const SLOW_ANSWERS_TO_OUTLAST: u32 = 3;
 
 pub(crate) struct StoreRequest {
     holds: Arc<Holds>,
@@ -138,7 +140,7 @@ impl StoreRequest {
         // The task's time is over. If the client's load limit has held the operation back so far, the store is not to blame.
         let Some(sent) = self.under_way_since() else { return Ok(Answer::TimedOut) };
         self.sent = sent;
-        // This returns an error only if a working store would have answered by now.
+        // The operation stays under way. The store is only to blame if it is down, or if a working store would have answered by now.
         match attempt::record_unanswered_at_timeout(&self.holds.store, sent) {
             Some(error) => Ok(Answer::Failed(error)),
             None => Ok(Answer::TimedOut),
@@ -232,7 +234,7 @@ impl StoreRequest {
 
     fn next_op(&self, if_busy: IfBusy) -> Op {
         if self.is_withdrawn {
-            return Op::Release(Release { id: self.id, tombstone: self.longest_stay(), fence: 0 });
+            return Op::Release(Release { tombstone: self.longest_stay(), ..Release::new(self.id) });
         }
         match if_busy {
             // With a `queue_ttl` of zero, the store does not queue the request.
@@ -246,7 +248,7 @@ impl StoreRequest {
         let Some(unanswered_since) = self.unanswered_since else { return false };
         let terms = &self.request.terms;
         // The limit allows for a late reply, for the life of an entry in the queue, and for two whole attempts.
-        let limit = terms.latest_answer().max(self.request.queue_ttl).max(2 * terms.op_timeout);
+        let limit = terms.longest_useful_wait().max(self.request.queue_ttl).max(2 * terms.op_timeout);
         self.sent - unanswered_since > limit
     }
 
@@ -328,16 +330,22 @@ impl StoreRequest {
     /// Changes the state according to the result of an operation, and says what that result means for the task.
     fn handle_result(&mut self, result: Result<attempt::Answer<Replied>>) -> Result<Answer> {
         let now = self.holds.store.env.now();
-        match result {
+        let answer = match result {
+            Ok(answer) => answer,
             // After a failure that may pass, the request rests and asks again.
             Err(error) if error.is_transient() => return Ok(self.rest_after_failure(error, now)),
-            // Any other result ends the request, unless the match on the outcome below gives it a new state.
-            _ => self.cancel_and_enter(State::Over),
-        }
-        let attempt::Answer { value: Replied { reply, sent, queue_ttl }, first_send_error } = result?;
+            Err(error) => {
+                self.cancel_and_enter(State::Over);
+                return Err(error);
+            }
+        };
+        // One answer is enough, so we cancel any other operation that is still under way. The request is over, unless the lock is
+        // busy or the grant has come too late. Those two cases set another state below.
+        self.cancel_and_enter(State::Over);
+        let Replied { reply, sent, queue_ttl } = answer.value;
         self.sent = sent;
         // `first_send_error` is set if the operation was sent again after a hang-up, and its first copy got no reply.
-        self.is_ambiguous |= first_send_error.is_some();
+        self.is_ambiguous |= answer.first_send_error.is_some();
         match reply.outcome {
             Outcome::Held { fence, waiting, .. } => Ok(self.accept_grant(&reply, Fence::new(fence), waiting, now)),
             Outcome::Busy { ahead, retry_in } => {
@@ -369,8 +377,7 @@ impl StoreRequest {
 
     /// Accepts a grant, unless its reply has come too late. `waiting` is the length of the store's queue.
     fn accept_grant(&mut self, reply: &Reply, fence: Fence, waiting: u32, now: Moment) -> Answer {
-        // This is the ttl that the request has asked for.
-        let first_ttl = self.request.terms.ttl_after(Duration::ZERO);
+        let first_ttl = self.request.terms.first_ttl();
         // The deadline counts from when the request was sent, because the store cannot have granted it earlier.
         let deadline = certain_until(self.sent, first_ttl);
         if deadline <= now {
@@ -407,8 +414,9 @@ impl StoreRequest {
         let mut until = now + self.backoff.next_jittered_delay(&store.env);
         // On a store that is known to be slow, an early second operation would only get in the way of the first.
         if self.awaits_late_reply() {
-            // With zero as the usual limit, this is only the time that the store's recent slow answers call for.
-            let time_for_slow_answer = store.health.grown_limit(Duration::ZERO, now);
+            // `grown_limit` raises a time limit to what the store's recent slow answers have needed.
+            let shortest_limit = Duration::ZERO;
+            let time_for_slow_answer = store.health.grown_limit(shortest_limit, now);
             until = until.max(self.sent + time_for_slow_answer);
         }
         self.state = State::Resting { until };
@@ -425,8 +433,9 @@ impl StoreRequest {
         // On a slow store, the entry must not expire between two operations. Otherwise each grant would come too late.
         let slowest = self.slowest_answer();
         let is_store_slow = slowest > usual / 3;
-        let extra_for_slow_store = if is_store_slow { 3 * slowest } else { Duration::ZERO };
-        // The entry never lasts longer than the ttl. A grant lasts as long as the entry would have, and nothing shortens a hold.
+        let extra_for_slow_store = if is_store_slow { SLOW_ANSWERS_TO_OUTLAST * slowest } else { Duration::ZERO };
+        // When the store grants the lock to a waiter, the hold keeps the expiry of the waiter's entry, and nothing can shorten a hold.
+        // So the entry must not last longer than the ttl.
         (time_for_position + extra_for_slow_store).min(self.request.terms.ttl)
     }
 
@@ -457,10 +466,11 @@ impl StoreRequest {
             // The first waiter also asks just after the holder's ttl has ended, because a holder that has died causes no notification.
             0 => refresh.min(retry_in + Duration::from_millis(1)),
             1..FAR_BACK => refresh,
-            // A waiter far back has an entry that lasts longer (see `next_queue_ttl`). It rests until the entry has as much time
-            // left as that of other waiters when they ask, which is twice `refresh`, plus time for slow answers.
+            // A waiter far back has an entry that lasts longer (see `next_queue_ttl`), so it can rest for longer.
             FAR_BACK.. => {
-                let reserve = 2 * refresh + 3 * self.slowest_answer();
+                // A usual entry lasts for `3 * refresh`, so `2 * refresh` is left when its waiter asks again. A waiter far back keeps
+                // the same reserve, plus time for slow answers.
+                let reserve = 2 * refresh + SLOW_ANSWERS_TO_OUTLAST * self.slowest_answer();
                 queue_ttl.saturating_sub(reserve).max(refresh)
             }
         }
@@ -487,7 +497,7 @@ impl Drop for StoreRequest {
         let expires_in = if may_reach_store { longest_stay } else { self.next_queue_ttl() };
         let pending = PendingRelease {
             terms: terms.clone(),
-            op: Release { id: self.id, tombstone, fence: 0 },
+            op: Release { tombstone, ..Release::new(self.id) },
             expires: now + expires_in,
             retry_until: now + longest_stay + terms.op_timeout,
             held_for: None,

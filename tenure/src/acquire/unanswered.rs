@@ -18,15 +18,14 @@ pub(crate) struct UnansweredReleases {
 }
 
 impl UnansweredReleases {
-    /// Call it before a release is sent. Returns whether an earlier one got no reply.
-    pub(crate) fn add(&self, id: RequestId, now: Moment) -> bool {
+    /// Call it before a release is sent. If an earlier release of the lease got no reply, this returns when that one was sent.
+    pub(crate) fn insert(&self, id: RequestId, now: Moment) -> Option<Moment> {
         let mut sent_at = self.sent_at.lock();
         // Old entries are only removed when the map would have to grow, so that few calls search all of it.
         if sent_at.len() == sent_at.capacity() {
             sent_at.retain(|_, sent| now - *sent < FORGET_AFTER);
         }
-        let earlier = sent_at.insert(id, now);
-        earlier.is_some()
+        sent_at.insert(id, now)
     }
 
     pub(crate) fn remove(&self, id: RequestId) {

@@ -31,6 +31,8 @@ use crate::hold::state::Granted;
 
 /// How long another process may take to release a lock that it only keeps.
 const KEPT_PAUSE: Duration = Duration::from_millis(2);
+/// The `give_up_at` of `try_lock`. It has no timeout of its own, because the `op_timeout` limits each of its operations.
+const NO_TIMEOUT: Moment = NEVER;
 
 /// Waits until the lock is granted. It gives up at `give_up_at`, or when the store has failed for `longest_outage`.
 pub(crate) async fn wait(
@@ -40,12 +42,11 @@ pub(crate) async fn wait(
     longest_outage: Option<Duration>,
 ) -> Result<HeldLock> {
     client.check_open()?;
-    // A process that has begun to exit gets no further lock.
-    keep_unless_process_exits(()).await?;
+    stop_if_process_exits().await?;
     let mut acquisition = Acquisition::new(client, request);
     let result = acquisition.report.span().instrument(acquisition.wait(give_up_at, longest_outage)).await;
     match result {
-        // The process may have begun to exit while the grant was on its way.
+        // The process may have begun to exit while the grant was on its way. Then we release the lock, and stop as above.
         Ok(held) => keep_unless_process_exits(held).await,
         Err(error) => {
             acquisition.report.failed(&error);
@@ -57,12 +58,11 @@ pub(crate) async fn wait(
 /// Takes the lock if it is free now.
 pub(crate) async fn try_lock(client: &Arc<ClientCore>, request: &Arc<Request>) -> Result<Option<HeldLock>> {
     client.check_open()?;
-    // A process that has begun to exit gets no further lock.
-    keep_unless_process_exits(()).await?;
+    stop_if_process_exits().await?;
     let mut acquisition = Acquisition::new(client, request);
     let result = acquisition.report.span().instrument(acquisition.try_lock()).await;
     match result {
-        // The process may have begun to exit while the grant was on its way.
+        // The process may have begun to exit while the grant was on its way. Then we release the lock, and stop as above.
         Ok(Some(held)) => keep_unless_process_exits(Some(held)).await,
         Ok(None) => {
             acquisition.report.busy();
@@ -73,6 +73,13 @@ pub(crate) async fn try_lock(client: &Arc<ClientCore>, request: &Arc<Request>) -
             Err(error)
         }
     }
+}
+
+/// Completes at once, unless the process has begun to exit. An exiting process gets no further lock, so then this waits for the end
+/// of the process. If the process still runs after a moment, this fails.
+pub(crate) fn stop_if_process_exits() -> impl Future<Output = Result<()>> {
+    // The caller has no lock yet, so there is nothing to keep.
+    keep_unless_process_exits(())
 }
 
 /// One task's attempt to get a lock. When it is dropped, the next task of this process takes its position and its
@@ -109,7 +116,8 @@ impl<'a> Acquisition<'a> {
 
     /// Waits for the lock in three steps.
     ///
-    /// `Box::pin` keeps the futures that only a busy lock needs out of this one, because `malloc` is slower for more than a kilobyte.
+    /// The callers put this future into a box, and `malloc` is slower above a kilobyte. To keep that box small, the steps that
+    /// only a busy lock needs get boxes of their own.
     async fn wait(&mut self, give_up_at: Moment, longest_outage: Option<Duration>) -> Result<HeldLock> {
         // 1. The task may share a hold that this process has already, as the same owner or as one of many readers.
         if let Some(held) = self.join_shared_hold()? {
@@ -140,7 +148,7 @@ impl<'a> Acquisition<'a> {
                     Answer::Failed(_) | Answer::TimedOut => {}
                 }
             }
-            // This also ends the wait with an error, once the time or the retries are used up.
+            // `rest` ends the wait with an error once the time or the retries are used up.
             Box::pin(self.rest(&mut limits)).await?;
         }
     }
@@ -162,7 +170,7 @@ impl<'a> Acquisition<'a> {
             self.check_front_has_no_outage()?;
             return Ok(None);
         }
-        let answer = match self.ask(IfBusy::Leave, NEVER).await? {
+        let answer = match self.ask(IfBusy::Leave, NO_TIMEOUT).await? {
             // Another process may only be keeping the lock, and releases it now that we have asked.
             Answer::Busy { .. } if self.request.may_be_kept => self.ask_again_for_kept_lock().await?,
             answer => answer,
@@ -203,8 +211,8 @@ impl<'a> Acquisition<'a> {
         let mut ask_early_at = if self.request.may_reenter { self.now } else { NEVER };
         while self.may_ask_from().is_none() {
             let NextRetry::At(retry_at) = limits.next_retry(self.now) else {
-                // The user's retries are used up.
-                let held = self.ask_before_giving_up(limits.give_up_at).await?;
+                // The user's retries are used up. The task asks the store one last time, and fails unless the lock is granted.
+                let held = self.acquire_now_or_give_up(limits.give_up_at).await?;
                 return Ok(Some(held));
             };
             if ask_early_at <= self.now {
@@ -248,6 +256,7 @@ impl<'a> Acquisition<'a> {
     async fn wait_for_front(&mut self, latest: Moment) -> Option<Hold> {
         let client = self.client;
         let request = self.request;
+        // `ask_early` may just have taken the task out of the local queue. Then the task has no position, and nothing to wait for.
         let position = self.position.as_mut()?;
         if let Some(ahead) = position.ahead() {
             self.report.waiting(ahead);
@@ -374,10 +383,13 @@ impl<'a> Acquisition<'a> {
         // The holder of a mutex stays at the front of the local queue. Its guard needs the task's number to leave the queue later.
         let mut task_at_front = None;
         if let Some(position) = self.position.take() {
-            // A task that has shared a hold may still have a request in the store, which the next task can inherit.
+            // A task that has shared a hold may still have a request in the store. `note_granted` takes that request out of
+            // `unused_request` if the next task can inherit it.
             let mut unused_request = self.take_open_request();
-            task_at_front =
-                self.client.queue.note_granted(position, self.request, &hold, &mut unused_request, self.now);
+            let queue = &self.client.queue;
+            task_at_front = queue.note_granted(position, self.request, &hold, &mut unused_request, self.now);
+            // If no task has inherited the request, dropping it releases it in the store.
+            drop(unused_request);
         }
         HeldLock::new(self.client.clone(), self.request.owner.clone(), hold, task_at_front)
     }
@@ -422,7 +434,7 @@ impl<'a> Acquisition<'a> {
     }
 
     /// A task whose retries are used up asks the store once before it gives up, although it is not at the front.
-    async fn ask_before_giving_up(&mut self, give_up_at: Moment) -> Result<HeldLock> {
+    async fn acquire_now_or_give_up(&mut self, give_up_at: Moment) -> Result<HeldLock> {
         match self.ask(IfBusy::Leave, give_up_at).await? {
             Answer::Granted(granted) => Ok(self.begin_hold(granted)),
             Answer::Busy { .. } | Answer::Failed(_) | Answer::TimedOut => Err(self.final_error()),
@@ -435,10 +447,15 @@ impl<'a> Acquisition<'a> {
         if !position.is_offered_a_hold() {
             return None;
         }
-        match Box::pin(self.client.queue.next(&self.client.holds, self.request, position)).await? {
-            Next::Take(hold) => Some(self.take_passed_hold(hold).await),
-            // This does not occur for a task that is offered a hold.
-            Next::Ask { .. } => None,
+        let client = self.client;
+        // The task is offered a hold already, so `next` does not wait for other tasks. It only accepts that hold.
+        let next_step = Box::pin(client.queue.next(&client.holds, self.request, position)).await;
+        match next_step {
+            Some(Next::Take(hold)) => Some(self.take_passed_hold(hold).await),
+            // A task that is offered a hold never gets this step.
+            Some(Next::Ask { .. }) => None,
+            // The hold has ended before the task could accept it.
+            None => None,
         }
     }
 
@@ -446,7 +463,7 @@ impl<'a> Acquisition<'a> {
     /// made the store notify that process.
     async fn ask_again_for_kept_lock(&mut self) -> Result<Answer> {
         self.client.store.env.sleep(KEPT_PAUSE).await;
-        self.ask(IfBusy::Leave, NEVER).await
+        self.ask(IfBusy::Leave, NO_TIMEOUT).await
     }
 
     /// Updates the outage after an attempt. An answer of the store ends the outage, and a failure begins or continues it. An outage
@@ -459,9 +476,10 @@ impl<'a> Acquisition<'a> {
         // The outage may have begun before this task reached the front.
         self.outage.inherit(self.outage_of_the_front());
         let sent = self.ensure_store_request().sent;
-        // `TimedOut` is not the store's fault, so it adds nothing to the outage.
+        // When the task's timeout cuts a request off, the answer is `Failed` if the store should have answered by then. Otherwise the
+        // answer is `TimedOut`, which is not the store's fault, and adds nothing to the outage.
         let Answer::Failed(error) = answer else { return };
-        // If our own timeout has cut the request off, an earlier error says more about the cause.
+        // The error of a request that was cut off only says that no answer came. An earlier error says more about the cause.
         let was_cut_off = self.now >= give_up_at;
         let earlier_error = if was_cut_off { self.outage.last_error().cloned() } else { None };
         let cause = earlier_error.as_ref().unwrap_or(error);

@@ -143,6 +143,8 @@ impl LocalQueue {
     /// A task has to accept within its `queue_ttl`, because its future might never be polled again. If it is too late,
     /// this returns `None`, and the task is queued again, ahead of all tasks that came later.
     ///
+    /// If the task has already accepted its step in an earlier call, this returns `None` at once, and changes nothing.
+    ///
     /// # Cancel safety
     ///
     /// Nothing is lost when the future is dropped.
@@ -153,7 +155,7 @@ impl LocalQueue {
         position: &mut Position,
     ) -> Option<Next> {
         let mut next = match &mut position.stage {
-            // If the sender is dropped without a message, the task tries to ask the store. The check below decides whether it may.
+            // If the sender is dropped without a message, the task tries to ask the store. `try_accept_to_ask` may refuse that.
             Stage::Waiting { receiver, .. } => receiver.await.unwrap_or(Next::Ask { inherited: None }),
             Stage::Offered(hold) => Next::Take(hold.clone()),
             // The task has accepted its step already.
@@ -167,12 +169,13 @@ impl LocalQueue {
 
         let now = holds.store.env.now();
         let mut queues = self.queues.lock();
-        // The task accepts its step, unless it has lost the hold or its position by now.
-        let is_in_time = match &mut next {
-            Next::Take(hold) => passing::accept(holds, hold),
-            Next::Ask { .. } => queues.accept_to_ask(request, position, now),
+        // The task accepts its step, unless it has lost the hold or its position by now. `try_accept` also writes into `hold`
+        // since when the task has the lock.
+        let has_accepted = match &mut next {
+            Next::Take(hold) => passing::try_accept(holds, hold),
+            Next::Ask { .. } => queues.try_accept_to_ask(request, position, now),
         };
-        if is_in_time {
+        if has_accepted {
             position.stage = Stage::AtFront { asks_from: queues.pause_end(request.key(), position.kind) };
         } else {
             // The task keeps its number, so it is ahead of all tasks that came later.
@@ -180,7 +183,7 @@ impl LocalQueue {
         }
         // `next` may have an inherited request, which must not be dropped while the queues are locked.
         drop(queues);
-        if is_in_time { Some(next) } else { None }
+        if has_accepted { Some(next) } else { None }
     }
 
     /// Notes that a task at the front did not get the lock with `store_request`, and asks the store again at `asks_at`. The tasks
@@ -196,7 +199,7 @@ impl LocalQueue {
         let event = Event::NotGranted { task: position.task, abandoned_at: request.abandoned_at(asks_at) };
         let mut queues = self.queues.lock();
         let Some(queue) = queues.queue_if_at_front(request.key(), position) else { return };
-        queue.handle_asking(event, asks_at);
+        queue.handle_and_restart_streak(event, asks_at);
         queue.was_busy |= store_request.is_queued();
         queue.outage = outage.clone();
     }
@@ -214,19 +217,22 @@ impl LocalQueue {
         now: Moment,
     ) -> Option<u64> {
         let Position { task, kind, stage } = position;
-        // Dropping a request calls the store, which must not happen while the queues are locked. This variable takes a request that is
-        // replaced below. It is declared before `queues`, so it is dropped after them.
-        let _replaced_request;
+        // Dropping a request calls the store, which must not happen while the queues are locked. This variable is declared before
+        // `queues`, so a request that we move into it is dropped after the queues are unlocked.
+        let _drop_after_unlock;
         let mut queues = self.queues.lock();
-        // The task may just have inherited a request that it does not need now. That request goes to the next task instead.
         let unaccepted = queues.stop_waiting(task, stage);
         if let Some(Next::Ask { inherited: Some(inherited) }) = unaccepted {
-            _replaced_request = unused_request.replace(inherited);
+            // The task has just inherited a request that it no longer needs. That request becomes the `unused_request`, which
+            // `carry_out_with_request` below gives to the next task.
+            _drop_after_unlock = unused_request.take();
+            *unused_request = Some(inherited);
         }
 
         // A hold is wanted if others are queued in the store. If nobody is, more tasks may ask at once, except for a mutex.
         let may_widen_front = kind == Kind::Others && !hold.shared.is_wanted();
-        let room = if may_widen_front { Some(room_for(request)) } else { None };
+        // The width is the number of tasks that may be at the front. `None` leaves the width as it is.
+        let new_width = if may_widen_front { Some(grants_to_fill_lock(request)) } else { None };
         if let Some(queue) = queues.get_mut(hold.key(), kind) {
             // The grant ends an outage.
             queue.outage = Outage::default();
@@ -234,7 +240,7 @@ impl LocalQueue {
                 // This task has asked the store, and has found the store's queue empty.
                 queue.was_busy = false;
             }
-            let effects = queue.handle(Event::Granted { task, hold: hold.shared.clone(), room }, now);
+            let effects = queue.handle(Event::Granted { task, hold: hold.shared.clone(), new_width }, now);
             queues.carry_out_with_request(hold.key(), kind, effects, unused_request);
         }
         if kind == Kind::Mutex { Some(task) } else { None }
@@ -253,14 +259,16 @@ impl LocalQueue {
         if !queue.state.is_at_front(task) {
             return false;
         }
-        let stays_in_process = match queue.state.next_accepts_within() {
+        let stays_in_process = match queue.state.first_waiter_accepts_within() {
             // A task waits, so it is offered the hold.
             Some(accept_within) => passing::offer(holds, hold, accept_within),
             // No task waits. The process keeps the hold if the lock has the option `keep_for`.
             None => passing::keep(holds, hold),
         };
-        // These two values are read now, because the event below changes the queue and may remove it.
-        let has_several_tasks = queue.state.waiting() > 0 || hold.passes() > 0;
+        let has_waiter = queue.state.waiting() > 0;
+        let came_from_another_task = hold.passes() > 0;
+        let is_used_by_several_tasks = has_waiter || came_from_another_task;
+        // The event below may remove the queue, so we read this time first.
         let streak_began = queue.streak_began;
 
         let event = if stays_in_process { Event::PassedOn(hold.shared.clone()) } else { Event::Left(task) };
@@ -269,7 +277,7 @@ impl LocalQueue {
 
         // On a `polled` store, other libraries take the same locks by polling, and need a pause to find the lock free. One task alone
         // needs no pause, because it releases the lock in the store each time.
-        if has_several_tasks && !stays_in_process && holds.store.inner.capabilities().polled {
+        if is_used_by_several_tasks && !stays_in_process && holds.store.inner.capabilities().polled {
             queues.pauses.begin_if_due(hold.key(), streak_began, now);
         }
         stays_in_process
@@ -284,9 +292,9 @@ impl LocalQueue {
         unused_request: &mut Option<Box<StoreRequest>>,
     ) {
         let Position { task, kind, stage } = position;
-        // Dropping a request calls the store, which must not happen while the queues are locked. This variable takes a request that is
-        // replaced below. It is declared before `queues`, so it is dropped after them.
-        let _replaced_request;
+        // Dropping a request calls the store, which must not happen while the queues are locked. This variable is declared before
+        // `queues`, so a request that we move into it is dropped after the queues are unlocked.
+        let _drop_after_unlock;
         let mut queues = self.queues.lock();
         match queues.stop_waiting(task, stage) {
             Some(Next::Take(hold)) => {
@@ -299,8 +307,12 @@ impl LocalQueue {
                 }
                 return;
             }
-            // The task has just inherited a request. That request goes to the next task instead.
-            Some(Next::Ask { inherited: Some(inherited) }) => _replaced_request = unused_request.replace(inherited),
+            Some(Next::Ask { inherited: Some(inherited) }) => {
+                // The task has just inherited a request. That request becomes the `unused_request`, which `carry_out_with_request`
+                // below gives to the next task.
+                _drop_after_unlock = unused_request.take();
+                *unused_request = Some(inherited);
+            }
             Some(Next::Ask { inherited: None }) | None => {}
         }
         let now = holds.store.env.now();
@@ -317,7 +329,7 @@ impl LocalQueue {
 
     /// `Some(true)` if a task of this process holds the mutex, and `Some(false)` if the process only keeps it. `None` if only
     /// the store knows whether it is held.
-    pub(crate) fn is_held(&self, key: &Key, now: Moment) -> Option<bool> {
+    pub(crate) fn is_held_if_known(&self, key: &Key, now: Moment) -> Option<bool> {
         let queues = self.queues.lock();
         let queue = queues.mutexes.get(key)?;
         let hold = queue.state.hold()?.current();
@@ -379,18 +391,19 @@ impl Queues {
         let key = request.key();
         self.remove_stale_front(key, now);
         let kind = self.kind_for(request);
+        // Without a pause, `pause_end` is in the past.
         let pause_end = self.pause_end(key, kind);
-        let asks_at = now.max(pause_end);
+        let earliest_attempt = now.max(pause_end);
         let queue = self.of_kind(kind).entry(key.clone()).or_insert_with(|| LockQueue {
             state: Queue::new(kind),
             request: request.clone(),
             was_busy: false,
             outage: Outage::default(),
-            streak_began: asks_at,
+            streak_began: earliest_attempt,
         });
         let ahead = queue.state.waiting() as u32;
-        let joined =
-            Event::Joined { task, accepts_within: request.queue_ttl, abandoned_at: request.abandoned_at(asks_at) };
+        let abandoned_at = request.abandoned_at(earliest_attempt);
+        let joined = Event::Joined { task, accepts_within: request.queue_ttl, abandoned_at };
         // No other task reaches the front because this one joins. So an action is for this task.
         let own_action = queue.state.handle(joined, now).pop();
         let stage = match own_action {
@@ -437,6 +450,7 @@ impl Queues {
             self.of_kind(kind).remove(key);
         }
         for action in effects.actions {
+            // The task is always found, because `join` adds each task that has to wait to `waiters`.
             let Some(waiter) = self.waiters.remove(&action.task()) else { continue };
             let next = match action {
                 Action::Ask(_) => {
@@ -445,7 +459,7 @@ impl Queues {
                 }
                 Action::Take(_, hold) => Next::Take(hold.current()),
             };
-            // This cannot fail: a task leaves `waiters` before it drops its receiver.
+            // Sending cannot fail: a task leaves `waiters` before it drops its receiver.
             _ = waiter.sender.send(next);
         }
     }
@@ -463,9 +477,10 @@ impl Queues {
     }
 
     /// A task accepts that it is to ask the store. False if it comes too late, and has lost its position at the front.
-    fn accept_to_ask(&mut self, request: &Request, position: &Position, now: Moment) -> bool {
+    fn try_accept_to_ask(&mut self, request: &Request, position: &Position, now: Moment) -> bool {
         let Some(queue) = self.queue_if_at_front(request.key(), position) else { return false };
-        queue.handle_asking(Event::Accepted { task: position.task, abandoned_at: request.abandoned_at(now) }, now);
+        let accepted = Event::Accepted { task: position.task, abandoned_at: request.abandoned_at(now) };
+        queue.handle_and_restart_streak(accepted, now);
         true
     }
 
@@ -505,7 +520,7 @@ impl LockQueue {
 
     /// Handles an event of a task at the front that asks the store at `asks_at`. The task stays at the front, so no other task
     /// gets there, and the event has no [`Effects`].
-    fn handle_asking(&mut self, event: Event, asks_at: Moment) {
+    fn handle_and_restart_streak(&mut self, event: Event, asks_at: Moment) {
         self.state.handle(event, asks_at);
         // A task that asks the store begins a new streak.
         self.streak_began = asks_at;
@@ -513,7 +528,7 @@ impl LockQueue {
 }
 
 /// How many tasks with this request need a grant of their own before the lock is full.
-fn room_for(request: &Request) -> u32 {
+fn grants_to_fill_lock(request: &Request) -> u32 {
     let permits = request.terms.permits;
     // Only the first few readers need a grant. Further readers share their holds.
     let is_sharing_reader = permits == Permits::SHARED && request.owner.is_none() && request.can_be_shared();

@@ -96,12 +96,12 @@ pub(super) enum Event<H> {
         task: Task,
         abandoned_at: Moment,
     },
-    /// A task got the lock. If nobody is queued in the store, `room` says how many such tasks can hold the lock
-    /// together.
+    /// A task got the lock. `new_width` is only set if nobody is queued in the store. It says how many such tasks can hold the
+    /// lock together.
     Granted {
         task: Task,
         hold: H,
-        room: Option<u32>,
+        new_width: Option<u32>,
     },
     /// The holder of a mutex has finished, and the next task of this process may have its hold.
     PassedOn(H),
@@ -144,16 +144,17 @@ impl<H: Clone> Queue<H> {
                     self.width = Width::Narrow;
                 }
             }
-            Event::Granted { task, hold, room } => match self.kind {
+            Event::Granted { task, hold, new_width } => match self.kind {
                 // The holder of a mutex stays at the front until it has finished.
                 Kind::Mutex => self.set_if_at_front(task, Front::Holding { task, hold }),
                 // Any other task leaves the queue with its grant.
                 Kind::Others => {
-                    // The task has asked the store and found nobody queued there, so more tasks may ask at once.
-                    if let Some(room) = room
+                    // `new_width` is set if nobody is queued in the store. Then more tasks may ask at once. A task behind the front
+                    // does not change the width, because it may have got its hold without asking the store.
+                    if let Some(width) = new_width
                         && self.is_at_front(task)
                     {
-                        self.width = Width::Open(room);
+                        self.width = Width::Open(width);
                     }
                     self.remove(task);
                 }
@@ -203,7 +204,7 @@ impl<H: Clone> Queue<H> {
     }
 
     /// The time within which the first waiting task has to accept a hold; `None` if no task waits.
-    pub(super) fn next_accepts_within(&self) -> Option<Duration> {
+    pub(super) fn first_waiter_accepts_within(&self) -> Option<Duration> {
         self.waiting.values().next().copied()
     }
 
@@ -222,7 +223,7 @@ impl<H: Clone> Queue<H> {
         }
         let width = match self.width {
             Width::Narrow => NARROW,
-            Width::Open(room) => room.clamp(NARROW, WIDEST),
+            Width::Open(width) => width.clamp(NARROW, WIDEST),
         };
         self.front.len() < width as usize
     }

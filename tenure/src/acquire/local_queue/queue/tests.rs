@@ -22,8 +22,8 @@ fn joined(task: Task) -> Event<char> {
     Event::Joined { task, accepts_within: Duration::from_secs(3), abandoned_at: second(5) }
 }
 
-fn granted(task: Task, room: Option<u32>) -> Event<char> {
-    Event::Granted { task, hold: 'h', room }
+fn granted(task: Task, new_width: Option<u32>) -> Event<char> {
+    Event::Granted { task, hold: 'h', new_width }
 }
 
 fn picture(queue: &Queue<char>) -> String {
