@@ -201,7 +201,9 @@ impl Client {
             keys.retain(|key| wanted(key.as_str()));
             stream::iter(keys).chunks(BATCH).then(move |batch| LockInfo::read_batch(store, batch, op_timeout))
         };
-        let batches = fetch_all_keys.map_ok(read_wanted_in_batches).try_flatten_stream();
+        let future_of_batches = fetch_all_keys.map_ok(read_wanted_in_batches);
+        // This stream first waits for the keys. Then it has one item for each batch: a `Vec` of locks, or an error.
+        let batches = future_of_batches.try_flatten_stream();
         // The caller gets the locks of each batch one by one.
         batches.map_ok(stream::iter).try_flatten()
     }

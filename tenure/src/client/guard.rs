@@ -277,14 +277,15 @@ impl Guard {
             return Err(Error::new(ErrorKind::Unsupported, message));
         }
         // A released hold can go directly to the next task of this process, without the store. But only the store can make that
-        // task wait for the transaction. So `begin_commit` forbids this shortcut for the hold. It returns false if the hold is over.
-        let is_held = self.held.client.holds.begin_commit(&self.held.hold);
-        if !is_held {
+        // task wait for the transaction. So this hold must be released in the store.
+        if !self.held.client.holds.try_forbid_passing_on(&self.held.hold) {
+            // The hold is over already.
             return Err(self.lost_error());
         }
         let verified = crate::store::verify_transaction(transaction, self.key(), self.id()).await;
         if verified.as_ref().is_err_and(Error::is_lost) {
-            // An exiting process normally waits a moment for its releases. After a loss it must not, because its work would go on.
+            // An exiting process waits a moment for its releases, and its other threads go on working meanwhile. That work is unsafe
+            // without the lock. After `note_loss`, the process exits without this wait.
             self.held.hold.shared.exit_limit.note_loss();
         }
         verified

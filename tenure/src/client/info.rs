@@ -72,12 +72,13 @@ impl LockInfo {
         op_timeout: Duration,
     ) -> Result<Vec<Result<Self>>> {
         let keys = Arc::<[Key]>::from(keys);
-        // `ask::list` calls `read_many` a second time if the store hangs up. So each call needs its own handle of the keys.
+        // `read_many` is called a second time if the store hangs up. So each call needs its own handle of the keys.
         let shared_keys = keys.clone();
         let read_many = move |store: Arc<dyn Store>| {
             let keys = shared_keys.clone();
             async move { Ok(store.read_many(&keys).await) }
         };
+        // `ask::list` only runs the given function, with the long time limit of a listing.
         let snapshots = ask::list(store, op_timeout, read_many).await?;
         let freshness = Freshness::of_reads_from(store);
         let mut infos = Vec::new();

@@ -89,7 +89,8 @@ impl Lease {
         // A renewal never shortens a hold. So the shortest possible one extends nothing, and only fetches the true deadline.
         lease.renew(Duration::from_micros(1)).await?;
         lease.exit_limit = ExitLimit::new(&lease.client.store.env, lease.deadline);
-        // A process that has begun to exit gets no further lock.
+        // A process that has begun to exit gets no further lock. In such a process, this call drops the lease, which releases nothing,
+        // and waits for the end of the process. The call fails if the process still runs after a moment.
         keep_unless_process_exits(lease).await
     }
 
@@ -116,7 +117,8 @@ impl Lease {
             let message = format!("the lease on {key:?} ended while this process was paused. Ask for it again");
             return Err(Error::new(ErrorKind::NoReply, message));
         }
-        // A process that has begun to exit gets no further lock.
+        // A process that has begun to exit gets no further lock. In such a process, this call drops `held`, which releases the lock,
+        // and waits for the end of the process. The call fails if the process still runs after a moment.
         let held = keep_unless_process_exits(held).await?;
         let exit_limit = ExitLimit::new(&store.env, held.hold.shared.deadline());
         // From here on, nothing renews the lock in the background or releases it on drop.
@@ -210,9 +212,9 @@ impl Lease {
         let Ticket { key, id, term, tombstone: needs_tombstone, .. } = self.ticket.clone();
         let tombstone = if needs_tombstone { term } else { Duration::ZERO };
         let op = Op::Release(Release { tombstone, ..Release::new(id) });
-        // The client lists this release as unanswered until the reply comes, and refuses to renew the lease meanwhile. `add` returns
-        // whether an earlier release of this lease is still in that list.
-        let has_earlier_release = self.client.unanswered.add(id, self.client.store.env.now());
+        // The client lists this release as unanswered until the reply comes, and refuses to renew the lease meanwhile.
+        let earlier_unanswered_release = self.client.unanswered.insert(id, self.client.store.env.now());
+        let has_earlier_release = earlier_unanswered_release.is_some();
         // The store may carry out the release at any time from now on, so the lease no longer counts as held.
         let deadline_before = self.deadline;
         let sent = self.client.store.env.now();

@@ -246,8 +246,9 @@ impl Lock {
         if is_held_by_our_owner {
             return Ok(true);
         }
-        // The local queue knows the answer if this process has the exclusive lock: a task holds it, or the client only keeps it.
-        if let Some(is_held) = self.client.queue.is_held(self.request.key(), now) {
+        // If this process has the exclusive lock, the local queue knows the answer. It is `true` if a task holds the lock, and `false`
+        // if the client only keeps the lock for a later task (`keep_for`).
+        if let Some(is_held) = self.client.queue.is_held_if_known(self.request.key(), now) {
             return Ok(is_held);
         }
         // This client may be releasing the lock in the background, and a read could still show that hold. So wait until the store
@@ -376,8 +377,8 @@ impl LockBuilder {
         let is_exclusive = permits == Permits::EXCLUSIVE;
         let options_allow_passing_on = options.local_queue && owner.is_none() && options.retries.is_none();
         let may_pass_on = is_exclusive && options_allow_passing_on && store_allows_passing_on;
-        // The client keeps a hold in order to pass it on later. Such a hold has the short `keep_for` as its first ttl, and gets the
-        // whole ttl with its first renewal. So `keep_for` only applies to a hold that can be passed on and is renewed.
+        // `keep_for` needs passing on, because a kept hold goes to a later task. It also needs renewals, because such a hold begins
+        // with only `keep_for` as its ttl.
         let may_keep = may_pass_on && options.renewal != Renewal::Off;
         let terms = Terms {
             key,

@@ -228,10 +228,13 @@ impl Wait<Guards> {
     {
         let guards = self.await?;
         let views = Arc::new(Guards(guards.iter().map(Guard::view).collect()));
-        // The box keeps a large future from being copied into each future around it, which could overflow the stack.
-        let work = async { Box::pin(work(views)).await };
+        // The block delays the call of `work`, so that the call already runs under `protect` and `catch_unwind`.
+        let work_future = async {
+            // The box keeps a large future from being copied into each future around it, which could overflow the stack.
+            Box::pin(work(views)).await
+        };
         // A panic of the work is caught, so that the locks are released before `result_of_run` lets the panic go on.
-        let work_result = AssertUnwindSafe(guards.protect(work)).catch_unwind().await;
+        let work_result = AssertUnwindSafe(guards.protect(work_future)).catch_unwind().await;
         let releases = join_all(guards.into_vec().into_iter().map(release_after_work)).await;
         let released: Result<()> = releases.into_iter().collect();
         result_of_run(work_result, released)
@@ -244,24 +247,26 @@ where
     F: Future<Output = Result<T, E>>,
     E: From<Error>,
 {
-    let work = async {
+    // The block delays the call of `work`, so that the call already runs under `protect` and `catch_unwind`.
+    let work_future = async {
         let view = Arc::new(guard.view());
         // The box keeps a large future from being copied into each future around it, which could overflow the stack.
         Box::pin(work(view)).await
     };
     // A panic of the work could end the process before a release in the background is sent. So the panic is caught here, and
     // `result_of_run` lets it go on after the release.
-    let work_result = AssertUnwindSafe(guard.protect(work)).catch_unwind().await;
+    let work_result = AssertUnwindSafe(guard.protect(work_future)).catch_unwind().await;
     let released = release_after_work(guard).await;
     result_of_run(work_result, released)
 }
 
 /// As [`run`], on the calling thread. Nothing can stop such work, so this only checks that the lock is held before the work begins.
 fn run_blocking<T, E: From<Error>>(guard: Guard, work: impl FnOnce(&Guard) -> Result<T, E>) -> Result<T, E> {
-    let work_if_held = || {
+    // The outer `Result` says whether the lock was held. The inner one is the work's own, which `result_of_run` returns later.
+    let work_if_held = || -> Protected<T, E> {
         guard.check_is_held()?;
-        let output = guard.span_for_work().in_span(|| work(&guard));
-        Ok(output)
+        let own_result = guard.span_for_work().in_span(|| work(&guard));
+        Ok(own_result)
     };
     // A panic of the work is caught, so that the lock is released before `result_of_run` lets the panic go on.
     let work_result = catch_unwind(AssertUnwindSafe(work_if_held));
@@ -285,10 +290,11 @@ async fn release_after_work(guard: Guard) -> Result<()> {
     if time_left_after_work.is_zero() {
         return Err(lost_error);
     }
-    // If the release was so slow that the lock could expire meanwhile, that explains the loss, and the work counts as protected.
+    // The lock still had time left when the work ended. If that time ran out during a slow release, the loss is harmless. Otherwise
+    // the lock was lost before its time, for example because somebody broke it. That may have happened during the work.
     let release_took = env.now() - work_ended_at;
-    let may_have_expired_after_work = release_took >= time_left_after_work;
-    if may_have_expired_after_work { Ok(()) } else { Err(lost_error) }
+    let ran_out_during_release = release_took >= time_left_after_work;
+    if ran_out_during_release { Ok(()) } else { Err(lost_error) }
 }
 
 /// Resumes the work's panic, if there was one. Otherwise it returns the first of these errors: a loss of the lock that stopped the

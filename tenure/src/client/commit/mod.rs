@@ -227,8 +227,8 @@ impl Transaction {
         check_range("outcome_retention", retention, RETENTION_LIMITS)?;
         check_has_commits(&client.store)?;
         let now = client.store.env.now();
-        // The store has to refuse a commit that arrives after its hold has ended, so it must learn of that end at once. Therefore
-        // `begin_commit` forbids passing the hold on, until `end_commit` allows it again. It returns false if the hold is over.
+        // When a hold is passed on, it ends for this task without the store's knowledge. The store would then accept a commit that
+        // arrives late. So `begin_commit` forbids passing the hold on until `end_commit`. It returns false if the hold is over.
         for (index, hold) in holds.iter().enumerate() {
             let has_begun = if hold.is_held(now) { client.holds.begin_commit(hold) } else { false };
             if !has_begun {
@@ -369,34 +369,35 @@ async fn ask_for_verdict(store: &Arc<ClientStore>, op_timeout: Duration, questio
     let question = Arc::new(question);
     let give_up_at = store.env.now() + 2 * op_timeout;
     let mut backoff = BACKOFF;
-    // The error of an earlier attempt that got no reply. The store may have carried out that attempt.
-    let mut earlier_no_reply = None;
+    // The error of the last attempt that got no reply. The store may have carried out that attempt.
+    let mut last_no_reply: Option<Error> = None;
     loop {
-        let no_reply_error = match ask_once(store, op_timeout, question.clone()).await {
-            Ok(Answer { value: verdict, first_send_error }) => {
-                // `ask_once` sends the question a second time if the store hangs up.
-                let any_no_reply = earlier_no_reply.or(first_send_error);
-                // `TooLate` says that the store no longer keeps the outcome. If an attempt got no reply, that attempt may have
-                // committed the transaction, so the outcome stays unknown.
-                return match any_no_reply {
-                    Some(error) if verdict == Verdict::TooLate => Err(error),
-                    _ => Ok(verdict),
-                };
-            }
+        match ask_once(store, op_timeout, question.clone()).await {
+            Ok(answer) => return verdict_if_known(answer, last_no_reply),
             // No reply came, so ask again.
-            Err(error) if error.is_ambiguous() => error,
-            // This attempt certainly did nothing. Ask again only if an earlier one got no reply, which leaves the outcome unknown.
-            Err(error) => match earlier_no_reply {
-                Some(earlier_error) => earlier_error,
-                None => return Err(error),
-            },
-        };
+            Err(error) if error.is_ambiguous() => last_no_reply = Some(error),
+            // This attempt certainly did nothing. But an earlier one has left the outcome unknown, so ask again.
+            Err(_) if last_no_reply.is_some() => {}
+            // No attempt has done anything.
+            Err(error) => return Err(error),
+        }
         let delay = backoff.next_jittered_delay(&store.env);
         if store.env.now() + delay >= give_up_at {
-            return Err(no_reply_error);
+            return Err(last_no_reply.expect("the loop only goes on after an attempt that got no reply"));
         }
-        earlier_no_reply = Some(no_reply_error);
         store.env.sleep(delay).await;
+    }
+}
+
+/// The verdict in an answer, or an error if the outcome stays unknown. `earlier_no_reply` is the error of an earlier attempt that got
+/// no reply.
+fn verdict_if_known(answer: Answer<Verdict>, earlier_no_reply: Option<Error>) -> Result<Verdict> {
+    // An attempt sends its question twice if the store hangs up. `first_send_error` is set if the first copy got no reply.
+    let Answer { value: verdict, first_send_error } = answer;
+    match earlier_no_reply.or(first_send_error) {
+        // `TooLate` says that the store no longer keeps the outcome. The question that got no reply may have committed the transaction.
+        Some(no_reply) if verdict == Verdict::TooLate => Err(no_reply),
+        _ => Ok(verdict),
     }
 }
 

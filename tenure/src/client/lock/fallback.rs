@@ -15,7 +15,8 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 
 use crate::acquire::held_lock::HeldLock;
-use crate::base::env::{Trace, keep_unless_process_exits};
+use crate::acquire::wait::stop_if_process_exits;
+use crate::base::env::Trace;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::client::guard::Guard;
 use crate::client::lock::Lock;
@@ -63,8 +64,8 @@ pub(crate) fn fall_back<'a>(
     Box::pin(async move {
         match ask_handler(lock, error).await? {
             Fallback::Unlocked => {
-                // A process that is exiting gets no further guard. This call returns at once unless the exit has begun.
-                keep_unless_process_exits(()).await?;
+                // An exiting process gets no further guard. In such a process, this call waits for the end of the process, or fails.
+                stop_if_process_exits().await?;
                 report(lock, EventKind::Degraded { locked: false, error: error.to_string() });
                 let without_lock = HeldLock::unlocked(lock.client.clone(), lock.request.terms.clone());
                 Ok(Some(Guard::new(without_lock)))
