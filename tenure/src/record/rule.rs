@@ -142,9 +142,12 @@ impl Record {
         // The record of a lock that is or was in use has to outlast its entries and its last fence, by the `retention`.
         if was_in_use || !self.is_empty() {
             let last_use = self.entries().map(|entry| entry.until).max().unwrap_or(now);
-            // A new record takes its fences from the clock. So this record has to stay until the clock is past the last fence.
-            let fence_passed_at = (self.fence + 1).min(last_use + MAX_FENCE_RETENTION);
-            self.expires = last_use.max(fence_passed_at) + self.retention;
+            // A fence is a time, and a new record takes its fences from the clock. So this record has to stay until the clock is past
+            // the last fence.
+            let clock_passes_fence_at = self.fence + 1;
+            // But a fence from a client with a wrong clock must not keep the record for years.
+            let keep_for_fence_until = clock_passes_fence_at.min(last_use + MAX_FENCE_RETENTION);
+            self.expires = last_use.max(keep_for_fence_until) + self.retention;
         }
         // Each record also stays until its tombstones have expired.
         for tombstone in &self.tombstones {
@@ -205,7 +208,7 @@ impl Record {
             let head = self.queue.remove(0);
             let id = head.id;
             let inbox = head.inbox.clone();
-            // A fence is the time of its grant, unless the last fence is later.
+            // The fence is at least the time of the grant. `add_holder` raises it above the last fence if needed.
             let least_fence = now;
             let fence = self.add_holder(Entry { since: now, ..head }, least_fence);
             notifications.push(Notification { id, inbox, kind: NotificationKind::Granted(fence) });
@@ -313,7 +316,7 @@ impl Record {
                 self.queue.remove(index);
             }
             let until = now + micros(op.ttl);
-            // A fence of zero leaves the choice to the store.
+            // The client of a quorum proposes a fence. Other clients send zero, and get the store's time.
             let least_fence = if op.fence > 0 { op.fence } else { now };
             let fence = self.add_holder(new_entry(op, now, until, inbox), least_fence);
             return Outcome::Held { fence, until, waiting: self.queue.len() as u32 };
@@ -335,12 +338,12 @@ impl Record {
         if let Some(index) = queue_index {
             old_entry = Some(self.queue.remove(index));
         }
-        // A holder that asks for more permits waits at the head of the queue. If two owners did so, each would wait for the other.
-        let is_of_another_holder = |head: &Entry| head.owner != op.owner && self.is_held_by(head.owner.as_ref());
-        if is_reentry && self.queue.first().is_some_and(is_of_another_holder) {
+        // A holder that asks for more permits waits at the head of the queue. If another holder waits there already, each would wait
+        // for the other. So we refuse this request.
+        if is_reentry && self.is_first_waiter_another_holder(op.owner.as_ref()) {
             return Outcome::Refused(Refusal::Deadlock);
         }
-        // An owner that holds the lock waits at the front. Any other request keeps its position, or begins at the back.
+        // A request that is no re-entry keeps its position, or begins at the back.
         let position = if is_reentry { 0 } else { queue_index.unwrap_or(self.queue.len()) };
         let wants_to_wait = !op.queue_ttl.is_zero();
         if wants_to_wait {
@@ -357,6 +360,13 @@ impl Record {
         // Until something expires, only another operation can change the answer.
         let next_expiry = self.next_expiry().unwrap_or(now);
         Outcome::Busy { ahead: position as u32, retry_in: Duration::from_micros(next_expiry - now) }
+    }
+
+    /// Whether the first waiter has an owner that holds the lock already, and that is not `owner`.
+    fn is_first_waiter_another_holder(&self, owner: Option<&Owner>) -> bool {
+        let Some(first_waiter) = self.queue.first() else { return false };
+        let its_owner = first_waiter.owner.as_ref();
+        its_owner != owner && self.is_held_by(its_owner)
     }
 
     /// The earliest time at which a holder, a waiter or a tombstone expires.
