@@ -24,7 +24,7 @@ pub(super) fn needs_login(error: &etcd_client::Error) -> bool {
 }
 
 /// Whether a new connection, perhaps to another member, may do better.
-pub(super) fn needs_connection(error: &etcd_client::Error) -> bool {
+pub(super) fn needs_new_connection(error: &etcd_client::Error) -> bool {
     let etcd_client::Error::GRpcStatus(status) = error else { return true };
     needs_login(error) || matches!(status.code(), Code::Unavailable | Code::Unknown | Code::Cancelled | Code::Internal)
 }
@@ -82,7 +82,7 @@ pub(super) fn explain(server: &str, prefix: &str, error: etcd_client::Error, kin
     };
     // The kind and the advice are for the user. The cause tells tenure's own code whether another attempt may help.
     let cause = match status.code() {
-        // As after a closed connection, the client can send the request once more, because the next request logs in again.
+        // The cause `HungUp` makes the client send the request once more. That helps here, because the client logs in again first.
         _ if needs_login(&error) => Cause::HungUp,
         _ if says(&error, "authentication failed") => Cause::WrongLogin,
         _ if says(&error, "request timed out") => Cause::Silent,

@@ -37,14 +37,17 @@ impl EtcdHealth {
     /// It changes no key.
     pub async fn of(url: &str, waits_for_all: bool) -> Result<Self> {
         let config = url::parse(url)?;
-        let wait_for_others = if waits_for_all { config.connect_timeout } else { Duration::ZERO };
+        let further_answer_timeout = if waits_for_all { config.connect_timeout } else { Duration::ZERO };
         // This is a first connection, so there is no earlier cluster to recognise.
         let cluster_before = None;
-        let dial::Chosen { member, failures, .. } = dial::connect(&config, cluster_before, wait_for_others).await?;
+        let dial::Chosen { member, failures, .. } =
+            dial::connect(&config, cluster_before, further_answer_timeout).await?;
         let name = member.name;
         let mut client = member.client.maintenance_client();
-        // The type `None` asks for the alarms of all types.
-        let list_alarms = client.alarm(AlarmAction::Get, AlarmType::None, None);
+        // In a request, etcd's alarm type `None` stands for all types.
+        let all_types = AlarmType::None;
+        let no_options = None;
+        let list_alarms = client.alarm(AlarmAction::Get, all_types, no_options);
         let listed = match Env::system().timeout(config.connect_timeout, list_alarms).await {
             Some(Ok(listed)) => listed,
             Some(Err(error)) if says(&error, "permission denied") => {

@@ -93,6 +93,11 @@ struct Inner {
 const LOCKS_PER_READ: usize = 64;
 /// How long a notification of [`Store::notify`] stays in its inbox.
 const NOTIFICATION_TTL: Micros = 10_000_000;
+/// A lock may outlast its ttl by three seconds. Up to two of them come from rounding, because a lease lasts whole seconds, and two
+/// at least. The third one covers the time until etcd looks for expired leases, which it does twice a second.
+const EXPIRY_DELAY: Micros = 3_000_000;
+/// The value of [`Capabilities::kept_since`] for a store that cannot tell when it last lost data, for example by a restore.
+const LAST_DATA_LOSS_UNKNOWN: Micros = Micros::MAX;
 
 impl Etcd {
     /// Connects to the servers at a URL: `etcd://[user:password@]host[:port],host,…[?prefix=tenure]`.
@@ -268,12 +273,9 @@ impl Store for Etcd {
 
     fn capabilities(&self) -> Capabilities {
         Capabilities {
-            // A lock may outlast its ttl by three seconds: a lease lasts two seconds at least, and etcd looks for expired ones
-            // only twice a second.
-            expiry_delay: 3_000_000,
+            expiry_delay: EXPIRY_DELAY,
             durable: true,
-            // This value says that nobody knows since when the store has kept all its data.
-            kept_since: Micros::MAX,
+            kept_since: LAST_DATA_LOSS_UNKNOWN,
             ..Capabilities::new("etcd")
         }
     }

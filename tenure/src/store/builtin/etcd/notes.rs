@@ -36,8 +36,13 @@ impl NoteStore for Etcd {
             .and_then([TxnOp::get(&*path, None)])
             .or_else([TxnOp::put(&*path, value, None)]);
         let reply = self.connection().write(raise).await?;
-        // The transaction has read a note only if it kept the stored one. Otherwise it has written ours.
-        Ok(note_in(&reply)?.unwrap_or_else(|| note.clone()))
+        // A transaction *succeeds* if its condition is true. Ours has then read the stored note, and has written nothing.
+        if reply.succeeded()
+            && let Some(stored) = note_in(&reply)?
+        {
+            return Ok(stored);
+        }
+        Ok(note.clone())
     }
 
     async fn list(&self) -> Result<Vec<Key>> {

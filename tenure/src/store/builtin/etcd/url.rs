@@ -24,7 +24,7 @@ const CONNECT_TIMEOUT_RANGE: (Duration, Duration) = (Duration::from_millis(1), D
 /// A parsed and checked URL.
 #[derive(Clone, Debug)]
 pub(crate) struct Config {
-    pub(super) members: Vec<Address>,
+    pub(super) addresses: Vec<Address>,
     pub(super) user: Option<String>,
     pub(super) password: Option<Password>,
     pub(super) tls: Option<Tls>,
@@ -41,7 +41,7 @@ pub(crate) fn parse(text: &str) -> Result<Config> {
             "invalid etcd URL: expected etcd://user:password@host:port,host:port?prefix=tenure, or etcds:// for TLS",
         ));
     }
-    let members = url.addresses(DEFAULT_PORT)?;
+    let addresses = url.addresses(DEFAULT_PORT)?;
     let user = url.user()?;
     let password_in_url = match url.password()? {
         // `etcd://:@host` has no login.
@@ -49,8 +49,8 @@ pub(crate) fn parse(text: &str) -> Result<Config> {
         password => password,
     };
     let options = &mut url.options;
-    let unless_empty = |text: &str| if text.is_empty() { None } else { Some(text.to_owned()) };
-    let prefix = options.take_parsed("prefix", "a word such as tenure", unless_empty)?;
+    let expected_prefix = "a word such as tenure";
+    let prefix = options.take_parsed("prefix", expected_prefix, parse_prefix)?;
     let connect_timeout = options.take_duration("connect_timeout", CONNECT_TIMEOUT_RANGE)?;
     let password = Password::of_url(password_in_url, options)?;
     let tls = Tls::of_url(TLS_CONVENTIONS, options)?;
@@ -63,11 +63,16 @@ pub(crate) fn parse(text: &str) -> Result<Config> {
     // A URL that ends with `#insecure` accepts any certificate.
     let verify = if url.is_insecure { Verify::Nothing } else { Verify::Full };
     Ok(Config {
-        members,
+        addresses,
         user,
         password,
         tls: url.scheme.is_tls.then_some(Tls { verify, ..tls }),
         prefix: prefix.unwrap_or_else(|| "tenure".to_owned()),
         connect_timeout: connect_timeout.unwrap_or(Duration::from_secs(5)),
     })
+}
+
+/// `None` if the text is not a valid prefix.
+fn parse_prefix(text: &str) -> Option<String> {
+    if text.is_empty() { None } else { Some(text.to_owned()) }
 }

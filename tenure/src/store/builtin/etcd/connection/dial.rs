@@ -15,16 +15,19 @@ use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 
-use super::member::{Identity, Login, Member, login, name_of};
+use super::member::{Credentials, Identity, Member, fetch_credentials, name_of};
 use crate::base::env::Env;
 use crate::base::error::{Cause, Error, ErrorKind, Result, invalid};
 use crate::store::builtin::etcd::errors::{explain, says, timeout_error};
 use crate::store::builtin::etcd::url::Config;
+use crate::store::shared::net::dial::HEAD_START;
 use crate::store::shared::net::server::KnownServer;
 use crate::store::shared::url::Address;
 
 /// The lease that tests whether two members are of one cluster outlasts the `connect_timeout` by so many seconds.
 const TEST_LEASE_MARGIN: i64 = 10;
+/// How long a client that has found a usable cluster waits for each further address. Such an answer could show a second cluster.
+pub(super) const FURTHER_ANSWER_TIMEOUT: Duration = HEAD_START;
 
 /// The cluster that a client has chosen.
 #[derive(Clone)]
@@ -53,25 +56,25 @@ struct Group {
 pub(crate) fn connect<'a>(
     config: &'a Config,
     cluster_before: Option<&'a Cluster>,
-    wait_for_others: Duration,
+    further_answer_timeout: Duration,
 ) -> BoxFuture<'a, Result<Chosen>> {
-    Box::pin(choose(config, cluster_before, wait_for_others))
+    Box::pin(choose(config, cluster_before, further_answer_timeout))
 }
 
 /// Connects to all addresses at once, and sorts the members into groups as they answer. It returns the first member of one group.
 ///
 /// A client that connects again passes its `cluster_before`, and takes a group as soon as it recognises that cluster in it.
 /// Otherwise there must be exactly one group in the end, and that group must be one that may grant locks. Once there is such a group,
-/// this waits only up to `wait_for_others` for each further answer.
-async fn choose(config: &Config, cluster_before: Option<&Cluster>, wait_for_others: Duration) -> Result<Chosen> {
+/// this waits only up to `further_answer_timeout` for each further answer.
+async fn choose(config: &Config, cluster_before: Option<&Cluster>, further_answer_timeout: Duration) -> Result<Chosen> {
     let env = Env::system();
-    let login = match env.timeout(config.connect_timeout, login(config)).await {
-        Some(login) => login?,
+    let credentials = match env.timeout(config.connect_timeout, fetch_credentials(config)).await {
+        Some(fetched) => fetched?,
         None => return Err(timeout_error("the password provider", config.connect_timeout)),
     };
     let mut attempts = FuturesUnordered::new();
-    for address in &config.members {
-        attempts.push(attempt(config.clone(), address.clone(), login.clone()));
+    for address in &config.addresses {
+        attempts.push(attempt(config.clone(), address.clone(), credentials.clone()));
     }
     let mut groups: Vec<Group> = Vec::new();
     let mut failures = Vec::new();
@@ -84,12 +87,12 @@ async fn choose(config: &Config, cluster_before: Option<&Cluster>, wait_for_othe
             return Ok(groups.swap_remove(index).into_chosen(known_addresses, failures));
         }
         let has_usable_group = groups.iter().any(|group| group.may_grant(config, cluster_before));
-        if has_usable_group && wait_for_others.is_zero() {
+        if has_usable_group && further_answer_timeout.is_zero() {
             break;
         }
         let next_answer = if has_usable_group {
             // Further answers could still show a second cluster, so we wait a little for them.
-            env.timeout(wait_for_others, attempts.next()).await.flatten()
+            env.timeout(further_answer_timeout, attempts.next()).await.flatten()
         } else {
             attempts.next().await
         };
@@ -119,17 +122,17 @@ async fn choose(config: &Config, cluster_before: Option<&Cluster>, wait_for_othe
 
 /// Connects to the member at one address, within the `connect_timeout`. `KnownServer` extends that limit for a server that it
 /// knows to be slow.
-async fn attempt(config: Config, address: Address, login: Option<Login>) -> Result<Member> {
+async fn attempt(config: Config, address: Address, credentials: Option<Credentials>) -> Result<Member> {
     let name = name_of(&address);
     let limit = config.connect_timeout;
-    let connecting = Box::pin(async move { Member::connect(&config, &address, login).await });
-    let connected_in_time = KnownServer::find_or_create(&name).connect(limit, connecting).await;
-    connected_in_time.unwrap_or_else(|| Err(timeout_error(&name, limit)))
+    let connecting = Box::pin(async move { Member::connect(&config, &address, credentials).await });
+    let result_if_in_time = KnownServer::find_or_create(&name).connect(limit, connecting).await;
+    result_if_in_time.unwrap_or_else(|| Err(timeout_error(&name, limit)))
 }
 
 /// Ends the attempts that have passed their time limit. They go on in the background, only to measure how slow a member is.
 pub(super) fn end_overdue_attempts(config: &Config) {
-    for address in &config.members {
+    for address in &config.addresses {
         KnownServer::find_or_create(&name_of(address)).late_answer_waiter.give_up();
     }
 }
@@ -146,9 +149,10 @@ impl Cluster {
         if is_majority(config, group.len()) {
             return true;
         }
-        // Too few addresses have answered. The group then needs our list of members, and one more sign that the URL means this cluster.
-        // Two missing lists do not count as the same list.
-        let has_same_members = ours.members.is_some() && ours.members == theirs.members;
+        // At most half of the addresses have answered, so we need two other signs. First, the group must list the same members as
+        // our cluster did. Two missing lists do not count as the same list.
+        let has_same_members = ours.member_ids.is_some() && ours.member_ids == theirs.member_ids;
+        // Second, one of these two facts must show that the URL means this group.
         let advertises_majority = is_majority(config, theirs.advertised);
         let has_known_address = group.members().any(|member| self.addresses.contains(&member.address));
         has_same_members && (advertises_majority || has_known_address)
@@ -188,7 +192,7 @@ impl Group {
 
 /// Whether so many addresses are more than half of those in the URL.
 fn is_majority(config: &Config, addresses: usize) -> bool {
-    2 * addresses > config.members.len()
+    2 * addresses > config.addresses.len()
 }
 
 fn message_on_separate_clusters(one: &Group, other: &Group) -> String {
@@ -199,29 +203,29 @@ fn message_on_separate_clusters(one: &Group, other: &Group) -> String {
 }
 
 /// The error for a call of [`choose`] that has found several clusters, only a cluster that may not grant locks, or none.
-fn why_none_was_chosen(config: &Config, groups: &[Group], failures: Vec<Error>) -> Error {
+fn why_none_was_chosen(config: &Config, groups: &[Group], mut failures: Vec<Error>) -> Error {
     // Only a client that connects again gets here with several clusters. Its error is transient, because an operator may stop the
     // wrong cluster.
     if let [one, other, ..] = groups {
         return Error::new(ErrorKind::Unavailable, message_on_separate_clusters(one, other));
     }
+    // An error that waiting does not mend, such as a wrong password, is reported alone.
+    if let Some(index) = failures.iter().position(|error| !error.is_transient()) {
+        return failures.swap_remove(index);
+    }
     let mut reasons = Vec::new();
-    // There is one group at most.
-    for group in groups {
+    // If exactly one cluster has answered, it was not chosen because it accounts for too few of the URL's addresses.
+    if let [group] = groups {
         reasons.push(format!(
             "{} is not used: its cluster has {} of the {} members that the URL names, and another address may be a separate etcd, \
              which would grant the same locks. Name only the members of one cluster, as `etcdctl member list` shows them",
             group.first.name,
             group.len(),
-            config.members.len()
+            config.addresses.len()
         ));
     }
     reasons.extend(failures.iter().map(Error::to_string));
     let cause = Cause::most_hopeful_of(&failures);
-    // An error that waiting does not mend, such as a wrong password, is reported alone.
-    if let Some(lasting) = failures.into_iter().find(|error| !error.is_transient()) {
-        return lasting;
-    }
     Error::new(ErrorKind::Unavailable, reasons.join("; ")).with_cause(cause)
 }
 
@@ -230,9 +234,9 @@ async fn add_to_its_group(config: &Config, groups: &mut Vec<Group>, member: Memb
     // This is the `connect_timeout`, or more for a server that is known to be slow.
     let limit = KnownServer::find_or_create(&member.name).grown_limit(config.connect_timeout);
     for group in groups.iter_mut() {
-        let compared_in_time = Env::system().timeout(limit, is_one_cluster(config, &group.first, &member)).await;
-        let is_same_cluster = match compared_in_time {
-            Some(compared) => compared?,
+        let result_if_in_time = Env::system().timeout(limit, is_one_cluster(config, &group.first, &member)).await;
+        let is_same_cluster = match result_if_in_time {
+            Some(result) => result?,
             None => return Err(timeout_error(&format!("{} or {}", group.first.name, member.name), limit)),
         };
         if is_same_cluster {
@@ -252,7 +256,7 @@ async fn is_one_cluster(config: &Config, one: &Member, other: &Member) -> Result
     // The ids are equal, but separate clusters can have the same id. We need no test only if these are two different members, and the
     // cluster of each advertises all addresses of the URL.
     let are_different_members = one.identity.member_id != other.identity.member_id;
-    let advertises_all = |member: &Member| member.identity.advertised >= config.members.len();
+    let advertises_all = |member: &Member| member.identity.advertised >= config.addresses.len();
     if are_different_members && advertises_all(one) && advertises_all(other) {
         return Ok(true);
     }

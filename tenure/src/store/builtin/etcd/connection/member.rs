@@ -15,13 +15,15 @@ use tonic::transport::{Channel, Endpoint, Uri};
 use crate::base::env::Env;
 use crate::base::error::{Error, ErrorKind, Result, invalid};
 use crate::base::system;
-use crate::store::builtin::etcd::errors::{explain, needs_connection, needs_login, says};
+use crate::store::builtin::etcd::errors::{explain, needs_login, needs_new_connection, says};
 use crate::store::builtin::etcd::url::Config;
 use crate::store::shared::net::dial::{HEAD_START, tcp};
 use crate::store::shared::url::Address;
 
 /// How long a client pauses before it greets a member again.
-const GREET_AGAIN: Duration = HEAD_START;
+const PAUSE_BEFORE_GREETING: Duration = HEAD_START;
+/// A client only greets a member again if so much time is left after the pause.
+const TIME_FOR_GREETING: Duration = PAUSE_BEFORE_GREETING;
 /// How long a client waits for the reason why a server has refused its certificate.
 const TLS_REASON_WAIT: Duration = HEAD_START.saturating_mul(4);
 
@@ -40,20 +42,20 @@ pub(super) struct Identity {
     pub(super) cluster_id: u64,
     pub(super) member_id: u64,
     /// The ids of all members. `None` if the member has not listed them.
-    pub(super) members: Option<BTreeSet<u64>>,
+    pub(super) member_ids: Option<BTreeSet<u64>>,
     /// How many addresses of the URL the cluster advertises as its own.
     pub(super) advertised: usize,
 }
 
 /// A user and a password, in the form that `etcd_client` takes.
-pub(super) type Login = (String, String);
+pub(super) type Credentials = (String, String);
 
 trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
-/// The URL's user with the present password. `None` if the URL has neither.
-pub(super) async fn login(config: &Config) -> Result<Option<Login>> {
+/// Fetches the present password, and returns it with the URL's user. `None` if the URL has neither.
+pub(super) async fn fetch_credentials(config: &Config) -> Result<Option<Credentials>> {
     match (&config.user, &config.password) {
         (Some(user), Some(password)) => Ok(Some((user.clone(), password.get().await?))),
         (None, None) => Ok(None),
@@ -70,31 +72,32 @@ pub(super) fn name_of(address: &Address) -> String {
 
 impl Member {
     /// Connects to the member at `address`, and greets it. After an error that may soon pass, it greets again while there is time.
-    pub(super) async fn connect(config: &Config, address: &Address, login: Option<Login>) -> Result<Self> {
+    pub(super) async fn connect(config: &Config, address: &Address, credentials: Option<Credentials>) -> Result<Self> {
         let env = Env::system();
         let name = name_of(address);
         let deadline = env.now() + config.connect_timeout;
         let channel = open_channel(config, address).await?;
         // A success returns from the function. The loop only ends with the error at which we give up.
         let last_error = loop {
-            let error = match greet(channel.clone(), login.clone(), config).await {
+            let error = match greet(channel.clone(), credentials.clone(), config).await {
                 Ok((client, identity)) => return Ok(Self { client, name, address: address.clone(), identity }),
                 Err(error) => error,
             };
-            // We leave time for one pause and as much again. The caller should get the server's error, which says more than a timeout.
-            let has_time = env.now() + 2 * GREET_AGAIN <= deadline;
-            // An error about the leader passes with the election, which takes about a second. Each greeting also logs in again.
+            // If the next greeting ended after the deadline, the caller would get a timeout. The server's error says more than that.
+            let has_time = env.now() + (PAUSE_BEFORE_GREETING + TIME_FOR_GREETING) <= deadline;
+            // A missing leader is elected in about a second. An expired login is replaced by the next greeting.
             let may_pass_soon = says(&error, "leader") || needs_login(&error);
             if has_time && may_pass_soon {
-                env.sleep(GREET_AGAIN).await;
+                env.sleep(PAUSE_BEFORE_GREETING).await;
             } else {
                 break error;
             }
         };
-        // The cause may be that the server has refused our certificate. It does so after the TLS handshake, and HTTP/2 then loses the
-        // reason. So we open a stream without HTTP/2, on which the first read fails with that reason.
+        let may_have_lost_connection = needs_new_connection(&last_error);
+        // A server that refuses our certificate closes the connection after the TLS handshake, and HTTP/2 does not pass the reason on.
+        // So we open a stream without HTTP/2. If the certificate is the reason, the first read on that stream says so.
         if let Some(tls) = &config.tls
-            && needs_connection(&last_error)
+            && may_have_lost_connection
         {
             let mut stream = open_stream(config, address).await?;
             let first_byte = env.timeout(TLS_REASON_WAIT, stream.read_u8()).await;
@@ -104,7 +107,9 @@ impl Member {
                 return Err(refusal);
             }
         }
-        Err(explain(&name, &config.prefix, last_error, ErrorKind::Unavailable))
+        // `explain` chooses the kind of most errors itself. It takes this kind if it cannot tell whether etcd has got the request.
+        let kind_if_unsure = ErrorKind::Unavailable;
+        Err(explain(&name, &config.prefix, last_error, kind_if_unsure))
     }
 }
 
@@ -135,14 +140,14 @@ async fn open_channel(config: &Config, address: &Address) -> Result<Channel> {
 /// asks for the cluster's list of members.
 async fn greet(
     channel: Channel,
-    login: Option<Login>,
+    credentials: Option<Credentials>,
     config: &Config,
 ) -> Result<(Client, Identity), etcd_client::Error> {
     // With these options, a member without a leader refuses requests, and the client does not log in again by itself.
     let options = ConnectOptions::new().with_require_leader(true).with_auto_token_refresh(false);
     let mut client = Client::from_channel(etcd_client::Channel::Tonic(channel), Some(options)).await?;
     // `update_user` logs in.
-    match client.update_user(login).await {
+    match client.update_user(credentials).await {
         Ok(()) => {}
         // The server wants no login. Like etcdctl, we go on, so that an operator can give clients passwords before switching logins on.
         Err(error) if says(&error, "authentication is not enabled") => {}
@@ -153,17 +158,17 @@ async fn greet(
     let mut identity = Identity {
         cluster_id: reply.header().map_or(0, |header| header.cluster_id()),
         member_id: reply.header().map_or(0, |header| header.member_id()),
-        members: None,
+        member_ids: None,
         advertised: 0,
     };
     // The list helps to prove that the URL's addresses belong to one cluster, so a URL with one address does not need it.
     // If etcd refuses the list, `advertised` stays zero, and the proof rests on the addresses that answer.
-    if config.members.len() > 1 {
+    if config.addresses.len() > 1 {
         let listed = client.member_list().await;
         if let Ok(list) = listed {
-            identity.members = Some(list.members().iter().map(etcd_client::Member::id).collect());
+            identity.member_ids = Some(list.members().iter().map(etcd_client::Member::id).collect());
             identity.advertised =
-                config.members.iter().filter(|address| is_advertised(address, list.members())).count();
+                config.addresses.iter().filter(|address| is_advertised(address, list.members())).count();
         }
     }
     Ok((client, identity))

@@ -18,7 +18,7 @@ use self::dial::Chosen;
 use self::raft_terms::RaftTerms;
 use self::session::Session;
 use self::target::Target;
-use super::errors::{explain, needs_connection, needs_login, says};
+use super::errors::{explain, needs_login, needs_new_connection, says};
 use super::locks::crowd::Crowd;
 use super::locks::recent::Recent;
 use super::locks::stored::{LeaseTime, lease_seconds, results_of_reads};
@@ -29,7 +29,6 @@ use crate::base::key::Key;
 use crate::base::process::Process;
 use crate::base::sync::Mutex;
 use crate::record::Micros;
-use crate::store::shared::net::dial::HEAD_START;
 use crate::store::shared::net::listener::Listener;
 
 pub(super) mod dial;
@@ -63,8 +62,7 @@ impl Connection {
         let connect = async move {
             // This is the first connection, so there is no earlier cluster to recognise.
             let cluster_before = None;
-            let wait_for_others = HEAD_START;
-            let chosen = dial::connect(&config, cluster_before, wait_for_others).await?;
+            let chosen = dial::connect(&config, cluster_before, dial::FURTHER_ANSWER_TIMEOUT).await?;
             Ok((chosen, config))
         };
         let (Chosen { member, cluster, .. }, config) = executor.run(connect.boxed()).await?;
@@ -106,7 +104,7 @@ impl Connection {
             if session.is_usable() {
                 return current.clone();
             }
-            // The attempt to connect goes back to this session if its member answers after all.
+            // We keep the unusable session. If its member answers while we connect again below, we go on with this session after all.
             *target.last_session.lock() = Some(session);
         }
         // The session is not usable, or there is none: the last attempt to connect has failed, or the connection was closed.
@@ -175,7 +173,7 @@ impl Connection {
         if is_our_client {
             // etcd gives this error if its logins were switched on after we connected. A new session logs in.
             let wants_login = says(&error, "user name is empty");
-            if needs_connection(&error) || wants_login {
+            if needs_new_connection(&error) || wants_login {
                 session.abandon();
             }
         } else if needs_login(&error) {
@@ -232,10 +230,12 @@ impl Connection {
             let keys = results_of_reads(&reply).next().unwrap_or_default().keys;
             let keys_in_folder = keys.iter().filter_map(|key| key.key_str().ok()?.strip_prefix(&start));
             names.extend(keys_in_folder.filter_map(name_in));
-            // A page that is not full is the last one.
-            let last_index_of_full_page = PAGE_SIZE as usize - 1;
-            let Some(last_key) = keys.get(last_index_of_full_page) else { break };
-            // The next page begins with the first possible key after this one, which is this key with a zero byte added.
+            let is_last_page = keys.len() < PAGE_SIZE as usize;
+            if is_last_page {
+                break;
+            }
+            let last_key = &keys[PAGE_SIZE as usize - 1];
+            // The next page begins with the first possible key after `last_key`, which is `last_key` with a zero byte added.
             page_start = [last_key.key(), b"\0"].concat();
         }
         names.sort();
@@ -290,7 +290,7 @@ impl Connection {
         }
         let micros = |seconds: i64| seconds.max(0) as Micros * 1_000_000;
         let seconds_left = time.ttl().min(time.granted_ttl());
-        Ok(Some(LeaseTime { left: micros(seconds_left), whole: micros(time.granted_ttl()) }))
+        Ok(Some(LeaseTime { left: micros(seconds_left), full_length: micros(time.granted_ttl()) }))
     }
 
     /// Ends a lease that nothing needs any more, in the background. By itself, etcd removes at most a thousand expired leases a second.

@@ -4,13 +4,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::dial::{self, Chosen, Cluster};
+use super::dial::{self, Chosen, Cluster, FURTHER_ANSWER_TIMEOUT};
 use super::session::Session;
 use crate::base::env::Env;
 use crate::base::error::Result;
 use crate::base::sync::Mutex;
 use crate::store::builtin::etcd::url::Config;
-use crate::store::shared::net::dial::HEAD_START;
 
 /// An attempt to connect may hang for long. So after this time, a further attempt begins beside it, with this time as its limit.
 const CONNECT_AGAIN: Duration = Duration::from_secs(5);
@@ -35,18 +34,17 @@ impl Target {
         let cluster_before = self.cluster.lock().clone();
         let last_session = self.last_session.lock().clone();
         // This future returns `None` at once if there is no last session. `select!` then goes on with its other arms.
-        let last_answers_again = async {
+        let last_session_recovers = async {
             let session = last_session.as_ref()?;
             session.until_usable().await;
             Some(session.clone())
         };
         let Chosen { member, cluster, .. } = tokio::select! {
             biased;
-            Some(session) = last_answers_again => return Ok(session),
-            // This is the first attempt to connect, and only its error ends the call. Once it has found a usable cluster, it waits
-            // up to `HEAD_START` for each further member.
-            chosen = dial::connect(&self.config, Some(&cluster_before), HEAD_START) => chosen?,
-            // These attempts begin only if the first one takes long.
+            Some(session) = last_session_recovers => return Ok(session),
+            // If this first attempt fails, the whole call fails.
+            chosen = dial::connect(&self.config, Some(&cluster_before), FURTHER_ANSWER_TIMEOUT) => chosen?,
+            // Further attempts begin only if the first one takes long. Their errors are ignored.
             chosen = self.make_further_attempts(&cluster_before) => chosen,
         };
         if let Some(replaced) = self.last_session.lock().take() {
@@ -64,7 +62,7 @@ impl Target {
         loop {
             env.sleep_until(next_at).await;
             next_at = env.now() + CONNECT_AGAIN;
-            let attempt = dial::connect(&self.config, Some(cluster_before), HEAD_START);
+            let attempt = dial::connect(&self.config, Some(cluster_before), FURTHER_ANSWER_TIMEOUT);
             if let Some(Ok(chosen)) = env.timeout(CONNECT_AGAIN, attempt).await {
                 return chosen;
             }

@@ -115,10 +115,10 @@ impl<'a> Operation<'a> {
         let right_to_grant = if expects_free { guesser.shared.try_take_right_to_grant() } else { None };
         let may_guess_free = right_to_grant.is_some();
         let mut guess = pin!(guesser.guess(op, may_guess_free));
-        let guessed_in_time = Env::system().timeout(GUESS_WAIT, &mut guess).await;
+        let result_if_in_time = Env::system().timeout(GUESS_WAIT, &mut guess).await;
         drop(right_to_grant);
 
-        let error_of_guess = match guessed_in_time {
+        let error_of_guess = match result_if_in_time {
             Some(Ok(Guess::Right(reply))) => return Ok(reply),
             Some(Ok(Guess::Wrong(sample))) => return self.read_and_write(op, Some(sample)).await,
             Some(Ok(Guess::NotMade)) => return self.read_and_write(op, None).await,
@@ -138,16 +138,17 @@ impl<'a> Operation<'a> {
             Some(error) => Err(error),
             None => guess.await,
         };
+        let has_guessed_grant = matches!(op, Op::Acquire(_));
         match guessed {
             Ok(Guess::Right(reply_to_guess)) => Ok(reply_to_guess),
-            // An etcd that has reached its quota may write the guessed grant and still report an error. But it does not write it later,
-            // so a read shows whether it did.
-            Err(error) if is_full(&error) && expects_free => {
+            // An etcd that has reached its quota may write the guessed grant and still report an error. But it never writes the grant
+            // after that error, so a read shows whether the grant exists.
+            Err(error) if has_guessed_grant && is_full(&error) => {
                 let sample = self.read_sample(op).await;
                 let nothing_was_written = sample.is_ok_and(|lock| lock.entry(op.id()).is_none());
                 if nothing_was_written { reply } else { Err(error) }
             }
-            // Nobody knows whether the guess was written, and this error tells the caller so.
+            // Nobody knows whether the guessed grant or release was written, and this error tells the caller so.
             Err(error) if error.is_ambiguous() => Err(error),
             // The guess has written nothing, so `reply` is true.
             _ => reply,
@@ -160,7 +161,8 @@ impl<'a> Operation<'a> {
         // If this request has just taken the lock while it was free, we still know the state that its grant left behind.
         let remembered = self.recent.take(op.id(), self.key);
         match (op, remembered) {
-            // We guess that nobody has come since. Only a release without a tombstone guesses, and it needs no new lease.
+            // We guess that no other request has come since the grant. A release that leaves a tombstone, which blocks its request's id
+            // for a while, does not guess: the tombstone would need a new lease.
             (Op::Release(release), Some(held_lock)) if release.tombstone.is_zero() => {
                 let held_lock = held_lock.at_later_time(env.wall());
                 let new_lease = None;
@@ -211,7 +213,9 @@ impl<'a> Operation<'a> {
         let env = Env::system();
         let mut backoff = Backoff::default();
         loop {
-            match self.attempt_after_conflict(op, backoff.failures()).await {
+            // The backoff counts one failure for each pause below.
+            let failed_attempts = backoff.failures();
+            match self.attempt_after_conflict(op, failed_attempts).await {
                 Ok(Attempt::Done(reply)) => return Ok(busy_if_granted_late(reply, op, env.now() - self.begun)),
                 Ok(Attempt::TryAgain) => {
                     let pause = backoff.next_jittered_delay(&env) / BACKOFF_DIVISOR;
@@ -233,7 +237,7 @@ impl<'a> Operation<'a> {
             None => self.read_sample(op).await?,
         };
         let basis = match first_step(&lock, op) {
-            FirstStep::Write(basis) => basis,
+            FirstStep::Apply(basis) => basis,
             FirstStep::LeaveThenGrant => return self.write_then_grant(&lock, op, Basis::OwnKeyOnly).await,
             FirstStep::ReadWholeLock => {
                 lock = self.read_whole().await?;
@@ -263,8 +267,8 @@ impl<'a> Operation<'a> {
         Ok(Attempt::Done(with_estimated_waiters(plan.reply, &lock)))
     }
 
-    /// Reads the lock again after a conflict, and takes the next step. `earlier_calls` is how often the operation has called this before.
-    async fn attempt_after_conflict(&mut self, op: &Op, earlier_calls: u32) -> Result<Attempt> {
+    /// Reads the lock again after a conflict, and takes the next step. `failed_attempts` counts the earlier calls of this function.
+    async fn attempt_after_conflict(&mut self, op: &Op, failed_attempts: u32) -> Result<Attempt> {
         let lock = match op {
             Op::Renew(_) => self.read_sample(op).await?,
             Op::Acquire(_) | Op::Release(_) => self.read_whole().await?,
@@ -277,13 +281,15 @@ impl<'a> Operation<'a> {
         // The rule's answer if the operation were free to grant the lock. This plan is not written.
         let by_rule = self.plan(&lock, op, Basis::ClockUnchanged).reply;
         match next_step(&lock, acquire, by_rule.outcome, self.has_joined) {
-            NextStep::Write(basis) => self.write_then_grant(&lock, op, basis).await,
+            NextStep::Apply(basis) => self.write_then_grant(&lock, op, basis).await,
             NextStep::GrantToWaiters => {
                 let Some(_right_to_grant) = self.shared.try_take_right_to_grant() else {
                     // Another operation of this process is writing the grants.
                     return Ok(Attempt::TryAgain);
                 };
-                self.write_then_grant(&lock, op, basis_of_grants(&lock, earlier_calls)).await
+                // Two bases allow grants, and either of them may keep failing. So the attempts alternate between the two.
+                let basis = basis_of_grants(&lock, failed_attempts);
+                self.write_then_grant(&lock, op, basis).await
             }
             NextStep::KeepWaiting => Ok(Attempt::Done(by_rule)),
             NextStep::JoinQueue => self.join_queue(&lock, acquire).await,
@@ -326,12 +332,14 @@ impl<'a> Operation<'a> {
         if written == Write::Conflict {
             return Ok(Attempt::TryAgain);
         }
-        // If this request has left the lock, it may have made room for waiters. Only then, or if the transaction could not take all
-        // grants, does this operation write grants. If all waiters helped, they would only conflict.
         let was_in_lock = lock.entry(op.id()).is_some();
-        // `plan.ttl` is how long the request's key has to stay.
+        // A release leaves the lock, even if its key stays as a tombstone.
+        let is_release = matches!(op, Op::Release(_));
+        // `plan.ttl` is how long the request's key has to stay. It is zero, for example, if a request that only tries gives up.
         let needs_no_key = plan.ttl == 0;
-        let has_left = was_in_lock && (needs_no_key || matches!(op, Op::Release(_)));
+        let has_left = was_in_lock && (is_release || needs_no_key);
+        // A request that has left may have made room for waiters, and a full transaction may have left out some grants. In all other
+        // cases this operation writes no further grants: if all waiters tried that, they would only conflict.
         if has_left || plan.may_leave_out_grants() {
             self.grant_waiters().await;
         }
@@ -391,8 +399,8 @@ impl<'a> Operation<'a> {
     async fn write_grants(&self) {
         let mut conflicts = 0;
         while conflicts < MAX_GRANT_CONFLICTS {
-            let read_in_time = Env::system().timeout(GRANTS_READ_LIMIT, self.read_whole()).await;
-            let Some(Ok(lock)) = read_in_time else { return };
+            let result_if_in_time = Env::system().timeout(GRANTS_READ_LIMIT, self.read_whole()).await;
+            let Some(Ok(lock)) = result_if_in_time else { return };
             if lock.record.queue.is_empty() {
                 return;
             }
@@ -455,8 +463,10 @@ impl<'a> Operation<'a> {
 
         let key_was_already_deleted = !reply.succeeded() && plan.deletes_key() && own_key(&reply).is_none();
         if key_was_already_deleted {
-            // The key existed when this operation read it, so the release has come in time, whoever has deleted the key since. We do not
-            // revoke its lease: if a client of tenure 0.1.4 has deleted the key, that client now uses the lease for another lock.
+            // The plan wanted to delete the key, and the key is gone. It still existed at our read, so the plan's reply is true.
+            //
+            // We do not revoke the key's lease. If a client of tenure 0.1.4 has deleted the key, that client now uses the lease for
+            // another lock.
             return Ok(Write::Done);
         }
         Ok(self.conclude_write(plan, new_lease, &reply))
@@ -481,8 +491,8 @@ impl<'a> Operation<'a> {
             self.revoke_old_lease(plan);
             return Write::Done;
         }
-        // A copy may still arrive. If it moved a hold to the new lease, a revocation would end that hold. So the lease has to expire.
         if plan.late_copy_may_move_hold(own.as_ref()) {
+            // A copy may still arrive and move a hold to the new lease. A revocation would end that hold, so we leave the lease alone.
             return Write::Conflict;
         }
         // The revocation also stops a late copy, or removes what that copy has written.

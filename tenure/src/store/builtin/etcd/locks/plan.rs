@@ -78,7 +78,7 @@ pub(super) struct Plan<'a> {
     /// The lease that the key has lasts long enough.
     keeps_lease: bool,
     /// A hold may come to depend on the new lease: the request holds the lock, or the lease is so long that a later hold stays on it.
-    may_carry_hold: bool,
+    new_lease_may_carry_hold: bool,
     /// The notifications for the other waiters that this plan grants the lock to.
     grants: Vec<Notification>,
     /// The notification for the holder that somebody wants its lock.
@@ -106,7 +106,7 @@ impl<'a> Plan<'a> {
 
         let ttl = ttl_of_key(lock, op, reply.outcome);
         // A waiter's lease may be longer than the ttl that it wants for its hold. After the grant, the hold then stays on that lease.
-        let outlasts_hold =
+        let lease_outlasts_hold =
             matches!(op, Op::Acquire(acquire) if lease_seconds(ttl) > lease_seconds(micros(acquire.ttl)));
         Self {
             lock,
@@ -117,7 +117,7 @@ impl<'a> Plan<'a> {
             ttl,
             only_reads: only_reads(op),
             keeps_lease: false,
-            may_carry_hold: lock.is_held_by(id) || outlasts_hold,
+            new_lease_may_carry_hold: lock.is_held_by(id) || lease_outlasts_hold,
             grants,
             wanted,
         }
@@ -150,15 +150,10 @@ impl<'a> Plan<'a> {
         let now = self.lock.now;
         self.keeps_lease = self.only_reads || self.ttl <= lease.left;
         let promised = if self.keeps_lease {
-            // The lease is longer than the ttl that it was granted for (`own.ttl`), because etcd rounds up. So the entry may end before
-            // its lease, but only by that difference.
-            let rounded_up_by = lease.whole.saturating_sub(own.ttl);
-            let least_left = lease.left.saturating_sub(rounded_up_by);
-            // The entry's expiry is more exact, but comes from the clients' clocks. So it only counts within the bounds from etcd.
             let left_by_clocks = entry.until - now;
-            let left = left_by_clocks.clamp(least_left, lease.left);
-            // The reply promises no more than the ttl of the old lease, but at least the ttl of this operation.
-            now + left.min(own.ttl).max(self.ttl)
+            let time_left = time_left_of_entry(lease, own.ttl, left_by_clocks);
+            // The operation has asked for `self.ttl`. The lease was kept because it lasts that long, so the reply never promises less.
+            now + time_left.max(self.ttl)
         } else {
             // The entry will be written with a new lease, which lasts for the ttl from now on.
             entry.until = now + self.ttl;
@@ -195,7 +190,7 @@ impl<'a> Plan<'a> {
     pub(super) fn late_copy_may_move_hold(&self, own: Option<&KeyValue>) -> bool {
         let revision_at_read = self.lock.requests.get(&self.id).map(|request| request.mod_revision);
         let revision_at_refusal = own.map(KeyValue::mod_revision);
-        self.may_carry_hold && revision_at_refusal == revision_at_read
+        self.new_lease_may_carry_hold && revision_at_refusal == revision_at_read
     }
 
     /// The lock after the plan was written at that revision, if it has granted a lock without any keys.
@@ -241,7 +236,7 @@ impl<'a> Plan<'a> {
                 changes.push(put_on_same_lease(keys.request(grant.id), value));
             }
             changes.push(notify(grant, waiter.lease));
-            // The waiter's key must be the one that we have read. It may have been rewritten since, but not deleted.
+            // The waiter must not have left since our read. We compare only when its key was created, so a refresh causes no conflict.
             conditions.push(Compare::create_revision(keys.request(grant.id), CompareOp::Equal, waiter.create_revision));
         }
         if let Some(wanted) = &self.wanted
@@ -310,11 +305,12 @@ impl<'a> Plan<'a> {
                 // The time of this plan becomes the new fence. So the clock, which has the time of the last change, must be at
                 // least one `MIN_TIME_STEP` earlier.
                 let latest_allowed_change = self.lock.now - MIN_TIME_STEP;
-                // etcd compares text, so the time needs all 16 digits, even if this client's clock is far behind. The `+ 1` makes
-                // "less" include the latest allowed time.
-                let too_late = format!("{:016}", latest_allowed_change + 1);
+                let first_time_too_late = latest_allowed_change + 1;
+                // The clock's value is a time in microseconds, which has 16 digits, and etcd compares it as text. If this machine's
+                // time is so far behind that it has fewer digits, only leading zeros keep the comparison right.
+                let too_late_as_text = format!("{first_time_too_late:016}");
                 // This condition also fails if the clock has no key yet.
-                conditions.push(Compare::value(&*keys.clock, CompareOp::Less, too_late));
+                conditions.push(Compare::value(&*keys.clock, CompareOp::Less, too_late_as_text));
                 // In etcd, a missing key has the revision zero.
                 let has_no_keys = Compare::create_revision(folder, CompareOp::Equal, 0).with_prefix();
                 conditions.push(has_no_keys);
@@ -351,10 +347,11 @@ impl<'a> Plan<'a> {
         let changes_holders = changes_own_hold || !self.grants.is_empty();
         // A waiter's tombstone replaces its entry in the same key. Unless we write the clock, another client that is about to grant the
         // lock to this waiter would still find that key, and overwrite the tombstone.
-        let leaves_tombstone = after == Role::Absent && self.ttl > 0;
-        // Another request may be about to join the queue only because it has seen a waiter there. It has to notice if the last one leaves.
-        let leaves_queue_empty = self.record.queue.is_empty();
-        changes_holders || leaves_tombstone || leaves_queue_empty
+        let creates_tombstone = after == Role::Absent && self.ttl > 0;
+        // A request that fits still joins the queue if it has seen a waiter there. If the queue is empty by then, that request would
+        // wait behind nobody. So it needs a conflict, after which it reads again and takes the lock.
+        let is_queue_empty_afterwards = self.record.queue.is_empty();
+        changes_holders || creates_tombstone || is_queue_empty_afterwards
     }
 
     /// Sets the clock to the time of this plan, or to its last fence if that is later. It never sets the clock back.
@@ -374,6 +371,19 @@ impl<'a> Plan<'a> {
     }
 }
 
+/// How much time an entry has left if it stays on its `lease`, which was granted for `old_ttl`. `left_by_clocks` is the time until
+/// the entry's own expiry.
+fn time_left_of_entry(lease: LeaseTime, old_ttl: Micros, left_by_clocks: Micros) -> Micros {
+    // etcd has rounded `old_ttl` up for the lease. So the entry ends before its lease, but at most by that difference.
+    let rounded_up_by = lease.full_length.saturating_sub(old_ttl);
+    let entry_lasts_at_least = lease.left.saturating_sub(rounded_up_by);
+    let entry_lasts_at_most = lease.left;
+    // The entry's own expiry is more exact, but the clients' clocks may be wrong. So it only counts within the bounds from etcd.
+    let time_left = left_by_clocks.clamp(entry_lasts_at_least, entry_lasts_at_most);
+    // The time that etcd has added by rounding does not belong to the entry.
+    time_left.min(old_ttl)
+}
+
 /// How long the request's key has to stay after an operation with that outcome. Zero if the key needs no new lease.
 fn ttl_of_key(lock: &Lock, op: &Op, outcome: Outcome) -> Micros {
     match (op, outcome) {
@@ -381,8 +391,8 @@ fn ttl_of_key(lock: &Lock, op: &Op, outcome: Outcome) -> Micros {
         (Op::Acquire(acquire), Outcome::Busy { .. }) => micros(acquire.queue_ttl),
         (Op::Renew(renew), Outcome::Held { .. }) => micros(renew.ttl),
         (Op::Release(release), _) if !release.tombstone.is_zero() => {
-            // The tombstone gets at least the ttl of the old lease. For a shorter ttl, we would first ask etcd whether the old lease
-            // lasts long enough. A tombstone that lasts too long harms nobody, and saves that round trip.
+            // If the new ttl is below the old one, `Plan::lease_that_may_last` costs a round trip to etcd. We avoid that by raising the
+            // tombstone's ttl to the old one. A tombstone that lasts too long harms nobody.
             let old_ttl = lock.requests.get(&release.id).map_or(0, |own| own.ttl);
             micros(release.tombstone).max(old_ttl)
         }

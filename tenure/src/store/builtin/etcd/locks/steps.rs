@@ -17,8 +17,8 @@ use crate::record::{Acquire, Entry, Op, Outcome, RequestId};
 
 /// What an operation does after its first read, which may have returned only a sample of the lock's requests.
 pub(super) enum FirstStep {
-    /// The read is enough for a write on this basis.
-    Write(Basis),
+    /// The read is enough. The operation applies the rule, and writes any changes on this basis.
+    Apply(Basis),
     /// It releases first, and then looks for waiters that fit.
     LeaveThenGrant,
     /// The sample is not enough.
@@ -27,7 +27,8 @@ pub(super) enum FirstStep {
 
 /// What a request for the lock does after a conflict.
 pub(super) enum NextStep {
-    Write(Basis),
+    /// It applies the rule, and writes any changes on this basis.
+    Apply(Basis),
     /// It is queued and fits, so it writes the grants to all waiters that fit.
     GrantToWaiters,
     /// It has just joined the queue behind another waiter, and has nothing more to write.
@@ -39,17 +40,17 @@ pub(super) enum NextStep {
 
 /// Chooses what an operation does after its first read. If that read is only a sample, it avoids reading the whole lock where it can.
 pub(super) fn first_step(lock: &Lock, op: &Op) -> FirstStep {
-    // Such an operation only asks how its hold stands.
+    // An operation that only asks whether its hold still exists needs no other key than its own.
     if only_reads(op) {
-        return FirstStep::Write(Basis::OwnKeyOnly);
+        return FirstStep::Apply(Basis::OwnKeyOnly);
     }
     // The read has all requests, so the operation knows enough to grant the lock.
     if lock.is_whole {
-        return FirstStep::Write(Basis::ClockUnchanged);
+        return FirstStep::Apply(Basis::ClockUnchanged);
     }
     // From here on, `lock` is only a sample. That is always enough for a renewal.
     if matches!(op, Op::Renew(_)) {
-        return FirstStep::Write(Basis::OwnKeyOnly);
+        return FirstStep::Apply(Basis::OwnKeyOnly);
     }
     // A reader is a holder that leaves permits for others.
     let leaves_permits = lock.entry(op.id()).is_some_and(|own| own.permits < lock.record.limit);
@@ -57,17 +58,19 @@ pub(super) fn first_step(lock: &Lock, op: &Op) -> FirstStep {
     // A waiter that was granted the lock confirms this with another `Acquire`. Many readers do so at once, and would conflict on any
     // other basis.
     if is_reader && matches!(op, Op::Acquire(_)) {
-        return FirstStep::Write(Basis::OwnKeyOnly);
+        return FirstStep::Apply(Basis::OwnKeyOnly);
     }
     // If another waiter is ahead of this request, that waiter writes any grants that are due. So this operation need not.
     if may_rely_on_waiter(lock, op)
         && let Some(waiter) = waiter_ahead(lock, op.id())
     {
-        return FirstStep::Write(Basis::BehindWaiter(waiter));
+        return FirstStep::Apply(Basis::BehindWaiter(waiter));
     }
-    // A reader that gets here releases. Many do so at once, so each first deletes its own key. They can then share one read of the
-    // whole lock, to look for waiters that the sample has missed.
-    if is_reader && lock.record.queue.is_empty() {
+    // Many readers may release at once, and the sample may have missed a waiter. So each reader first deletes its own key. Afterwards,
+    // the readers share one read of the whole lock, in which they look for waiters.
+    let is_release_of_reader = is_reader && matches!(op, Op::Release(_));
+    let sample_has_no_waiter = lock.record.queue.is_empty();
+    if is_release_of_reader && sample_has_no_waiter {
         return FirstStep::LeaveThenGrant;
     }
     FirstStep::ReadWholeLock
@@ -110,13 +113,15 @@ pub(super) fn next_step(lock: &Lock, acquire: &Acquire, by_rule: Outcome, has_jo
     }
     // The request has been granted already, and only has to confirm that.
     if lock.is_held_by(acquire.id) {
-        return NextStep::Write(Basis::OwnKeyOnly);
+        return NextStep::Apply(Basis::OwnKeyOnly);
     }
-    // If the owner holds the lock already, the request tries again to write its own grant, despite the risk of another conflict.
-    // In the queue, the rule could take it for a deadlock. Only holders have a fence above zero.
-    let owner_holds_lock = entries_of_owner(lock, acquire).any(|entry| entry.fence > 0);
+    // A waiter has zero as its fence.
+    let is_holder = |entry: &Entry| entry.fence > 0;
+    let owner_holds_lock = entries_of_owner(lock, acquire).any(is_holder);
+    // If this request joined the queue, its owner would both hold and wait. The rule refuses that as a deadlock if another owner does
+    // the same. So the request tries again to write its own grant, despite the risk of another conflict.
     if owner_holds_lock {
-        return NextStep::Write(Basis::ClockUnchanged);
+        return NextStep::Apply(Basis::ClockUnchanged);
     }
     let is_queued = lock.entry(acquire.id).is_some();
     let only_tries = acquire.queue_ttl.is_zero();
@@ -127,13 +132,13 @@ pub(super) fn next_step(lock: &Lock, acquire: &Acquire, by_rule: Outcome, has_jo
             // The request wants to wait, and this operation has just written its entry behind another waiter.
             Outcome::Busy { ahead, .. } if ahead > 0 && has_joined && !only_tries => NextStep::KeepWaiting,
             // The request does not get the lock now. The write refreshes its entry, or removes it if the request only tries.
-            _ => NextStep::Write(Basis::OwnKeyOnly),
+            _ => NextStep::Apply(Basis::OwnKeyOnly),
         }
     } else {
         match by_rule {
-            // In these two cases the answer is final, and the request needs no entry.
-            Outcome::Refused(_) => NextStep::Write(Basis::OwnKeyOnly),
-            Outcome::Busy { .. } if only_tries => NextStep::Write(Basis::OwnKeyOnly),
+            // In these two cases the rule's answer is final, so the request gets that answer without joining the queue.
+            Outcome::Refused(_) => NextStep::Apply(Basis::OwnKeyOnly),
+            Outcome::Busy { .. } if only_tries => NextStep::Apply(Basis::OwnKeyOnly),
             // Even a request that fits joins the queue, because other clients cannot make that write fail.
             _ => NextStep::JoinQueue,
         }
@@ -152,12 +157,12 @@ fn entries_of_owner<'a>(lock: &'a Lock, acquire: &'a Acquire) -> impl Iterator<I
     entries.filter(|entry| entry.owner.is_some() && entry.owner == acquire.owner)
 }
 
-/// The basis for the grants to waiters, after so many conflicts.
+/// The basis for the grants to waiters, after so many failed attempts.
 ///
 /// `ClockUnchanged` keeps failing if another lock with the same clock is busy. `KeysUnchanged` keeps failing if many waiters of this
 /// lock refresh their keys. So the attempts alternate between them.
-pub(super) fn basis_of_grants(lock: &Lock, conflicts: u32) -> Basis {
-    let is_odd_attempt = conflicts % 2 == 1;
+pub(super) fn basis_of_grants(lock: &Lock, failed_attempts: u32) -> Basis {
+    let is_odd_attempt = failed_attempts % 2 == 1;
     // A holder's owner can overtake the waiters with a further request. `Basis::KeysUnchanged` would miss one that came and went.
     let nobody_can_overtake = lock.record.holders.iter().all(|holder| holder.owner.is_none());
     if is_odd_attempt && nobody_can_overtake { Basis::KeysUnchanged } else { Basis::ClockUnchanged }

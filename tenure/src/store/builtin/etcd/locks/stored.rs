@@ -134,7 +134,7 @@ pub(crate) struct LeaseTime {
     /// At least so much is left, and less than a second more.
     pub(crate) left: Micros,
     /// How long it lasted when it was new.
-    pub(crate) whole: Micros,
+    pub(crate) full_length: Micros,
 }
 
 /// The length of the lease for a ttl. etcd may make it longer.
