@@ -8,7 +8,7 @@ use tracing::Level;
 
 use super::connection::database::{CloneClient, Connections, Database};
 use super::connection::pool::Pool;
-use super::locks::join::Lines;
+use super::locks::join::WaitingLines;
 use super::locks::legacy::RowMutexes;
 use super::notifications::Listener;
 use super::schema::{LockTable, LockTables};
@@ -134,8 +134,8 @@ impl PostgresBuilder {
             hub,
             inbox,
             listener,
-            // Operations wait in these lines until a statement takes them to the server.
-            lines: Lines::new(self.pool_size),
+            // These are queues, in which operations wait until a statement takes them to the server.
+            waiting_lines: WaitingLines::new(self.pool_size),
             row_mutexes: RowMutexes::new(),
         })))
     }
@@ -178,8 +178,9 @@ impl PostgresBuilder {
             // The program's own client cannot listen, and there is no URL to connect to.
             (None, Source::Client(_)) => return None,
         };
-        let in_time = Env::system().timeout(LISTEN_TIMEOUT, Listener::open(options, database, hub.clone())).await;
-        let listener = match in_time {
+        let result_if_in_time =
+            Env::system().timeout(LISTEN_TIMEOUT, Listener::open(options, database, hub.clone())).await;
+        let listener = match result_if_in_time {
             Some(Ok(Some(listener))) => listener,
             Some(Err(error)) => {
                 log_missing_notifications(database, Some(error));
@@ -203,8 +204,10 @@ impl PostgresBuilder {
 
 /// Makes the statements of `database` use this table for locks, and none of the `other_tables`, which are in other schemas.
 fn use_table(database: &mut Database, table: &LockTable, other_tables: &[LockTable]) {
-    // `has_apply` says that the function `tenure_apply` and the table `tenure_request` exist. An old migration lacks them.
-    database.had_all_tables = table.has_apply;
+    // An old migration lacks the table `tenure_request` and its function `tenure_apply`. `has_apply` says that both exist.
+    let has_all_tables = table.has_apply;
+    // If all tables exist now and one is missing later, `database` assumes that a restore is running, and reports a transient error.
+    database.had_all_tables_at_open = has_all_tables;
     if table.is_alone_in_search_path(other_tables) {
         // The statements name no schema. So each new connection has to check that its search path leads to the same table.
         if let Connections::Own(pool) = &database.connections {

@@ -113,7 +113,7 @@ impl PostgresServer {
         // `give_back_and_check_standby` compares this count, in order to notice if the standby does not confirm our commit.
         let unconfirmed_commits_before = lent.session.unconfirmed_commits();
         let tx = lent.session.client.transaction().await.map_err(|error| self.explain(error))?;
-        // After an error, the connection is not given back to the pool. So it closes, and the server rolls the transaction back.
+        // An early return by `?` drops `lent` without giving it back. That closes the connection, and the server then rolls back.
         let value = match work(&tx).await? {
             End::Commit(value) => {
                 tx.commit().await.map_err(|error| self.explain_write(error))?;

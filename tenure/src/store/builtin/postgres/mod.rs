@@ -112,7 +112,7 @@ struct Inner {
     listener: Option<notifications::Listener>,
     upkeep: upkeep::Upkeep,
     /// The operations that wait to be sent, and the statements that are under way.
-    lines: locks::join::Lines,
+    waiting_lines: locks::join::WaitingLines,
     row_mutexes: locks::legacy::RowMutexes,
 }
 
@@ -249,8 +249,8 @@ impl fmt::Debug for Postgres {
 #[async_trait]
 impl Store for Postgres {
     async fn apply(&self, key: &Key, op: &Op) -> Result<Reply> {
-        // A store in use keeps its connections open until the last client closes and calls `flush`. Only an acquisition puts the store
-        // back into use. A closed client may still release or renew, but it calls no further `flush` that would close the connections.
+        // A store that is marked as used keeps its connections open until a closing client calls `flush`. A client may still release or
+        // renew after that call. If that marked the store again, the connections would stay open for ever. So only an acquisition does.
         if let Op::Acquire(_) = op {
             self.0.set_used(true);
         }

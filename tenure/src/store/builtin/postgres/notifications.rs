@@ -110,7 +110,8 @@ async fn connect_unless_pooled(connector: &Arc<Connector>, database: &Database) 
     let is_new_backend = ours.started_at > before_connecting.answered_at;
     let rounds = if is_new_backend { 1 } else { ROUNDS_FOR_POOLER };
     for round in 0..rounds {
-        // Between two questions on the new connection, `database` asks twice in one round, and once in the next.
+        // A pooler may hand out its backends in a circle. If all rounds had the same number of statements, the new connection could
+        // get the same backend in each round, and would look direct. So the number alternates.
         let statements_of_database = if round % 2 == 0 { 2 } else { 1 };
         for _ in 0..statements_of_database {
             let is_shared = Backend::of_database(database).await?.pid == ours.pid;

@@ -87,22 +87,26 @@ impl LockTable {
         if named.is_empty() { self.position } else { named.iter().position(|name| *name == self.schema) }
     }
 
+    fn is_in_search_path(&self) -> bool {
+        self.position.is_some()
+    }
+
     /// Whether the search path leads to this table, and to none of the others.
     pub(super) fn is_alone_in_search_path(&self, others: &[Self]) -> bool {
-        self.position.is_some() && others.iter().all(|other| other.position.is_none())
+        self.is_in_search_path() && !others.iter().any(Self::is_in_search_path)
     }
 }
 
-/// Picks the table again, for a store that is already open and uses the table in the schema `ours`. `rows` is the result of [`TABLES`].
+/// Picks the table again, for a store that is already open and uses the table in `our_schema`. `rows` is the result of [`TABLES`].
 ///
 /// It fails if our table still exists, but another table now comes first and so *hides* it.
-pub(super) fn find_again(location: &str, rows: &[String], named: &[String], ours: &str) -> Result<LockTable> {
-    let LockTables { chosen: table, others } = choose(location, rows, named)?;
-    let is_ours_hidden = others.iter().any(|other| other.schema == ours);
-    if !is_ours_hidden {
-        return Ok(table);
+pub(super) fn find_again(location: &str, rows: &[String], named: &[String], our_schema: &str) -> Result<LockTable> {
+    let LockTables { chosen, others: not_chosen } = choose(location, rows, named)?;
+    let is_our_table_hidden = not_chosen.iter().any(|table| table.schema == our_schema);
+    if !is_our_table_hidden {
+        return Ok(chosen);
     }
-    let what = format!("a new table for locks in the schema {:?} hides the one in {ours:?}", table.schema);
+    let what = format!("a new table for locks in the schema {:?} hides the one in {our_schema:?}", chosen.schema);
     Err(Error::new(
         ErrorKind::Mismatch,
         format!("{location}: {what}. Drop it with its functions, or restart all clients"),
@@ -133,14 +137,11 @@ pub(super) fn choose(location: &str, rows: &[String], named: &[String]) -> Resul
         return Err(error_for_table_out_of_sight(location, &table));
     }
 
-    // The search path may have led to this table only through `$user`, which stands for the schema with the user's name. If the
-    // search path has a second table, other users would take that one, and their locks would not exclude ours.
-    let is_only_for_this_user = named.is_empty() && table.is_implied;
-    if is_only_for_this_user
-        && let Some(next) = others.first()
-        && next.position.is_some()
-    {
-        return Err(error_for_two_tables(location, &table, next));
+    // In the search path, `$user` stands for the schema with the user's name. `is_implied` says that only `$user` leads to the table.
+    let is_found_by_user_name = named.is_empty() && table.is_implied;
+    // If the search path has a second table, other users would take that second table, and their locks would not exclude ours.
+    if is_found_by_user_name && let Some(second_table) = others.iter().find(|other| other.is_in_search_path()) {
+        return Err(error_for_two_tables(location, &table, second_table));
     }
 
     // A missing right gives the same error as if the server had refused a statement.

@@ -37,8 +37,8 @@ pub(super) struct Upkeep {
 }
 
 struct State {
-    /// The result of the last check: see [`Upkeep::has_rule`]. An error means that the table is unusable.
-    has_rule: Result<bool>,
+    /// The result of the last check: whether the server [has the rule](Upkeep::has_rule), or the reason why the table is unusable.
+    last_check: Result<bool>,
     checked_at: Moment,
     /// When the next batch of a cleaning is due.
     clean_at: Moment,
@@ -49,8 +49,12 @@ struct State {
 impl Upkeep {
     pub(super) fn new(table: &LockTable, location: &str) -> Self {
         let now = Env::system().now();
-        let state =
-            State { has_rule: table.has_rule(location), checked_at: now, clean_at: now, cleaned_up_to: String::new() };
+        let state = State {
+            last_check: table.has_rule(location),
+            checked_at: now,
+            clean_at: now,
+            cleaned_up_to: String::new(),
+        };
         Self { schema: table.schema.clone(), state: Mutex::new(state), is_used: watch::Sender::new(true) }
     }
 
@@ -63,7 +67,7 @@ impl Upkeep {
 
     /// Whether the server carries out the rule. It fails while the table lacks its key, or another one hides it.
     pub(super) fn has_rule(&self) -> Result<bool> {
-        self.state.lock().has_rule.clone()
+        self.state.lock().last_check.clone()
     }
 }
 
@@ -78,7 +82,7 @@ struct Due {
 pub(super) fn start_if_due(store: &Arc<Inner>, may_write: bool) {
     let now = Env::system().now();
     let mut state = store.upkeep.state.lock();
-    let is_table_usable = state.has_rule.is_ok();
+    let is_table_usable = state.last_check.is_ok();
     let pause = if is_table_usable { PAUSE } else { PAUSE_WHILE_UNUSABLE };
     let due = Due { check: now - state.checked_at >= pause, clean: may_write && now >= state.clean_at };
     if due.check {
@@ -114,7 +118,7 @@ async fn work_while_used(store: Arc<Inner>, due: Due) {
 }
 
 /// Looks at the table for locks again, in order to notice a migration, a missing primary key, or a new table in another schema that
-/// comes before ours in the search path. It stores the result in `has_rule`. While that is an error, all operations on locks fail.
+/// comes before ours in the search path. It stores the result in `last_check`. While that is an error, all operations on locks fail.
 async fn check_table(store: &Inner) {
     let Inner { database, upkeep, .. } = store;
     // If the query fails, the store keeps the result of the last check.
@@ -131,7 +135,7 @@ async fn check_table(store: &Inner) {
         // After any other error, the store keeps the result of the last check.
         Err(_) => return,
     };
-    upkeep.state.lock().has_rule = has_rule;
+    upkeep.state.lock().last_check = has_rule;
 }
 
 /// Deletes the unused rows among the next names of the table, and plans the next batch.

@@ -48,7 +48,7 @@ pub(crate) struct Database {
     /// The schema of the tables, unless the session's search path finds them.
     pub(crate) schema: Option<Arc<str>>,
     /// The database had all tables when the store was opened.
-    pub(crate) had_all_tables: bool,
+    pub(crate) had_all_tables_at_open: bool,
     pub(crate) process: Process,
 }
 
@@ -75,7 +75,7 @@ enum Kind {
 
 impl Database {
     pub(crate) fn new(connections: Connections) -> Self {
-        Self { connections, schema: None, had_all_tables: false, process: Process::current() }
+        Self { connections, schema: None, had_all_tables_at_open: false, process: Process::current() }
     }
 
     /// The server, as messages name it.
@@ -139,7 +139,7 @@ impl Database {
     /// Turns the error for a missing table into a transient one, if the tables were there when the store was opened. A restore drops
     /// the tables and creates them again, and callers that wait for a lock must not give up because of that.
     fn treat_missing_as_outage(&self, error: Error) -> Error {
-        let is_gone = self.had_all_tables && error.kind() == ErrorKind::Missing;
+        let is_gone = self.had_all_tables_at_open && error.kind() == ErrorKind::Missing;
         if is_gone { Error::with_source(ErrorKind::Unavailable, error.to_string(), error) } else { error }
     }
 
@@ -229,9 +229,11 @@ impl Reservation<'_> {
         drop(self);
         // The questions count as renewals, so that they do not wait behind other statements.
         let class = StatementClass { is_renewal: true, ..StatementClass::QUICK };
-        let ask =
-            |position: String| async move { database.query(class, standby::UNCONFIRMED_POSITION, &[&position]).await };
-        standby::confirm(database.location(), rows, ask).await
+        // A log position is a place in the server's write-ahead log. The answer is empty once the standbys have reached that place.
+        let ask_how_far_standbys_are = |log_position: String| async move {
+            database.query(class, standby::UNCONFIRMED_POSITION, &[&log_position]).await
+        };
+        standby::confirm(database.location(), rows, ask_how_far_standbys_are).await
     }
 
     /// The SQL that is sent for a statement. It has the schema in the place of each `@`, and makes the settings that the statement needs.
@@ -250,30 +252,35 @@ impl Reservation<'_> {
         };
         let statement = statement.replace('@', &prefix);
 
-        // Our SQL functions name their tables without a schema, so they need the schema as their search path.
-        let set_path =
+        // Our SQL functions name their tables without a schema, so they need the schema as their search path. The argument `true`
+        // limits the setting to this transaction. `set_config` returns the new value, so comparing that with '' is always true.
+        let condition_that_sets_path =
             schema.map(|schema| format!("(SELECT set_config('search_path', {}, true)) <> ''", literal(&schema)));
-        let mut settings: Vec<&str> = Vec::new();
-        if let Some(set_path) = &set_path {
-            settings.push(set_path);
+        let mut conditions: Vec<&str> = Vec::new();
+        if let Some(condition) = &condition_that_sets_path {
+            conditions.push(condition);
         }
         if kind == Kind::Write {
-            settings.push(standby::WAIT_FOR_STANDBYS);
+            conditions.push(standby::WAIT_FOR_STANDBYS);
         }
         // The statement needs no wrapper if it makes no settings, and does not have to lock the table.
-        if settings.is_empty() && !self.reads_table {
+        if conditions.is_empty() && !self.reads_table {
             return statement;
         }
 
-        // A statement that reads the table first locks it as a writer, because it could otherwise deadlock with `REINDEX`.
-        let writer = if self.reads_table { LOCK_TABLE_AS_WRITER.replace('@', &prefix) } else { String::new() };
+        // If the statement reads the table, it has to begin by locking the table as a writer. Otherwise it could deadlock with `REINDEX`.
+        let lock_table_sql = if self.reads_table { LOCK_TABLE_AS_WRITER.replace('@', &prefix) } else { String::new() };
         // The server warns if a commit has stopped waiting for a standby, but the program's client does not pass that warning on. So
         // over that client, a write appends a mark to its rows if it waits for a standby. `standby::confirm` then asks the server.
         let is_borrowed = matches!(self.database.connections, Connections::Borrowed { .. });
-        let mark = if kind == Kind::Write && is_borrowed { standby::APPEND_MARK } else { "" };
-        let condition = if settings.is_empty() { "true" } else { &settings.join(" AND ") };
+        let append_mark_sql = if kind == Kind::Write && is_borrowed { standby::APPEND_MARK } else { "" };
+        let all_conditions = if conditions.is_empty() { "true" } else { &conditions.join(" AND ") };
+        // With both optional parts, the SQL looks like this:
+        //
+        //   WITH writer AS (…), result (answer) AS MATERIALIZED (…) SELECT answer || CASE … END FROM result WHERE … AND …
         format!(
-            "WITH {writer}result (answer) AS MATERIALIZED ({statement}) SELECT answer{mark} FROM result WHERE {condition}"
+            "WITH {lock_table_sql}result (answer) AS MATERIALIZED ({statement}) \
+             SELECT answer{append_mark_sql} FROM result WHERE {all_conditions}"
         )
     }
 

@@ -42,9 +42,17 @@ pub(crate) struct Connector {
     user: OnceLock<String>,
 }
 
+/// What [`Connector::add_password`] has found out. Both fields only matter if the server refuses the login.
+struct PasswordLookup {
+    advice_if_refused: String,
+    /// The file of passwords was not read, because no thread could be started for that.
+    thread_error: Option<Error>,
+}
+
 impl Connector {
     pub(crate) fn new(options: Options) -> Arc<Self> {
         let first_host = if options.starts_at_random_host {
+            // `bits` draws random bits.
             let random_number = Env::system().bits() as usize;
             random_number % options.hosts.len()
         } else {
@@ -102,10 +110,13 @@ impl Connector {
                     Ok(session) => return Ok(session),
                     Err(errors_of_hosts) => errors = errors_of_hosts,
                 }
-                // The next target is only worth trying if some host has answered. And if a host has given a lasting error, such as a
-                // refused login, the user should see that error, and not get a connection to a server of the second choice.
-                let tries_next_target = found_wrong_kind.load(Relaxed) && errors.iter().all(Error::is_transient);
-                if !tries_next_target {
+                // The user should see a lasting error, such as a refused login, and not get a server of the second choice instead.
+                let has_lasting_error = errors.iter().any(|error| !error.is_transient());
+                if has_lasting_error {
+                    break;
+                }
+                // The next target can only help if a host was rejected for its kind. The other hosts would only fail again.
+                if !found_wrong_kind.load(Relaxed) {
                     break;
                 }
             }
@@ -131,8 +142,7 @@ impl Connector {
         };
         // `KnownServer` remembers how slow this server has been, and extends the limit for a slow one. Its `connect` returns `None`
         // if the time runs out.
-        let in_time = KnownServer::find_or_create(location).connect(limit, Box::pin(attempt)).await;
-        let Some(result) = in_time else {
+        let Some(result) = KnownServer::find_or_create(location).connect(limit, Box::pin(attempt)).await else {
             let advice = "Check the host and port, or raise connect_timeout";
             let message = format!("{location} did not accept a connection within {limit:?}. {advice}");
             return Err(Error::new(ErrorKind::Unavailable, message).with_cause(Cause::Silent));
@@ -184,20 +194,15 @@ impl Connector {
         if config.get_user().is_none() {
             config.user(self.system_user(location).await?);
         }
-        match self.add_password(&mut config, host).await {
-            Ok(password_advice) => self.try_tls_modes(config, address, location, &password_advice).await,
-            // The options have no password, so `add_password` has tried to read the file of passwords, and could not start a thread for
-            // that. The server may need no password, so the login is tried without one.
-            Err(lookup_error) if self.options.password.is_none() => {
-                let no_advice = "";
-                match self.try_tls_modes(config, address, location, no_advice).await {
-                    // The server has refused the login without a password, so the failed lookup is the error to report.
-                    Err(error) if error.kind() == ErrorKind::Denied => Err(lookup_error),
-                    opened => opened,
-                }
-            }
-            Err(error) => Err(error),
+        let lookup = self.add_password(&mut config, host).await?;
+        // The login is tried even if the lookup has found no password, because the server may need none.
+        let opened = self.try_tls_modes(config, address, location, &lookup.advice_if_refused).await;
+        let is_refused = opened.as_ref().is_err_and(|error| error.kind() == ErrorKind::Denied);
+        if is_refused && let Some(thread_error) = lookup.thread_error {
+            // The unread file may have had the right password, so the real cause is that we could not read it.
+            return Err(thread_error);
         }
+        opened
     }
 
     /// The name of the operating system's user that runs this process. It is looked up once.
@@ -235,12 +240,12 @@ impl Connector {
                 Err(failure) => failure,
             };
 
-            // This is `Some` if TLS itself has failed, for example because of a certificate.
-            let tls_error = self.options.tls.explain(location, &failure);
-            let may_try_next_mode = tls_error.is_some() || login_errors::may_depend_on_tls(&failure);
+            // TLS itself may have failed, for example because of a certificate. For any other failure, this is `None`.
+            let error_if_tls_failed: Option<Error> = self.options.tls.explain(location, &failure);
+            let may_try_next_mode = error_if_tls_failed.is_some() || login_errors::may_depend_on_tls(&failure);
             let attempt =
                 LoginAttempt { location, mode, has_certificate: self.options.tls.cert.is_some(), password_advice };
-            let error = tls_error.unwrap_or_else(|| attempt.explain(failure));
+            let error = error_if_tls_failed.unwrap_or_else(|| attempt.explain(failure));
             if !may_try_next_mode {
                 return Err(error);
             }
@@ -254,14 +259,17 @@ impl Connector {
         Err(errors.swap_remove(0))
     }
 
-    /// Adds the password from the options, or from the user's file of passwords. Returns the advice for the case that the server
-    /// refuses the login.
-    async fn add_password(&self, config: &mut Config, host: &Host) -> Result<String> {
+    /// Adds the password from the options to `config`, or else the one from the user's file of passwords. It only fails if the
+    /// options have a password that cannot be fetched.
+    async fn add_password(&self, config: &mut Config, host: &Host) -> Result<PasswordLookup> {
         if let Some(password) = &self.options.password {
             config.password(password.get().await?);
-            return Ok(format!("Correct the user, or the password in {}", self.options.password_source));
+            let advice_if_refused = format!("Correct the user, or the password in {}", self.options.password_source);
+            return Ok(PasswordLookup { advice_if_refused, thread_error: None });
         }
-        let Some(path) = &self.options.passfile else { return Ok(how_to_give_password()) };
+        let Some(path) = &self.options.passfile else {
+            return Ok(PasswordLookup { advice_if_refused: how_to_give_password(), thread_error: None });
+        };
 
         let user = config.get_user().unwrap_or_default();
         // In the file of passwords, `localhost` also stands for the default folder of the Unix socket, as in libpq.
@@ -274,21 +282,26 @@ impl Connector {
             user: user.to_owned(),
         };
         let file = path.clone();
-        let saved = env::run_blocking_work(move || Ok(parameters::saved_password(&file, &login))).await?;
-        match saved {
+        let saved = match env::run_blocking_work(move || Ok(parameters::saved_password(&file, &login))).await {
+            Ok(saved) => saved,
+            Err(error) => return Ok(PasswordLookup { advice_if_refused: String::new(), thread_error: Some(error) }),
+        };
+        let advice_if_refused = match saved {
             Ok(password) => {
                 config.password(password);
-                Ok(format!("Correct the user, or the password in {}", path.display()))
+                format!("Correct the user, or the password in {}", path.display())
             }
             // The file has no password for this login. That is no error yet, because the server may need none.
-            Err(why) => Ok(format!("{} ({why})", how_to_give_password())),
-        }
+            Err(why) => format!("{} ({why})", how_to_give_password()),
+        };
+        Ok(PasswordLookup { advice_if_refused, thread_error: None })
     }
 
     /// The TLS connector for one attempt. It fails if other users can use the client's private key.
     async fn tls(&self, mode: SslMode) -> Result<MakeRustlsConnect> {
-        // tokio-postgres wants a connector even for a connection without TLS. The placeholder for that case reads no files.
-        let placeholder = Tls { verify: Verify::Nothing, ..Tls::new(url::TLS) };
+        // tokio-postgres wants a connector even for a connection without TLS. The placeholder for that case verifies nothing, so it
+        // does not have to read any certificates.
+        let placeholder = Tls { verify: Verify::Nothing, ..Tls::new(url::TLS_CONVENTIONS) };
         let tls = if mode == SslMode::Disable { &placeholder } else { &self.options.tls };
         let mut config = tls.load_config().await?;
         config.enable_sni = self.options.sends_sni;
@@ -302,10 +315,13 @@ impl Connector {
 
 /// The addresses to try for a host. The folder of a Unix socket has the single address `None`.
 async fn addresses_of(host: &Host) -> Result<Vec<Option<IpAddr>>> {
-    let is_folder = host.name.starts_with('/');
-    // No name has to be resolved for a socket, or if the option `hostaddr` has given the address.
-    if host.address.is_some() || is_folder {
-        return Ok(vec![host.address]);
+    // If the option `hostaddr` has given the address, no name has to be resolved.
+    if let Some(address) = host.address {
+        return Ok(vec![Some(address)]);
+    }
+    let is_folder_of_socket = host.name.starts_with('/');
+    if is_folder_of_socket {
+        return Ok(vec![None]);
     }
     match dial::addresses(&host.name, host.port).await {
         Ok(addresses) => Ok(addresses.into_iter().map(|address| Some(address.ip())).collect()),
@@ -325,9 +341,10 @@ fn how_to_give_password() -> String {
 async fn refuse_exposed_key(key_file: &Path) -> Result<()> {
     let path = key_file.to_owned();
     let metadata = env::run_blocking_work(move || Ok(path.metadata())).await?;
-    // `is_private_key` checks the file's permissions. A file whose metadata cannot be read is not refused here.
-    let is_exposed = metadata.is_ok_and(|metadata| !system::is_private_key(&metadata));
-    if is_exposed {
+    // A file whose metadata cannot be read is not refused here.
+    let Ok(metadata) = metadata else { return Ok(()) };
+    let has_safe_permissions = system::is_private_key(&metadata);
+    if !has_safe_permissions {
         let how = "Its owner has to run chmod 600 on it, or chmod 640 if that is root";
         let message = format!("option sslkey={}: other users can use this private key. {how}", key_file.display());
         return Err(invalid(message).with_cause(Cause::BadFile));

@@ -121,15 +121,11 @@ impl Session {
         rows
     }
 
-    /// Runs a statement, and sets the session's `lock_timeout` first if no earlier call has set it.
+    /// Runs a statement without preparing it. The first call also sets the session's `lock_timeout`.
     ///
     /// Our SQL functions have a `lock_timeout` of their own. But a statement that names a table itself waits for the lock on that table
     /// before any function runs, so it needs the limit in the session.
-    pub(super) async fn query_with_lock_timeout(
-        &self,
-        statement: &str,
-        parameters: &[&str],
-    ) -> Result<Vec<Row>, Failure> {
+    pub(super) async fn query_unprepared(&self, statement: &str, parameters: &[&str]) -> Result<Vec<Row>, Failure> {
         let set_timeout_once = async {
             let was_set = self.has_lock_timeout.swap(true, Relaxed);
             if !was_set {
@@ -153,7 +149,9 @@ impl Session {
             Target::Primary => (IS_STANDBY, false),
         };
         let rows = self.client.query_typed(question, &[]).await?;
-        // The result is one row with one boolean.
-        Ok(rows.iter().any(|row| row.try_get(0).ok() == Some(expected_answer)))
+        // The result is one row with one boolean. Any other result counts as the wrong kind of server.
+        let Some(row) = rows.first() else { return Ok(false) };
+        let answer: Option<bool> = row.try_get(0).ok();
+        Ok(answer == Some(expected_answer))
     }
 }

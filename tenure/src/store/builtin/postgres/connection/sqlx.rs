@@ -16,7 +16,13 @@ fn with_values(statement: &str, parameters: &[&str]) -> String {
         let (token, after) = from_token.split_at(token_length(from_token));
         text.push_str(before);
         match value_for(token, parameters) {
-            Some(value) => text.extend(["(", &literal(value), "::text)"]),
+            Some(value) => {
+                // For example, `$1` becomes `(E'deploy'::text)`. The cast gives the value the type that a real parameter would have.
+                // The parentheses keep both together, as one expression.
+                text.push('(');
+                text.push_str(&literal(value));
+                text.push_str("::text)");
+            }
             None => text.push_str(token),
         }
         rest = after;

@@ -51,8 +51,8 @@ where
     if !is_marked {
         return Ok(rows);
     }
-    // An empty position means the present end of the log, which is behind our write. The first answer names that position, and the
-    // later questions ask for it again.
+    // An empty position means the present end of the log. A standby that has the log up to there also has our write. The first answer
+    // names that position, and the later questions ask for the same position again.
     let mut position = String::new();
     for pause in PAUSES {
         let mut lacking = match ask(position).await {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use super::row::Answer;
-use super::statement::{APPLY, Operation, RuleFlags};
+use super::statement::{APPLY, Operation, RuleFlags, class_in_pool};
 use super::{join, legacy};
 use crate::base::env::Env;
 use crate::base::error::Result;
@@ -83,9 +83,11 @@ async fn finish(store: &Arc<Inner>, key: &Key, op: &Op, mut answer: String) -> R
         }
         Env::system().sleep(Duration::from_millis(pause)).await;
         let is_last_try = position == PAUSES.len() - 1;
-        let argument =
-            Operation::new(store, key, op).rule_argument(RuleFlags { is_alone: true, may_yield: !is_last_try });
-        answer = store.database.write_one(legacy::class_of(op), APPLY, &[&argument]).await?;
+        let flags = RuleFlags { is_only_operation_in_transaction: true, may_yield: !is_last_try };
+        let argument = Operation::new(store, key, op).rule_argument(flags);
+        // The class tells the pool of connections that the statement may be slow, and whether it is a renewal, which goes first.
+        let class = class_in_pool(op);
+        answer = store.database.write_one(class, APPLY, &[&argument]).await?;
     }
     // The rule answers with this word if it cannot read the lock's row.
     if answer == "damaged" {

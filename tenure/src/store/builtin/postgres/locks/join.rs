@@ -48,7 +48,7 @@ const PARALLEL_STATEMENTS: usize = 8;
 const OPERATIONS_FOR_OWN_LINE: usize = 8;
 
 /// The lines that have operations waiting or under way.
-pub(crate) struct Lines {
+pub(crate) struct WaitingLines {
     lines: Mutex<HashMap<LineId, Line>>,
     /// How many statements may wait for one row. Each takes a connection.
     statements_per_lock: usize,
@@ -125,7 +125,7 @@ struct Sending {
     number: u128,
 }
 
-impl Lines {
+impl WaitingLines {
     pub(crate) fn new(pool_size: usize) -> Self {
         // Statements that wait for a row leave two connections free: one for renewals, and one for other locks.
         let connections_for_row_waits = pool_size.saturating_sub(2).max(1);
@@ -172,20 +172,21 @@ pub(super) fn send(
 ) -> Vec<impl Future<Output = Result<String>> + use<>> {
     let mut line_ids = Vec::new();
     let mut answers = Vec::new();
-    let mut lines = store.lines.lock();
+    let mut lines = store.waiting_lines.lock();
     let is_only_work = lines.is_empty() && operations.len() == 1;
     for operation in operations {
         let line_of_lock = LineId::of_lock(store, &operation);
+        let runtime = line_of_lock.runtime;
         let line_id = if is_only_work {
             // There is nothing to join the operation with, and the line of its lock has the cheaper statement.
             line_of_lock
         } else if operation.is_renewal {
-            line_of_lock.in_same_runtime(Kind::Renewals)
+            LineId { kind: Kind::Renewals, runtime }
         } else if lines.contains_key(&line_of_lock) {
             // Other operations on this lock already have their own line, so this one goes behind them.
             line_of_lock
         } else {
-            line_of_lock.in_same_runtime(Kind::Others)
+            LineId { kind: Kind::Others, runtime }
         };
         let (reply_to, answer) = oneshot::channel();
         let line = lines.entry(line_id.clone()).or_default();
@@ -215,7 +216,7 @@ fn advance_each(store: &Arc<Inner>, mut line_ids: Vec<LineId>) {
 /// Begins the next statement of a line if it is due, and removes a line that has nothing left.
 fn advance(store: &Arc<Inner>, line_id: &LineId) {
     let env = Env::system();
-    let mut lines = store.lines.lock();
+    let mut lines = store.waiting_lines.lock();
     let Some(line) = lines.get_mut(line_id) else { return };
     let now = env.now();
     // An overdue statement must not hold up the line: its connection may be dead, or its runtime may not be running.
@@ -230,7 +231,7 @@ fn advance(store: &Arc<Inner>, line_id: &LineId) {
     }
     let is_due = match line_id.kind {
         // Each statement of this line takes a connection while it waits for the row, so their number is limited.
-        Kind::Lock(_) => line.under_way.len() < store.lines.statements_per_lock,
+        Kind::Lock(_) => line.under_way.len() < store.waiting_lines.statements_per_lock,
         Kind::Renewals | Kind::Others => line.waiting.len() >= line.smallest_next_statement(),
     };
     if !is_due {
@@ -251,9 +252,9 @@ fn advance(store: &Arc<Inner>, line_id: &LineId) {
 async fn run_statement(sending: Sending, has_renewal: bool) {
     let overdue_after = sending.line_id.overdue_after();
     let mut work = pin!(send_and_reply(&sending, has_renewal));
-    let in_time = Env::system().timeout(overdue_after, &mut work).await;
-    if in_time.is_none() {
-        // The statement is overdue. The line moves on, but the callers of this statement still get its late answer.
+    let is_overdue = Env::system().timeout(overdue_after, &mut work).await.is_none();
+    if is_overdue {
+        // The line moves on, but the callers of this statement still get its late answer.
         sending.leave_line_and_start_next();
         work.await;
     }
@@ -266,11 +267,19 @@ async fn run_statement(sending: Sending, has_renewal: bool) {
 async fn send_and_reply(sending: &Sending, has_renewal: bool) {
     let Sending { store, line_id, .. } = sending;
     let may_wait_for_row = line_id.may_wait_for_row();
-    // The permits limit how many connections wait for rows at once. The semaphore is never closed.
-    let permit = if may_wait_for_row { store.lines.row_wait_permits.acquire().await.ok() } else { None };
-    let reserved = tokio::select! {
+    let permit = if may_wait_for_row {
+        // The permits limit how many connections wait for rows at once, so this may take long.
+        let acquired = store.waiting_lines.row_wait_permits.acquire().await;
+        // `acquire` only fails on a closed semaphore, and ours is never closed.
+        acquired.ok()
+    } else {
+        None
+    };
+    let class = StatementClass { is_renewal: has_renewal, may_wait: may_wait_for_row };
+    // An error is only handled further down, because the statement first has to take the operations that get this error.
+    let connection_or_error = tokio::select! {
         biased;
-        reserved = store.database.reserve(StatementClass { is_renewal: has_renewal, may_wait: may_wait_for_row }) => reserved,
+        result = store.database.reserve(class) => result,
         // All callers in the line have gone. The statement gives up, because the pool would otherwise go on connecting for it, even
         // after the client has closed.
         () = sending.until_no_caller_waits() => return,
@@ -288,7 +297,7 @@ async fn send_and_reply(sending: &Sending, has_renewal: bool) {
     advance(store, line_id);
 
     // If no connection could be got, the operations that this statement has taken fail with that error.
-    let reservation = match reserved {
+    let reservation = match connection_or_error {
         Ok(reservation) => reservation,
         Err(error) => {
             for caller in callers {
@@ -299,7 +308,7 @@ async fn send_and_reply(sending: &Sending, has_renewal: bool) {
     };
     // While `renewals` lives, later statements can see that these holds are being renewed.
     let renewals = match line_id.kind {
-        Kind::Renewals => Some(store.lines.begin_renewals(&operations)),
+        Kind::Renewals => Some(store.waiting_lines.begin_renewals(&operations)),
         Kind::Others | Kind::Lock(_) => None,
     };
     let answers = tokio::select! {
@@ -359,13 +368,17 @@ fn reply(
     answers: Result<Vec<String>>,
     renewals: Option<&Renewals>,
 ) -> Vec<Waiting> {
-    let mut answers = answers.map(Vec::into_iter);
+    let (texts, error_of_statement) = match answers {
+        Ok(texts) => (texts, None),
+        Err(error) => (Vec::new(), Some(error)),
+    };
+    let mut remaining_texts = texts.into_iter();
     let mut undone = Vec::new();
     for (operation, reply_to) in operations.into_iter().zip(callers) {
-        let answer = match &mut answers {
+        let answer = match &error_of_statement {
+            Some(error) => Err(error.clone()),
             // A missing answer counts as an empty text, which the caller reports as an unexpected answer.
-            Ok(answers) => Ok(answers.next().unwrap_or_default()),
-            Err(error) => Err(error.clone()),
+            None => Ok(remaining_texts.next().unwrap_or_default()),
         };
         // The line of a lock is the last resort, so the answer of its statement is final.
         if line_id.may_wait_for_row() {
@@ -401,7 +414,7 @@ fn move_to_lines_of_their_locks(store: &Arc<Inner>, operations: Vec<Waiting>) {
     let mut line_ids = Vec::with_capacity(operations.len());
     for waiting in operations {
         let line_id = LineId::of_lock(store, &waiting.operation);
-        let mut lines = store.lines.lock();
+        let mut lines = store.waiting_lines.lock();
         let line = lines.entry(line_id.clone()).or_default();
         line.add_with_renewals_first(waiting);
         line_ids.push(line_id);
@@ -485,7 +498,7 @@ impl Sending {
     /// Takes the operations of this statement from the line, and sorts them by lock. It also records their number in the line, which shows
     /// that this statement no longer waits for a connection.
     fn take_operations(&self) -> Vec<Waiting> {
-        let mut lines = self.store.lines.lock();
+        let mut lines = self.store.waiting_lines.lock();
         let Some(line) = lines.get_mut(&self.line_id) else { return Vec::new() };
         // The line has forgotten this statement if it is overdue.
         let is_overdue = line.statement_under_way(self.number).is_none();
@@ -520,7 +533,7 @@ impl Sending {
 
     /// Returns whether a caller still waits in the line. On the way, it drops operations whose callers have gone.
     fn look_for_caller(&self) -> bool {
-        let mut lines = self.store.lines.lock();
+        let mut lines = self.store.waiting_lines.lock();
         let Some(line) = lines.get_mut(&self.line_id) else { return false };
         line.drop_abandoned_at_front();
         !line.waiting.is_empty()
@@ -533,7 +546,7 @@ impl Sending {
     }
 
     fn leave_line(&self) {
-        if let Some(line) = self.store.lines.lock().get_mut(&self.line_id) {
+        if let Some(line) = self.store.waiting_lines.lock().get_mut(&self.line_id) {
             line.under_way.retain(|statement| statement.number != self.number);
         }
     }
@@ -553,11 +566,6 @@ impl LineId {
             Executor::OwnThread => None,
         };
         Self { kind: Kind::Lock(operation.name.clone()), runtime }
-    }
-
-    /// The line of that kind which belongs to the same runtime as this line.
-    fn in_same_runtime(self, kind: Kind) -> Self {
-        Self { kind, runtime: self.runtime }
     }
 
     /// Whether the statements of this line wait for a row that is kept. The other statements skip it.

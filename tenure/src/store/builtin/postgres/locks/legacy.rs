@@ -10,12 +10,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::row::{Answer, holder_data, name_in_table, to_hex};
+use super::statement::class_in_pool;
 use super::verify::{TRANSACTION, transaction_as_holder};
 use crate::base::env::Env;
 use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::record::{Entry, Micros, Notification, Op, Outcome, Permits, Record, Reply, RequestId};
-use crate::store::builtin::postgres::connection::pool::StatementClass;
 use crate::store::builtin::postgres::{Inner, notifications};
 
 /// After a later migration, this statement fails until the store has noticed the migration.
@@ -47,10 +47,6 @@ impl RowMutexes {
     }
 }
 
-pub(super) fn class_of(op: &Op) -> StatementClass {
-    StatementClass { is_renewal: matches!(op, Op::Renew(_)), ..StatementClass::SLOW }
-}
-
 /// Carries out an operation, starting from the `row` that the server has last returned. It first takes this process's mutex for that
 /// row. The work runs in a task, so that a caller that is no longer polled does not keep the mutex.
 pub(super) async fn apply(store: &Arc<Inner>, key: &Key, op: &Op, mut row: Answer) -> Result<Reply> {
@@ -66,7 +62,8 @@ pub(super) async fn apply(store: &Arc<Inner>, key: &Key, op: &Op, mut row: Answe
                     // If the time runs out, the task goes on without the mutex. That is safe, because the server checks each write.
                     let guard = Env::system().timeout(LONGEST_WAIT_FOR_MUTEX, mutex.lock()).await;
                     // The task that had the mutex may have changed the row.
-                    let text = store.database.query_one(class_of(&op), READ_AGAIN, &[&name_in_table(&key)]).await?;
+                    let text =
+                        store.database.query_one(class_in_pool(&op), READ_AGAIN, &[&name_in_table(&key)]).await?;
                     row = Answer::parse(&text)?;
                     guard
                 }
@@ -92,7 +89,8 @@ async fn apply_and_write(store: &Inner, key: &Key, op: &Op, mut row: Answer) -> 
         if is_kept_by_transaction {
             add_transaction(&mut after, op, row.now);
         }
-        let (reply, notifications) = after.apply(op, row.now, &store.inbox);
+        // `Record::apply` is the rule. It changes `after` in place.
+        let (reply, notifications_of_rule) = after.apply(op, row.now, &store.inbox);
         // The transaction was only added for the rule, and must not be stored.
         after.holders.retain(|holder| holder.id != TRANSACTION);
         // The limit, which is the lock's number of permits, means nothing without holders and waiters. It is set back, so that it does
@@ -101,7 +99,7 @@ async fn apply_and_write(store: &Inner, key: &Key, op: &Op, mut row: Answer) -> 
             after.limit = before.limit;
         }
 
-        let mut messages: Vec<Message> = notifications.iter().map(Message::of).collect();
+        let mut messages: Vec<Message> = notifications_of_rule.iter().map(Message::of).collect();
         // Nobody sends a notification when the transaction ends, so the first waiter has to poll. If that waiter is another request, it
         // is woken. It then asks the store, finds the transaction too, and starts to poll.
         if is_kept_by_transaction
@@ -113,16 +111,17 @@ async fn apply_and_write(store: &Inner, key: &Key, op: &Op, mut row: Answer) -> 
         // A client without an inbox gets no notifications.
         messages.retain(|message| !message.inbox.is_empty());
 
-        // If the request holds the lock, the row is written even without a change. The standby may still lack the hold, and only a
-        // write waits for the standby.
+        // If the server has a synchronous standby, we may only report a hold that the standby has too. Only a write waits for the
+        // standby. So if the request holds the lock, the row is written even without a change.
         let is_held = matches!(reply.outcome, Outcome::Held { .. });
         let client_polls = store.inbox.is_empty();
         let needs_write = is_held || has_changed(&before, &after, op.id(), reply.now, client_polls);
         if !needs_write {
-            // No write carries the messages, so they are sent on their own. The usual one tells the holder that somebody wants the
-            // lock. If this request was in the queue before, the holder knows that already.
+            // A request that is already queued asks again and again, and would repeat its messages each time. So it sends none here.
+            // The holder has already been notified that this request wants the lock.
             let was_queued = before.queue.iter().any(|waiter| waiter.id == op.id());
             if !was_queued {
+                // There is no write that could carry the messages, so each is sent on its own.
                 for message in messages {
                     let _ = notifications::send(&store.database, &message.inbox, &message.text).await;
                 }
@@ -170,7 +169,7 @@ async fn write(store: &Inner, key: &Key, op: &Op, change: Change) -> Result<Answ
         &change.has_new_holder.to_string(),
         &messages,
     ];
-    let text = store.database.write_one(class_of(op), REPLACE, &parameters).await?;
+    let text = store.database.write_one(class_in_pool(op), REPLACE, &parameters).await?;
     Answer::parse(&text)
 }
 
@@ -184,10 +183,10 @@ fn has_new_holder(before: &Record, after: &Record) -> bool {
 
 /// Whether the request `id` has changed the record enough to write it. The expiry of the record as a whole does not count.
 ///
-/// A waiter *refreshes* its entry in the queue each time it asks: the entry gets a later expiry. A waiter that `polls` asks very often,
-/// so its refresh only counts once half of the entry's time has passed.
-fn has_changed(before: &Record, after: &Record, id: RequestId, now: Micros, polls: bool) -> bool {
-    let ignores_refresh = polls && is_entry_fresh(before, after, id, now);
+/// A waiter *refreshes* its entry in the queue each time it asks: the entry gets a later expiry. If `client_polls`, the waiter asks very
+/// often. Then its refresh only counts once half of the entry's time has passed.
+fn has_changed(before: &Record, after: &Record, id: RequestId, now: Micros, client_polls: bool) -> bool {
+    let ignores_refresh = client_polls && old_entry_has_half_its_time(before, after, id, now);
     // This copies a record, and sets the expiries that do not count to zero.
     let without_expiries = |record: &Record| {
         let mut record = record.clone();
@@ -203,7 +202,7 @@ fn has_changed(before: &Record, after: &Record, id: RequestId, now: Micros, poll
 }
 
 /// Whether the waiter's old entry still has more than half of the time that its refreshed entry has.
-fn is_entry_fresh(before: &Record, after: &Record, id: RequestId, now: Micros) -> bool {
+fn old_entry_has_half_its_time(before: &Record, after: &Record, id: RequestId, now: Micros) -> bool {
     let time_left = |record: &Record| {
         let waiter = record.queue.iter().find(|waiter| waiter.id == id)?;
         Some(waiter.until - now)

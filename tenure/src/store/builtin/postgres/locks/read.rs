@@ -43,8 +43,9 @@ struct Verifier {
 
 /// Reads the locks in one round trip, and returns one result for each key.
 pub(crate) async fn snapshots(store: &Inner, keys: &[Key]) -> Result<Vec<Result<Snapshot>>> {
-    // `has_rule` is false if the database has an old migration, or if this user lacks the rights for the newer tables and functions.
-    let statement = if store.upkeep.has_rule()? { "SELECT @tenure_show($1::json)" } else { SHOW_ROWS_ONLY };
+    // `has_rule` says whether the database has the newer tables and SQL functions, and whether this user has the rights for them.
+    let can_call_tenure_show = store.upkeep.has_rule()?;
+    let statement = if can_call_tenure_show { "SELECT @tenure_show($1::json)" } else { SHOW_ROWS_ONLY };
     let names = serde_json::Value::from_iter(keys.iter().map(name_in_table)).to_string();
     let mut rows = store.database.query(StatementClass::QUICK, statement, &[&names]).await?.into_iter();
     let mut snapshots = Vec::with_capacity(keys.len());

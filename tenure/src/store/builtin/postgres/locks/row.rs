@@ -53,11 +53,12 @@ impl Answer {
     /// The lock's record, without what has expired.
     pub(crate) fn record(&self, key: &Key) -> Result<Record> {
         if self.until <= self.now {
-            // The lock is free, and only its last fence counts. A record that has expired is emptied before its next use, and would lose
-            // that fence. So this one expires just after `now`.
-            return Ok(Record { fence: self.fence, expires: self.now + 1, ..Record::default() });
+            // The lock is free, so we return a record that has nothing but the last fence. `Record::apply` forgets the fence of an
+            // expired record, so our record must expire after `now`.
+            let expires = self.now + 1;
+            return Ok(Record { fence: self.fence, expires, ..Record::default() });
         }
-        // If the column is `NULL`, the data is empty.
+        // `from_hex` fails for the word that stands for `NULL`, and the data is then empty.
         let data = from_hex(&self.data).unwrap_or_default();
         let has_lone_holder = self.holder != NULL;
         let record = if has_lone_holder {
@@ -74,8 +75,9 @@ impl Answer {
     /// Builds the record of a lock whose only holder is the request `id`. `data` has the holder's inbox, which is its channel for
     /// notifications, then a line break, and then the holder's description.
     fn record_of_lone_holder(&self, id: RequestId, data: &[u8]) -> Record {
-        // Every client writes the line break. If it is missing all the same, the inbox is empty.
-        let line_break = data.iter().position(|byte| *byte == b'\n').unwrap_or(0);
+        let found_line_break = data.iter().position(|byte| *byte == b'\n');
+        // Only damaged data lacks the line break. Its first byte is then skipped in place of one, and the rest is the description.
+        let line_break = found_line_break.unwrap_or(0);
         let inbox = String::from_utf8_lossy(&data[..line_break]);
         let meta = data.get(line_break + 1..).unwrap_or_default();
         let until = self.until;

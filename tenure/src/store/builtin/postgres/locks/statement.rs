@@ -19,6 +19,7 @@ use crate::base::key::Key;
 use crate::record::{Acquire, Op, micros};
 use crate::store::builtin::postgres::Inner;
 use crate::store::builtin::postgres::connection::database::Reservation;
+use crate::store::builtin::postgres::connection::pool::StatementClass;
 
 /// The answer for an operation that was skipped, because another transaction keeps its lock's row.
 pub(super) const KEPT: &str = "kept";
@@ -74,8 +75,7 @@ enum FastFunction {
 
 /// The fields of the rule's argument that depend on how the operation is sent.
 pub(super) struct RuleFlags {
-    /// The transaction has no other operation.
-    pub(super) is_alone: bool,
+    pub(super) is_only_operation_in_transaction: bool,
     /// The rule of an earlier migration may answer `later`, to let another client go first.
     pub(super) may_yield: bool,
 }
@@ -132,13 +132,13 @@ impl Operation {
 
     /// The argument for the rule, as JSON.
     pub(super) fn rule_argument(&self, flags: RuleFlags) -> String {
-        let RuleFlags { is_alone, may_yield } = flags;
+        let RuleFlags { is_only_operation_in_transaction: is_alone, may_yield } = flags;
         format!(r#"{},"is_alone":{is_alone},"may_yield":{may_yield}}}"#, self.unclosed_rule_argument)
     }
 
     /// The JSON object for this operation in the list that a [joined statement](joined_statement) takes.
     fn as_list_item(&self) -> String {
-        let argument = self.rule_argument(RuleFlags { is_alone: false, may_yield: true });
+        let argument = self.rule_argument(RuleFlags { is_only_operation_in_transaction: false, may_yield: true });
         format!(r#"{},"request":{argument}}}"#, json_without_closing_brace(self))
     }
 }
@@ -189,6 +189,12 @@ impl<'a> AcquireTerms<'a> {
     }
 }
 
+/// How the pool of connections treats a statement for this one operation. The statement may have to wait for the lock's row, and a
+/// renewal goes first.
+pub(super) fn class_in_pool(op: &Op) -> StatementClass {
+    StatementClass { is_renewal: matches!(op, Op::Renew(_)), ..StatementClass::SLOW }
+}
+
 /// The parameter of a [joined statement](joined_statement).
 fn json_list(operations: &[Operation]) -> String {
     let items: Vec<String> = operations.iter().map(Operation::as_list_item).collect();
@@ -217,8 +223,10 @@ pub(super) async fn run(
     let list = json_list(operations);
     let only_releases = operations.iter().all(|operation| operation.fast == FastFunction::Release);
     let statement = joined_statement(has_rule, may_wait_for_row, only_releases);
-    // A statement that skips kept rows has to read the table itself, and not only through our functions. The reservation must know that.
-    let reservation = if may_wait_for_row { reservation } else { reservation.reading_table() };
+    let skips_kept_rows = !may_wait_for_row;
+    // In order to find kept rows, the statement reads the table itself. `reading_table` tells the reserved connection so. The
+    // connection then locks the table first, lets the server plan the statement anew each time, and retries it less often.
+    let reservation = if skips_kept_rows { reservation.reading_table() } else { reservation };
     if only_releases {
         // Unlike `write`, `query` does not wait for the standbys. A release need not: if a failover undoes it, the lock expires.
         reservation.query(&statement, &[&list]).await
@@ -232,11 +240,12 @@ pub(super) async fn run(
 /// The statement's parameters are the lock's name (`$1`), the request's id (`$2`), the ttl (`$3`), the holder's data or the fence (`$4`),
 /// and the rule's argument (`$5`) if the database has the rule.
 async fn run_alone(reservation: Reservation<'_>, operation: &Operation, has_rule: bool) -> Result<Vec<String>> {
-    let rule_argument = operation.rule_argument(RuleFlags { is_alone: true, may_yield: true });
-    let call = match operation.fast {
+    let rule_argument = operation.rule_argument(RuleFlags { is_only_operation_in_transaction: true, may_yield: true });
+    let from_clause = match operation.fast {
         FastFunction::Acquire => "@tenure_acquire($1, $2, $3::bigint, $4::bytea)",
         FastFunction::Renew => "@tenure_renew_or_release($1, $2, $3::bigint, $4::bigint)",
-        // The function releases if it gets the ttl -1. `$3` is zero here, because a fast release has no tombstone, so `$3 - 1` is -1.
+        // A release makes two calls: the first turns off the wait for the disk, and the second releases because it gets the ttl -1.
+        // The statement has to use all its parameters, so it computes that ttl as `$3 - 1`. For a fast release, `$3` is always zero.
         FastFunction::Release => {
             &format!("{NO_WAIT_FOR_DISK}, @tenure_renew_or_release($1, $2, $3::bigint - 1, $4::bigint)")
         }
@@ -245,9 +254,12 @@ async fn run_alone(reservation: Reservation<'_>, operation: &Operation, has_rule
         // The database lacks the rule too. The statement only reads the row, and `legacy.rs` does the rest.
         FastFunction::None => return reservation.query(READ_ROW, &[&operation.name]).await,
     };
-    // In the SQL, `fast` is the answer of the fast function. If it does not begin with `t` for done, the statement calls the rule.
-    let answer = if has_rule { "CASE WHEN fast LIKE 't%' THEN fast ELSE @tenure_apply($5::json) END" } else { "fast" };
-    let statement = format!("SELECT {answer} FROM {call} fast");
+    // The last word, `fast`, is an SQL alias for the answer of the fast function. That answer begins with `t` if the operation is done.
+    let statement = if has_rule {
+        format!("SELECT CASE WHEN fast LIKE 't%' THEN fast ELSE @tenure_apply($5::json) END FROM {from_clause} fast")
+    } else {
+        format!("SELECT fast FROM {from_clause} fast")
+    };
 
     let ttl = operation.ttl.to_string();
     // `$4` is the holder's data for an acquisition, and the fence for a renewal or a release.
@@ -283,9 +295,9 @@ fn joined_statement(has_rule: bool, may_wait_for_row: bool, only_releases: bool)
     // A statement that may wait skips no row, so it treats no row as kept.
     let is_kept = if may_wait_for_row { "false" } else { IS_KEPT };
     let fallback = if has_rule { "@tenure_apply(op.request)" } else { "coalesce(answer, @tenure_read(op.name))" };
-    // Releases need not wait for the disk. This condition is always true, and is only there to turn that wait off.
-    let setting = if only_releases { &format!(" WHERE (SELECT {NO_WAIT_FOR_DISK}) <> ''") } else { "" };
-    format!(
+    // The last word, `fast`, is the alias of the `LATERAL` part, and has nothing to do with the column `op.fast`. It must stay as it is,
+    // because `tenure_read` looks for the text `) fast`: see `READ_ROW`.
+    let statement = format!(
         "SELECT CASE WHEN answer LIKE 't%' OR answer = '{KEPT}' THEN answer
                      WHEN op.fast = 'acquire' AND {is_kept} THEN '{KEPT}' ELSE {fallback} END
          FROM json_to_recordset($1::json) op (name text, fast text, id text, ttl bigint, fence bigint, data bytea, request json),
@@ -293,6 +305,12 @@ fn joined_statement(has_rule: bool, may_wait_for_row: bool, only_releases: bool)
                               WHEN {is_kept} THEN '{KEPT}'
                               WHEN op.fast <> 'none' THEN @tenure_renew_or_release(
                                   op.name, op.id, CASE op.fast WHEN 'renew' THEN op.ttl ELSE -1 END, op.fence)
-                         END AS answer OFFSET 0) fast{setting}"
-    )
+                         END AS answer OFFSET 0) fast"
+    );
+    if only_releases {
+        // Releases need not wait for the disk. The `WHERE` clause is always true, and is only there to turn that wait off.
+        format!("{statement} WHERE (SELECT {NO_WAIT_FOR_DISK}) <> ''")
+    } else {
+        statement
+    }
 }

@@ -20,7 +20,8 @@ use crate::store::shared::net::tls::{Conventions, Tls, Verify};
 
 pub(super) mod parameters;
 
-pub(super) const TLS: &Conventions = &Conventions {
+/// How the options and the errors of TLS look for Postgres.
+pub(super) const TLS_CONVENTIONS: &Conventions = &Conventions {
     alpn: Some(b"postgresql"),
     file_options: ["sslrootcert", "sslcert", "sslkey"],
     // As psql does.
@@ -167,17 +168,18 @@ fn location(info: &Conninfo, host: &str, port: u16) -> String {
 /// The password from the option `password_file`, or from the URL, or from the variable `PGPASSWORD`.
 fn password(info: &Conninfo) -> Result<GivenPassword> {
     let text = info.get("password");
-    // The source is the name under which the password was given: "password" in the URL or a service file, or else "PGPASSWORD".
-    let source = info.source("password");
-    let is_from_url = source == "password";
+    // A password that is not from the variable is from the URL. A service file counts as a part of the URL here.
+    let is_from_variable = info.given_as("password") == "PGPASSWORD";
     if let Some(path) = info.get("password_file") {
-        // The file overrides `PGPASSWORD`, but a URL that has both contradicts itself.
-        if text.is_some() && is_from_url {
+        // The file overrides `PGPASSWORD`, but a URL that has both a password and the file contradicts itself.
+        let url_has_password = text.is_some() && !is_from_variable;
+        if url_has_password {
             return Err(invalid("the store's URL has both a password and password_file: remove one"));
         }
         return Ok(GivenPassword { password: Some(Password::file(path)), source: "the file of password_file" });
     }
-    Ok(GivenPassword { password: text.map(Password::new), source: if is_from_url { "the URL" } else { source } })
+    let source = if is_from_variable { "PGPASSWORD" } else { "the URL" };
+    Ok(GivenPassword { password: text.map(Password::new), source })
 }
 
 /// Reads `target_session_attrs`. Returns the kinds of server that will do, the preferred one first.
@@ -257,8 +259,8 @@ impl HostItems<'_> {
     fn parse(self, info: &Conninfo, host_count: usize) -> Result<Host> {
         // These errors do not show the wrong value, because in a mistyped URL it may be a piece of the password.
         let wrong = |parameter, expected| {
-            let source = info.source(parameter);
-            invalid(format!("invalid {source} for host {} of the Postgres URL: expected {expected}", self.number))
+            let given_as = info.given_as(parameter);
+            invalid(format!("invalid {given_as} for host {} of the Postgres URL: expected {expected}", self.number))
         };
         let name = self.name.or(self.address).unwrap_or_else(|| libpq::default_host()).to_owned();
         if name.len() > LONGEST_HOST_NAME || name.contains(char::is_control) {
@@ -331,14 +333,17 @@ fn tls(info: &Conninfo, verify: Verify, ca: Option<PathBuf>) -> Result<Tls> {
     // A CRL is a list of revoked certificates. One that `sslcrl` names is always used, but libpq's default file only together with `ca`.
     let uses_crl = ca.is_some() || info.get("sslcrl").is_some();
     let crl = if uses_crl { tls_file(info, "sslcrl", "root.crl") } else { None };
-    // `None` makes the value an error. Minimums below TLS 1.3 all have the same effect.
-    let is_tls13 = |version: &str| match version.to_ascii_lowercase().as_str() {
+    let needs_tls13 = info.parsed("ssl_min_protocol_version", "TLSv1.2 or TLSv1.3", demands_tls13)?;
+    Ok(Tls { verify, ca, crl, cert, key, needs_tls13: needs_tls13.unwrap_or(false), ..Tls::new(TLS_CONVENTIONS) })
+}
+
+/// Whether this value of `ssl_min_protocol_version` demands TLS 1.3. `None` if the value is invalid.
+fn demands_tls13(min_version: &str) -> Option<bool> {
+    match min_version.to_ascii_lowercase().as_str() {
         "tlsv1" | "tlsv1.1" | "tlsv1.2" => Some(false),
         "tlsv1.3" => Some(true),
         _ => None,
-    };
-    let needs_tls13 = info.parsed("ssl_min_protocol_version", "TLSv1.2 or TLSv1.3", is_tls13)?.unwrap_or(false);
-    Ok(Tls { verify, ca, crl, cert, key, needs_tls13, ..Tls::new(TLS) })
+    }
 }
 
 /// Fails if the parameters demand a safeguard that this client cannot check. Each error names the parameter, and what to use instead.
@@ -407,14 +412,20 @@ fn config(info: &Conninfo, ssl_modes: &[SslMode]) -> Result<Config> {
     }
 
     // The last argument of `read_time` says what a number without a unit means.
-    config.tcp_user_timeout(read_time(info, "tcp_user_timeout", user_timeout_of_number)?.unwrap_or(SILENCE_LIMIT));
+    let user_timeout = read_time(info, "tcp_user_timeout", seconds_or_milliseconds)?;
+    config.tcp_user_timeout(user_timeout.unwrap_or(SILENCE_LIMIT));
+
     let bindings = [
         ("disable", ChannelBinding::Disable),
         ("prefer", ChannelBinding::Prefer),
         ("require", ChannelBinding::Require),
     ];
-    config.channel_binding(info.choice("channel_binding", &bindings)?.unwrap_or(ChannelBinding::Prefer));
-    config.connect_timeout(read_time(info, "connect_timeout", Duration::from_secs)?.unwrap_or(DEFAULT_CONNECT_TIMEOUT));
+    let channel_binding = info.choice("channel_binding", &bindings)?;
+    config.channel_binding(channel_binding.unwrap_or(ChannelBinding::Prefer));
+
+    let connect_timeout = read_time(info, "connect_timeout", Duration::from_secs)?;
+    config.connect_timeout(connect_timeout.unwrap_or(DEFAULT_CONNECT_TIMEOUT));
+
     set_keepalives(&mut config, info)?;
     Ok(config)
 }
@@ -426,8 +437,9 @@ fn set_keepalives(config: &mut Config, info: &Conninfo) -> Result<()> {
     let longest_idle = 4 * SILENCE_LIMIT;
     let longest_interval = SILENCE_LIMIT / 2;
     // Keepalives are on by default. `keepalives=0` turns them off, and so does a negative number.
-    let is_on = info.get("keepalives").is_none() || info.positive_number("keepalives")?.is_some();
-    config.keepalives(is_on);
+    let is_unset = info.get("keepalives").is_none();
+    let is_positive = info.positive_number("keepalives")?.is_some();
+    config.keepalives(is_unset || is_positive);
     config.keepalives_idle(keepalive_time(info, "keepalives_idle", longest_idle)?);
     config.keepalives_interval(keepalive_time(info, "keepalives_interval", longest_interval)?);
     let retries = info.positive_number("keepalives_count")?.unwrap_or(MOST_RETRIES);
@@ -456,7 +468,7 @@ fn read_time(info: &Conninfo, parameter: &'static str, of_number: fn(u64) -> Dur
 
 /// What a bare number means for `tcp_user_timeout`. libpq counts milliseconds, and tokio-postgres seconds. No connection would survive
 /// the small values as milliseconds, so those count as seconds.
-fn user_timeout_of_number(number: u64) -> Duration {
+fn seconds_or_milliseconds(number: u64) -> Duration {
     if number <= 300 { Duration::from_secs(number) } else { Duration::from_millis(number) }
 }
 

@@ -80,8 +80,15 @@ pub(super) struct Conninfo {
 
 struct Parameter {
     value: String,
-    /// The option or variable that has set it.
-    source: &'static str,
+    /// The name of the option or variable that has set it. Error messages show this name.
+    given_as: &'static str,
+}
+
+/// A value of `sslaccept`: which certificates of the server the client accepts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SslAccept {
+    Strict,
+    InvalidCerts,
 }
 
 impl Conninfo {
@@ -134,8 +141,9 @@ impl Conninfo {
             if let Some(value) = value
                 && !value.is_empty()
             {
-                let source = name;
-                self.set_if_missing(name, value, source);
+                // These parts of a URL have no names of their own, so error messages call them by the parameter's name.
+                let given_as = name;
+                self.set_if_missing(name, value, given_as);
             }
         }
         self.set_sslmode_from_synonyms()
@@ -143,22 +151,24 @@ impl Conninfo {
 
     /// Adds the options behind the URL's `?` that are not set yet, and refuses unknown ones.
     fn add_options(&mut self, url: &mut Url<'_>) -> Result<()> {
-        // In libpq, `ssl=true` overrides an `sslmode` that comes before it in the same URL, but not one from an earlier source. The order
-        // of the options has to be looked at now, because `take_all` below removes them from the URL.
-        let demands_tls = self.get("sslmode").is_none() && ends_with_demand_for_tls(&url.options.not_taken_as_query());
+        // Both of these have to be looked at first, because the loop below moves the options from the URL to `self`.
+        let has_sslmode_from_earlier_source = self.get("sslmode").is_some();
+        let url_demands_tls = ends_with_demand_for_tls(&url.options.not_taken_as_query());
 
+        // Each option may be given under the name of its parameter, and some also under an alias.
         let names_with_variable = VARIABLES.iter().map(|(name, _)| *name);
-        for name in names_with_variable.chain(PARAMETERS_WITHOUT_VARIABLE.split(' ')) {
-            self.add_option(name, url.options.take_all(name), name)?;
-        }
-        for (alias, name) in ALIASES {
-            self.add_option(name, url.options.take_all(alias), alias)?;
+        let names = names_with_variable.chain(PARAMETERS_WITHOUT_VARIABLE.split(' '));
+        let own_spellings = names.map(|name| (name, name));
+        for (given_as, name) in own_spellings.chain(ALIASES) {
+            let values = url.options.take_all(given_as);
+            self.add_option(name, values, given_as)?;
         }
 
+        // In libpq, `ssl=true` overrides an `sslmode` that comes before it in the same URL, but not one from an earlier source.
         let allows_plain_text = matches!(self.get("sslmode"), Some("disable" | "allow" | "prefer"));
-        if demands_tls && allows_plain_text {
-            let source = "ssl";
-            self.set("sslmode", "require".to_owned(), source);
+        if url_demands_tls && allows_plain_text && !has_sslmode_from_earlier_source {
+            let given_as = "ssl";
+            self.set("sslmode", "require".to_owned(), given_as);
         }
         self.refuse_empty_values()?;
 
@@ -166,24 +176,24 @@ impl Conninfo {
         for name in IGNORED.split(' ') {
             url.options.take_all(name);
         }
-        // This fails if an option is left. The text stands in its error for the list of known options, which would be too long.
-        url.options
-            .refuse_unknown_and_list("those of psql, and schema, listen_url, password_file, pool_size, idle_timeout")
+        // The error for an unknown option shows this summary, because the whole list of known options would be too long.
+        let summary_of_known = "those of psql, and schema, listen_url, password_file, pool_size, idle_timeout";
+        url.options.refuse_unknown_and_list(summary_of_known)
     }
 
     /// Sets the parameter `name`, unless it is set already or has no value. `values` has one value for each time that the option occurs in
-    /// the URL. `written` is the option's spelling there, which may be an alias.
-    fn add_option(&mut self, name: &'static str, mut values: Vec<String>, written: &'static str) -> Result<()> {
+    /// the URL. `given_as` is the option's spelling there, which may be an alias.
+    fn add_option(&mut self, name: &'static str, mut values: Vec<String>, given_as: &'static str) -> Result<()> {
         // The schema decides which table has the locks, so two different values are an error.
         let names_schema = matches!(name, "schema" | "search_path");
         if names_schema && values.iter().any(|value| *value != values[0]) {
-            return Err(invalid(format!("the postgres URL contains the option {written:?} twice: remove one")));
+            return Err(invalid(format!("the postgres URL contains the option {given_as:?} twice: remove one")));
         }
         // Repeating `host`, `hostaddr` or `port` makes a list of hosts. Of any other option, the last value counts.
         let is_list = matches!(name, "host" | "hostaddr" | "port") && values.len() > 1;
         let value = if is_list { Some(values.join(",")) } else { values.pop() };
         if let Some(value) = value {
-            self.set_if_missing(name, value, written);
+            self.set_if_missing(name, value, given_as);
         }
         Ok(())
     }
@@ -202,11 +212,11 @@ impl Conninfo {
     /// Sets `sslmode` from the parameters `sslaccept`, `ssl` and `requiressl`, which other clients use for it. `sslaccept=strict` replaces
     /// any mode but `disable`. The other two only count if no mode is set.
     ///
-    /// The last argument of `set` and `set_if_missing` is the parameter that error messages name as the source.
+    /// The last argument of `set` and `set_if_missing` is the option that error messages blame for the value.
     fn set_sslmode_from_synonyms(&mut self) -> Result<()> {
-        let is_strict =
-            self.choice("sslaccept", &[("strict", true), ("accept_invalid_certs", false)])?.unwrap_or(false);
-        if is_strict && self.get("sslmode") != Some("disable") {
+        let allowed_values = [("strict", SslAccept::Strict), ("accept_invalid_certs", SslAccept::InvalidCerts)];
+        let sslaccept = self.choice("sslaccept", &allowed_values)?;
+        if sslaccept == Some(SslAccept::Strict) && self.get("sslmode") != Some("disable") {
             self.set("sslmode", "verify-full".to_owned(), "sslaccept");
         }
         if let Some(ssl) = self.get("ssl") {
@@ -224,12 +234,12 @@ impl Conninfo {
         Ok(())
     }
 
-    fn set(&mut self, name: &'static str, value: String, source: &'static str) {
-        self.parameters.insert(name, Parameter { value, source });
+    fn set(&mut self, name: &'static str, value: String, given_as: &'static str) {
+        self.parameters.insert(name, Parameter { value, given_as });
     }
 
-    fn set_if_missing(&mut self, name: &'static str, value: String, source: &'static str) {
-        self.parameters.entry(name).or_insert(Parameter { value, source });
+    fn set_if_missing(&mut self, name: &'static str, value: String, given_as: &'static str) {
+        self.parameters.entry(name).or_insert(Parameter { value, given_as });
     }
 
     /// A parameter's value, unless it is empty.
@@ -246,9 +256,9 @@ impl Conninfo {
         }
     }
 
-    /// The option or variable that has set a parameter.
-    pub(super) fn source(&self, name: &'static str) -> &'static str {
-        self.parameters.get(name).map_or(name, |parameter| parameter.source)
+    /// The name of the option or variable that has set a parameter. For a parameter that is not set, it is `name`.
+    pub(super) fn given_as(&self, name: &'static str) -> &'static str {
+        self.parameters.get(name).map_or(name, |parameter| parameter.given_as)
     }
 
     /// A parameter's value as `parse` reads it. If `parse` returns `None`, the error says what was `expected`.
@@ -259,7 +269,7 @@ impl Conninfo {
         parse: impl Fn(&str) -> Option<T>,
     ) -> Result<Option<T>> {
         let Some(text) = self.get(name) else { return Ok(None) };
-        let value = parse(text).ok_or_else(|| wrong_value(self.source(name), text, expected))?;
+        let value = parse(text).ok_or_else(|| wrong_value(self.given_as(name), text, expected))?;
         Ok(Some(value))
     }
 
@@ -292,7 +302,7 @@ impl Conninfo {
     pub(super) fn unsupported(&self, name: &'static str, instead: &str) -> Error {
         invalid(format!(
             "tenure cannot check what {} demands, so it does not connect. Use {instead} instead",
-            self.source(name)
+            self.given_as(name)
         ))
     }
 }

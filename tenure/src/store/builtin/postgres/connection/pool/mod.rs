@@ -39,6 +39,8 @@ mod state;
 
 /// How long the request that cancels a statement may take.
 const CANCEL_TIMEOUT: Duration = Duration::from_millis(2_500);
+/// How long a connection that the pool closes may take to say goodbye to the server.
+const GOODBYE_TIMEOUT: Duration = SUSPECT_AFTER;
 
 pub(crate) type Rows = Result<Vec<String>, PostgresError>;
 
@@ -159,8 +161,8 @@ impl Pool {
     pub(crate) async fn lend(self: &Arc<Self>) -> Result<Lent> {
         // The pool keeps one connection free for renewals. A pool that lends connections renews no locks, so the caller counts as a
         // renewal, and may use that connection too.
-        let InUse { grant, guard } =
-            self.wait_for_connection(StatementClass { is_renewal: true, may_wait: true }).await?;
+        let class = StatementClass { is_renewal: true, ..StatementClass::SLOW };
+        let InUse { grant, guard } = self.wait_for_connection(class).await?;
         self.report_and_act(|shared, _| {
             shared.state.lend(guard.ticket);
             // The pool drops its reference to the session, so that the grant has the only one.
@@ -350,7 +352,7 @@ impl InUse {
         let result = if *is_direct {
             match plan {
                 Plan::MayBeKept => session.query_prepared(statement, &parameters).await,
-                Plan::EachTime => session.query_with_lock_timeout(statement, &parameters).await,
+                Plan::EachTime => session.query_unprepared(statement, &parameters).await,
             }
         } else {
             // Behind a pooler, other programs use the session too. So the statement must leave no prepared statement or setting there.
@@ -466,7 +468,7 @@ async fn run_connection(
             }
             // The pool closes the connection. The socket's task gets a moment to say goodbye to the server.
             Err(_) => {
-                let _ = Env::system().timeout(SUSPECT_AFTER, &mut socket.task).await;
+                let _ = Env::system().timeout(GOODBYE_TIMEOUT, &mut socket.task).await;
             }
         },
     }

@@ -308,7 +308,7 @@ impl State {
                 busy.phase = Phase::Exclusive;
                 self.doubt_since = None;
             }
-            // The same holds here, but the connection does not get its place back while it has a statement.
+            // This late reply also ends the doubt. But the connection stays written off until `release` makes it idle.
             Phase::WrittenOff => self.doubt_since = None,
         }
         busy.replied_at = now;
@@ -367,7 +367,10 @@ impl State {
         self.advance(now);
     }
 
-    /// An attempt to connect has failed. This pauses further attempts, and fails the waiters that have no hope of another connection.
+    /// An attempt to connect has failed. This fails the waiters that have no hope of another connection.
+    ///
+    /// It also pauses further attempts if the server is full, or if the pool has another connection. Otherwise all waiters fail, and
+    /// the next statement may try to connect at once.
     pub(super) fn failed(&mut self, id: ConnectionId, refusal: Refusal, now: Moment) {
         let Some(attempt) = self.take_attempt(id) else { return };
         let cancelled_count = self.busy.iter().filter(|busy| busy.phase == Phase::Cancelled).count();
@@ -383,14 +386,17 @@ impl State {
         // No new connection has come, so the waiters now also take doubtful and shared ones.
         self.grant_all(Accept::Any, now);
 
-        // Without another connection, all remaining waiters fail at once. With one, a waiter only fails if it has waited too long, and
-        // no other waiter has got a connection in that time either.
-        let longest_wait = if has_other_connection { WAIT_FOR_OPEN } else { Duration::ZERO };
-        let queue_stands_still = now - self.granted_at >= longest_wait;
-        if queue_stands_still {
-            for ticket in self.queue.remove_older_than(longest_wait, now) {
-                self.actions.push_back(Action::Fail { ticket, error: refusal.error.clone() });
-            }
+        let queue_stands_still = now - self.granted_at >= WAIT_FOR_OPEN;
+        let hopeless_waiters = if !has_other_connection {
+            self.queue.remove_all()
+        } else if queue_stands_still {
+            // The other connections have served no waiter lately. So the waiters fail that have waited all that time.
+            self.queue.remove_older_than(WAIT_FOR_OPEN, now)
+        } else {
+            Vec::new()
+        };
+        for ticket in hopeless_waiters {
+            self.actions.push_back(Action::Fail { ticket, error: refusal.error.clone() });
         }
         self.advance(now);
     }
@@ -458,8 +464,11 @@ impl State {
                 match busy.phase {
                     Phase::Shared | Phase::Exclusive => {
                         busy.phase = Phase::Silent;
-                        // The idle connections become doubtful. Of two silences, the later one counts, and `None` is less than any time.
-                        self.doubt_since = self.doubt_since.max(Some(busy.quiet_since));
+                        let is_latest_silence = self.doubt_since.is_none_or(|since| since < busy.quiet_since);
+                        if is_latest_silence {
+                            // The idle connections that have not replied since this silence began become doubtful.
+                            self.doubt_since = Some(busy.quiet_since);
+                        }
                     }
                     Phase::Silent => busy.phase = Phase::WrittenOff,
                     Phase::WrittenOff => {
@@ -540,8 +549,7 @@ impl State {
 
     /// Gives a connection to the first waiter that can use one. Returns whether there was such a waiter.
     fn grant_next(&mut self, accept: Accept, now: Moment) -> bool {
-        // There are at most two candidates: the first waiter that must be alone, and the first that may share.
-        for Waiter { ticket, .. } in self.first_waiters().into_iter().flatten() {
+        for Waiter { ticket, .. } in self.candidates_in_order() {
             let Some(index) = self.take_connection(ticket, accept, now) else { continue };
             let busy = &mut self.busy[index];
             busy.statements.push(Statement { ticket, abandoned_at: None });
@@ -613,7 +621,7 @@ impl State {
         }
         let attempts_under_way = self.attempts_for(first).count();
         let missing = self.wanted_connections().saturating_sub(attempts_under_way);
-        // Attempts may hang. So those for other statements must not take all places, because a later renewal needs one.
+        // Attempts may hang. So unless the first waiter is a renewal, the attempts leave one place free for a later renewal.
         let most_attempts = if first.ticket.is_renewal() { self.limits.size } else { self.places_for_non_renewals() };
         for _ in 0..missing {
             if self.attempts.len() >= most_attempts || !self.may_connect(now) {
@@ -679,7 +687,8 @@ impl State {
             return false;
         }
         if self.is_at_connection_limit() {
-            // `begin_attempt` can make room by closing an idle connection. That is only allowed while no other attempt is under way.
+            // `begin_attempt` would make room by closing a doubtful idle connection. But the waiters fall back on those connections if
+            // the attempts hang. So the pool gives up one of them only while no attempt is under way.
             return self.attempts.is_empty() && !self.idle.is_empty();
         }
         true
@@ -736,20 +745,21 @@ impl State {
         self.last_number
     }
 
-    /// The first waiter that must be alone and the first that may share, with the lower ticket first. The one that must be alone is left
-    /// out while no place is left for it, unless it is a renewal.
-    fn first_waiters(&self) -> [Option<Waiter>; 2] {
+    /// The waiters that may be served next, with the lower ticket first. There are at most two: the first waiter that must be alone, and
+    /// the first that may share. The one that must be alone is left out while no place is left for it, unless it is a renewal.
+    fn candidates_in_order(&self) -> impl Iterator<Item = Waiter> + use<> {
         let has_room = |waiter: &Waiter| waiter.ticket.is_renewal() || self.places_left_for_alone() > 0;
         let first_alone = Waiter::first_of(&self.queue.alone).filter(has_room);
         let first_sharing = Waiter::first_of(&self.queue.sharing);
-        match (first_alone, first_sharing) {
+        let in_order = match (first_alone, first_sharing) {
             (Some(alone), Some(sharing)) if sharing.ticket < alone.ticket => [first_sharing, first_alone],
             _ => [first_alone, first_sharing],
-        }
+        };
+        in_order.into_iter().flatten()
     }
 
     fn first_waiter(&self) -> Option<Waiter> {
-        self.first_waiters().into_iter().flatten().next()
+        self.candidates_in_order().next()
     }
 
     /// The attempts that a waiter counts on: not those that seemed to hang when it came.
@@ -772,7 +782,7 @@ impl State {
         }
         let open_connections = self.idle.len() + self.busy.len();
         if open_connections >= self.limits.connection_limit() {
-            // No new connection can open until this one has closed, so the statement gets no extra time.
+            // The pool is full, and a cancellation makes room for a new connection. So it comes early, even on a slow server.
             return CANCEL_AFTER;
         }
         // Cancelling closes the connection, which is hard to replace on a slow server. So the statement gets one and a half times as long
@@ -839,7 +849,8 @@ impl Busy {
         let silent_at = self.quiet_since + SUSPECT_AFTER;
         match self.phase {
             Phase::Shared | Phase::Exclusive => Some(silent_at),
-            // The statement may be sent again, and then needs this connection's place. So the connection is written off at once.
+            // A retry of the statement needs a place for another connection, so this connection has to give up its place at once.
+            // The deadline `silent_at` does that, because it has already passed.
             Phase::Silent if self.statements.iter().any(Statement::may_be_retried) => Some(silent_at),
             // The statement may only be waiting for a row, so the connection keeps its place for as long as that wait can last.
             Phase::Silent => Some(silent_at + ROW_WAIT),
