@@ -151,8 +151,11 @@ async fn an_entry_expires_only_if_it_should(journal: Handle<'_>, id: &str) {
         env.sleep(Duration::from_millis(5)).await;
     }
     let expected_ids = if has_lasting_entry { vec![lasting_id.as_str()] } else { vec![] };
-    // Both calls take `id` as a prefix, which covers `lasting_id` too.
-    for listed in [journal.list(id).await, journal.unsettled(id).await] {
+    // Both ids begin with `id`.
+    let prefix = id;
+    let all_entries = journal.list(prefix).await;
+    let entries_without_expiry = journal.unsettled(prefix).await;
+    for listed in [all_entries, entries_without_expiry] {
         let ids: Vec<&str> = listed.iter().map(|entry| entry.id.as_str()).collect();
         assert_eq!(ids, expected_ids, "only the entry without an expiry has to be listed");
     }

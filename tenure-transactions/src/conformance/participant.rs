@@ -163,27 +163,24 @@ async fn an_older_fence_is_refused(subject: &Subject<'_>) {
     subject.prepare_taking(&new, 1).await;
     assert_eq!(subject.prepare_expecting_refusal(&old).await, Vote::Stale { newest: new.fence });
     subject.rollback(&new).await;
-    assert_eq!(
-        subject.prepare_expecting_refusal(&old).await,
-        Vote::Stale { newest: new.fence },
-        "the rollback has deleted the fence"
-    );
+    let vote = subject.prepare_expecting_refusal(&old).await;
+    let possible_fault = "the rollback has deleted the fence";
+    assert_eq!(vote, Vote::Stale { newest: new.fence }, "{possible_fault}");
+    // A second transaction with the same fence is not stale.
     assert_eq!(subject.prepare_taking(&same_hold, 1).await, Vote::Prepared, "a hold can have several transactions");
     subject.rollback(&same_hold).await;
 
-    // Under a second lock, the participant gets the new fence from `learn_fence` instead of a prepare. It has to refuse the old
-    // fence all the same.
+    // Under a second lock, the participant gets the new fence from `learn_fence` instead of a prepare. The participant has to
+    // refuse the old fence in this case too.
     let of_old_hold = subject.new_branch("learn", FIRST_TX, OLD_FENCE);
     let of_new_hold = subject.new_branch("learn", SECOND_TX, NEW_FENCE);
     // The older fence comes last, and must not replace the newer one.
     for fence in [of_new_hold.fence, of_old_hold.fence] {
         subject.participant.learn_fence(&of_new_hold.lock, fence).await.expect("learn_fence is answered");
     }
-    assert_eq!(
-        subject.prepare_expecting_refusal(&of_old_hold).await,
-        Vote::Stale { newest: of_new_hold.fence },
-        "it has not learned the fence"
-    );
+    let vote = subject.prepare_expecting_refusal(&of_old_hold).await;
+    let possible_fault_of_participant = "it has not learned the fence";
+    assert_eq!(vote, Vote::Stale { newest: of_new_hold.fence }, "{possible_fault_of_participant}");
     assert_eq!(subject.prepare_taking(&of_new_hold, 1).await, Vote::Prepared);
     subject.rollback(&of_new_hold).await;
     assert_eq!(subject.stock().await, stock_before);
@@ -198,11 +195,10 @@ async fn unsettled_work_blocks_later_holders(subject: &Subject<'_>) {
     assert_eq!(subject.prepare_expecting_refusal(&new).await, Vote::InDoubt { id: old.id });
     // Learning the new fence must not drop the staged work.
     subject.participant.learn_fence(&new.lock, new.fence).await.expect("learn_fence is answered");
-    assert_eq!(
-        subject.prepare_expecting_refusal(&new).await,
-        Vote::InDoubt { id: old.id },
-        "it knows the fence, and forgot the staged work"
-    );
+    let vote = subject.prepare_expecting_refusal(&new).await;
+    let possible_fault_of_participant = "it knows the fence, and forgot the staged work";
+    assert_eq!(vote, Vote::InDoubt { id: old.id }, "{possible_fault_of_participant}");
+    // A repetition of the old prepare has to succeed, although its fence is stale by now.
     assert_eq!(subject.prepare_taking(&old, 1).await, Vote::Prepared, "the older transaction is still staged");
     // Once the old work is rolled back, the new hold may prepare.
     subject.rollback(&old).await;
@@ -246,24 +242,25 @@ async fn a_forgotten_transaction_is_refused_by_its_fence(subject: &Subject<'_>) 
 }
 
 async fn heuristics_are_reported(subject: &Subject<'_>) {
-    let tx = subject.new_branch("heuristic", FIRST_TX, NEW_FENCE);
-    let unprepared = subject.new_branch("heuristic", SECOND_TX, NEW_FENCE);
+    let first = subject.new_branch("heuristic", FIRST_TX, NEW_FENCE);
+    let second = subject.new_branch("heuristic", SECOND_TX, NEW_FENCE);
     let stock_before = subject.stock().await;
-    subject.prepare_taking(&tx, 1).await;
-    subject.rollback(&tx).await;
-    // A commit after a rollback has to report that rollback. A commit without a prepare has to report that the work is lost.
-    assert_eq!(subject.commit(&tx).await, Ack::Heuristic(HeuristicAction::RollBack));
-    assert_eq!(subject.commit(&unprepared).await, Ack::Heuristic(HeuristicAction::Lose));
+
+    // A commit after a rollback has to report that rollback.
+    subject.prepare_taking(&first, 1).await;
+    subject.rollback(&first).await;
+    assert_eq!(subject.commit(&first).await, Ack::Heuristic(HeuristicAction::RollBack));
+
+    // A commit without a prepare has to report that the work is lost.
+    assert_eq!(subject.commit(&second).await, Ack::Heuristic(HeuristicAction::Lose));
     assert_eq!(subject.stock().await, stock_before, "a commit without staged work has changed the stock");
-    // The last case is a rollback after a commit. It reuses `unprepared`, which also shows that the failed commit has stored
-    // nothing. The work takes 0 items, so that the commit leaves the stock as it is.
-    assert_eq!(
-        subject.prepare_taking(&unprepared, 0).await,
-        Vote::Prepared,
-        "a commit without staged work has left something"
-    );
-    subject.commit(&unprepared).await;
-    assert_eq!(subject.rollback(&unprepared).await, Ack::Heuristic(HeuristicAction::Commit));
+    // That commit must have stored nothing, so `second` can still be prepared. It takes 0 items, to leave the stock as it is.
+    let vote = subject.prepare_taking(&second, 0).await;
+    assert_eq!(vote, Vote::Prepared, "a commit without staged work has left something");
+
+    // A rollback after a commit has to report that commit.
+    subject.commit(&second).await;
+    assert_eq!(subject.rollback(&second).await, Ack::Heuristic(HeuristicAction::Commit));
 }
 
 async fn impossible_work_is_refused_and_leaves_nothing(subject: &Subject<'_>) {
