@@ -64,20 +64,28 @@ impl TransactionOutcome {
         }
     }
 
-    /// Sends the outcome as an event to the client of `guard`, or writes it to the log if there is no guard. The message begins
-    /// with `prefix`.
-    pub(super) fn report_as_event(&self, guard: Option<&Guard>, prefix: &str) {
-        let summary = match self {
+    /// Sends the outcome as an event to the client of `guard`, or writes it to the log if there is no guard.
+    pub(super) fn report_as_event(&self, guard: Option<&Guard>) {
+        report_event(guard, &self.id().to_string(), self.state_name(), self.event_message());
+    }
+
+    /// Like [`report_as_event`](Self::report_as_event), but the message says that a recovery has settled the transaction.
+    pub(super) fn report_as_recovered(&self, guard: Option<&Guard>) {
+        let message = format!("recovered: {}", self.event_message());
+        report_event(guard, &self.id().to_string(), self.state_name(), message);
+    }
+
+    fn event_message(&self) -> String {
+        let mut message = match self {
             Self::Committed { .. } => "committed".to_owned(),
             Self::RolledBack { reason, .. } => format!("rolled back: {reason}"),
             Self::Unknown { error, .. } => format!("the decision may or may not have been written: {error}"),
         };
-        let mut message = format!("{prefix}{summary}");
         let unacknowledged = self.pending_names();
         if !unacknowledged.is_empty() {
             message += &format!("; not yet acknowledged by {}", unacknowledged.join(", "));
         }
-        report_event(guard, &self.id().to_string(), self.state_name(), message);
+        message
     }
 
     /// The names of the participants that have not acknowledged the decision, if the decision is known.

@@ -47,8 +47,8 @@ impl<'a> Scope<'a> {
                 if branch.lock != guard.name() {
                     return false;
                 }
-                // A transaction with our own fence may have been left by another process, because a process that takes a hold over
-                // keeps its fence. So such a transaction is included, unless this process is running it right now.
+                // A hold can be handed to another process, and the hold's fence then stays the same. So another process may have left
+                // a transaction with our own fence. Such a transaction is included, unless this process is running it right now.
                 if branch.fence == guard.fence() {
                     return !Running::is_marked(guard, branch.id.to_string());
                 }
@@ -110,7 +110,7 @@ impl Coordinator {
         // The participants are asked before the journal is read. A coordinator writes a record before it stages any work, so the
         // record of each listed share has been written by the time the journal is read.
         let shares_per_participant = self.announce_fence_and_list_shares(scope.guard()).await;
-        // `unsettled` returns the entries without an expiry.
+        // A record normally gets an expiry when it is done. `unsettled` returns the entries that have no expiry.
         let entries = retry(&self.env, self.timeout, || self.journal.unsettled()).await?;
         let records = Records::read(&entries);
 
@@ -120,7 +120,8 @@ impl Coordinator {
             }
         }
         for record in &records.readable {
-            // A record that is done can be among these entries: it does not expire if a participant has acted against the decision.
+            // If a participant has committed or rolled back against the decision, the record is kept for an operator, without an
+            // expiry. So `unsettled` can return a record that is done.
             if record.done || !scope.includes(&record.branch, Some(record)) {
                 continue;
             }
@@ -269,8 +270,7 @@ impl Coordinator {
             Ok(None) => return Err(missing()),
             Err(error) => TransactionOutcome::Unknown { id, error },
         };
-        let message_prefix = "recovered: ";
-        outcome.report_as_event(guard_of_its_lock, message_prefix);
+        outcome.report_as_recovered(guard_of_its_lock);
         Ok(outcome)
     }
 

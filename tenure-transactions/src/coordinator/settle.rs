@@ -27,6 +27,22 @@ pub(super) struct Snapshot {
     pub(super) version: u64,
 }
 
+/// What the attempts to write one decision have found out so far. Each attempt updates it for the next one.
+struct DecisionAttempts {
+    /// The undecided record, as it was last seen.
+    snapshot: Snapshot,
+    /// The error of our last write that got no reply. The journal may have carried that write out, or may yet do so.
+    unanswered_write: Option<Error>,
+}
+
+/// The result of storing the participants' answers in the record.
+struct StoredAnswers {
+    /// Our heuristics, and those that other coordinators have stored.
+    heuristics: BTreeMap<String, HeuristicAction>,
+    /// Whether the participants may forget the transaction, because the journal has its record as done.
+    may_forget: bool,
+}
+
 /// The version of a journal's entry after its first write.
 const FIRST_VERSION: u64 = 1;
 
@@ -63,56 +79,57 @@ impl Coordinator {
     /// When the journal failed. The error is ambiguous exactly if the decision may have been written, or may yet be.
     pub(super) async fn decide(
         &self,
-        mut snapshot: Snapshot,
+        snapshot: Snapshot,
         reason_to_roll_back: impl Fn() -> Option<Error>,
     ) -> Result<Option<Snapshot>> {
         let id = snapshot.record.branch.id;
         let deadline = self.env.now() + self.timeout;
         let mut backoff = INITIAL_BACKOFF;
-        // The error of our last write that got no reply. The journal may have carried that write out, or may yet do so.
-        let mut unanswered_write = None;
+        let mut attempts = DecisionAttempts { snapshot, unanswered_write: None };
         loop {
-            let proposal = with_decision(&snapshot.record, reason_to_roll_back());
-            let failure = match self.try_to_decide(id, &mut snapshot, proposal, &mut unanswered_write).await {
+            let proposal = with_decision(&attempts.snapshot.record, reason_to_roll_back());
+            match self.try_to_decide(id, proposal, &mut attempts).await {
                 Ok(Some(decided)) => return Ok(Some(decided)),
-                // The record is gone. After an unanswered write, our decision may have been stored and carried out before the
-                // record was deleted, so the outcome is unknown.
-                Ok(None) => match unanswered_write {
-                    Some(error) => return Err(error),
-                    None => return Ok(None),
-                },
-                Err(error) => error,
-            };
-            let pause = backoff.next_jittered_delay(&self.env);
-            let may_retry = failure.is_transient() && self.env.now() + pause < deadline;
-            if !may_retry {
-                // An unanswered write takes precedence, because the caller must learn that a decision may have been written.
-                return Err(unanswered_write.unwrap_or(failure));
+                // The record is gone.
+                Ok(None) => {
+                    if let Some(error) = attempts.unanswered_write {
+                        // Our decision may have been stored and carried out before the record was deleted. So the outcome is unknown.
+                        return Err(error);
+                    }
+                    return Ok(None);
+                }
+                Err(failure) => {
+                    let pause = backoff.next_jittered_delay(&self.env);
+                    let may_retry = failure.is_transient() && self.env.now() + pause < deadline;
+                    if !may_retry {
+                        // After an unanswered write, the caller must learn that a decision may have been written.
+                        return Err(attempts.unanswered_write.unwrap_or(failure));
+                    }
+                    self.env.sleep(pause).await;
+                }
             }
-            self.env.sleep(pause).await;
         }
     }
 
     /// One attempt of [`decide`](Self::decide): writes `proposal`, and reads the record if that write is not confirmed. Returns the
-    /// decided record, or `None` if the record is gone. Fails if the record is still undecided.
+    /// decided record, or `None` if the record is gone.
     ///
-    /// For the next attempt, it stores the record that it has read in `snapshot`, and the error of a write without a reply in
-    /// `unanswered_write`.
+    /// If the record is still undecided, the result is a transient error, so that `decide` tries again.
     async fn try_to_decide(
         &self,
         id: TransactionId,
-        snapshot: &mut Snapshot,
         proposal: TransactionRecord,
-        unanswered_write: &mut Option<Error>,
+        attempts: &mut DecisionAttempts,
     ) -> Result<Option<Snapshot>> {
-        match self.replace_if_unchanged(snapshot, &proposal, Keep::UntilForgotten).await {
+        let written = self.replace_if_unchanged(&attempts.snapshot, &proposal, Keep::UntilForgotten).await;
+        match written {
             Ok(Written::Done(version)) => return Ok(Some(Snapshot { record: proposal, version })),
-            // The record has changed since `snapshot`. The read below shows how.
+            // The record has changed since our snapshot. The read below shows how.
             Ok(Written::Conflict) => {}
             // No reply came. The read below may show that the write has succeeded.
-            Err(error) if error.is_ambiguous() => *unanswered_write = Some(error),
+            Err(error) if error.is_ambiguous() => attempts.unanswered_write = Some(error),
             // This write has certainly failed, but an earlier unanswered one may have succeeded, so the record is read below.
-            Err(_) if unanswered_write.is_some() => {}
+            Err(_) if attempts.unanswered_write.is_some() => {}
             Err(error) => return Err(error),
         }
         // The journal may have a decision by now, ours or somebody else's.
@@ -120,11 +137,12 @@ impl Coordinator {
         if found.record.decision.is_some() {
             return Ok(Some(found));
         }
-        // The record is still undecided. Both errors below are transient, so `decide` tries again with this newer snapshot.
-        *snapshot = found;
-        if let Some(error) = unanswered_write {
+        attempts.snapshot = found;
+        // If a write got no reply, its error explains best why there is no decision. An ambiguous error is always transient.
+        if let Some(error) = &attempts.unanswered_write {
             return Err(error.clone());
         }
+        // Without an unanswered write, only a conflict leads here.
         let message = format!("somebody keeps changing the record of {id} without a decision");
         Err(Error::new(ErrorKind::Unavailable, message))
     }
@@ -158,10 +176,9 @@ impl Coordinator {
             }
             let all_acknowledged = pending.is_empty();
             match self.store_answers(decided, &heuristics, all_acknowledged).await {
-                Ok(record) => {
-                    // The stored record has our heuristics, and also those that other coordinators have found.
-                    heuristics = record.heuristics;
-                    if record.done {
+                Ok(stored) => {
+                    heuristics = stored.heuristics;
+                    if stored.may_forget {
                         self.let_participants_forget(&participants, &branch).await;
                     }
                 }
@@ -215,13 +232,13 @@ impl Coordinator {
     }
 
     /// Adds `heuristics` to the record in the journal, and marks the record as done if all participants have acknowledged the
-    /// decision. Returns the resulting record.
+    /// decision.
     async fn store_answers(
         &self,
         mut snapshot: Snapshot,
         heuristics: &BTreeMap<String, HeuristicAction>,
         all_acknowledged: bool,
-    ) -> Result<TransactionRecord> {
+    ) -> Result<StoredAnswers> {
         // Each round is one compare-and-set. After a conflict, the next round begins with the record as it is then.
         while !snapshot.record.done {
             let mut next = snapshot.record.clone();
@@ -238,22 +255,19 @@ impl Coordinator {
             let written = retry(&self.env, self.timeout, replace).await?;
             if let Written::Done(_) = written {
                 log_new_heuristics(&snapshot.record, &next);
-                return Ok(next);
+                return Ok(StoredAnswers { heuristics: next.heuristics, may_forget: next.done });
             }
             // The write has conflicted. Either another coordinator has changed the record, or an earlier attempt of ours has
             // succeeded and its reply was lost.
             let find = || self.load_record(next.branch.id).boxed();
             match retry(&self.env, self.timeout, find).await? {
                 Some(found) => snapshot = found,
-                // The record has been deleted meanwhile. The caller lets the participants forget the transaction only if `done` is
-                // set, so this clears `done` to skip that step.
-                None => {
-                    next.done = false;
-                    return Ok(next);
-                }
+                // The record has been deleted meanwhile. So the journal cannot confirm that the transaction is done, and we do not
+                // let the participants forget it.
+                None => return Ok(StoredAnswers { heuristics: next.heuristics, may_forget: false }),
             }
         }
-        Ok(snapshot.record)
+        Ok(StoredAnswers { heuristics: snapshot.record.heuristics, may_forget: snapshot.record.done })
     }
 
     /// Tells the participants that nobody will ask about the transaction any more. The next recovery repeats what fails here.

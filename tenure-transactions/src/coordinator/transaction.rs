@@ -74,8 +74,7 @@ impl<'a> TwoPhase<'a> {
             _ => None,
         };
         report::record_end(&span, outcome.state_name(), error_type);
-        let message_prefix = "";
-        span.in_scope(|| outcome.report_as_event(Some(guard), message_prefix));
+        span.in_scope(|| outcome.report_as_event(Some(guard)));
         Ok(outcome)
     }
 
@@ -107,14 +106,14 @@ impl<'a> TwoPhase<'a> {
     async fn run(self) -> TransactionOutcome {
         let Self { coordinator, guard, id, .. } = self;
         let participant_names = self.work.iter().map(|(name, _)| name.as_str()).collect();
-        // The transactions of one hold take turns at each participant. This waits for the earlier ones, unless the lock is lost
-        // first. Later ones wait until this function returns.
-        let _locked_participants = tokio::select! {
+        // The transactions of one hold take turns at each participant. We wait for the earlier transactions, unless the hold is lost
+        // first. `_turn` then keeps later transactions waiting, until it is dropped at the end of this function.
+        let _turn = tokio::select! {
             biased;
-            locked = order::lock_participants(guard, participant_names) => locked,
+            turn = order::lock_participants(guard, participant_names) => turn,
             _ = guard.lost() => return self.rolled_back_outcome(lock_lost_error()),
         };
-        // The `select!` prefers its first arm, so it can finish although the lock is already lost.
+        // The `select!` prefers its first arm, so it can finish although the hold is already lost.
         if !guard.is_held() {
             return self.rolled_back_outcome(lock_lost_error());
         }
@@ -132,8 +131,8 @@ impl<'a> TwoPhase<'a> {
             // recovery rolls that record back.
             Err(error) => return self.rolled_back_outcome(journal_error(error)),
         };
-        // This waits for all prepares, unless the lock is lost first. A prepare that was already sent may then arrive after the
-        // rollback. That is safe, because its participant refuses it.
+        // We wait for all prepares, unless the hold is lost first. A prepare that was already sent may then arrive after the
+        // rollback. That is safe, because a participant refuses a prepare after a rollback.
         let prepared = tokio::select! {
             biased;
             _ = guard.lost() => Err(lock_lost_error()),
@@ -181,12 +180,12 @@ impl<'a> TwoPhase<'a> {
             Ok(refusal) => refusal,
             Err(error) => return Err(add_participant_name(error)),
         };
-        if let Vote::InDoubt { id } = refusal {
-            // The participant has refused because an earlier hold has left the transaction `id` staged there. This settles `id`, so
-            // that the caller's next transaction can succeed. Our own transaction still fails, because the caller may have read
-            // data that `id` changes when it is settled.
-            let settled = self.coordinator.settle(id, Some(self.guard)).await;
-            tracing::info!(%id, ?settled, participant = name, "settled a transaction of an earlier hold");
+        // `InDoubt` says that an earlier hold has left a transaction staged at the participant.
+        if let Vote::InDoubt { id: earlier_id } = refusal {
+            // We settle the earlier transaction, so that the caller's next transaction can succeed. Our own transaction still fails,
+            // because settling may change data that the caller has already read.
+            let settled = self.coordinator.settle(earlier_id, Some(self.guard)).await;
+            tracing::info!(id = %earlier_id, ?settled, participant = name, "settled a transaction of an earlier hold");
         }
         Err(Error::new(ErrorKind::RolledBack, format!("{name} refused: {refusal}")))
     }
