@@ -75,6 +75,15 @@ impl PostgresJournal {
         }
         Ok(rows.iter().map(entry_from_row).collect())
     }
+
+    /// Deletes a few expired rows. Such rows count as absent anyway, so a failure does no harm and is ignored.
+    async fn delete_some_expired(&self) {
+        // This deletes only a small batch and skips locked rows, so it does not delay the caller for long.
+        const DELETE_SOME_EXPIRED: &str = "DELETE FROM tenure_journal WHERE id IN
+            (SELECT id FROM tenure_journal WHERE expires <= now() LIMIT 20 FOR UPDATE SKIP LOCKED)";
+        // The standbys need not confirm this change. So we use `read`, which runs any statement without checking their confirmation.
+        let _ = self.0.read(async |client| client.execute(DELETE_SOME_EXPIRED, &[]).await).await;
+    }
 }
 
 /// Selects entries. The fourth column says whether the reader has to [wait for the
@@ -111,13 +120,10 @@ impl Journal for PostgresJournal {
         const UPDATE_IF_VERSION_MATCHES: &str = "UPDATE tenure_journal
             SET version = version + 1, value = $2, expires = now() + make_interval(secs => $3)
             WHERE id = $1 AND version = $4 AND (expires IS NULL OR expires > now()) RETURNING version";
-        // This deletes only a small batch and skips locked rows, so it does not delay the write for long.
-        const DELETE_SOME_EXPIRED: &str = "DELETE FROM tenure_journal WHERE id IN
-            (SELECT id FROM tenure_journal WHERE expires <= now() LIMIT 20 FOR UPDATE SKIP LOCKED)";
-        // For `None`, the statements compute `expires` as NULL, which means no expiry. The time is capped, because Postgres refuses
-        // a date that is extremely far away.
         let keep_seconds: Option<f64> = match keep {
+            // The statements get NULL as `$3`, and so they set `expires` to NULL, which means no expiry.
             Keep::UntilForgotten => None,
+            // The time is capped, because Postgres refuses a date that is extremely far away.
             Keep::For(time) => Some(time.min(LONGEST_KEEP).as_secs_f64()),
         };
         let write = async |client: &Client| match expected {
@@ -127,10 +133,9 @@ impl Journal for PostgresJournal {
             }
         };
         let row = self.0.write(write).await?;
+        // Each write of an expiring entry cleans up some entries that have expired.
         if keep_seconds.is_some() {
-            // Each write of an expiring entry also cleans up some expired ones. The cleanup may fail or be lost without harm. So it
-            // uses `read`, although it deletes rows, and its result is ignored.
-            let _ = self.0.read(async |client| client.execute(DELETE_SOME_EXPIRED, &[]).await).await;
+            self.delete_some_expired().await;
         }
         match row {
             Some(row) => Ok(Written::Done(row.get::<_, i64>("version") as u64)),

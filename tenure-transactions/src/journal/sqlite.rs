@@ -147,8 +147,8 @@ fn open_connection(path: &Path, busy_timeout: Duration) -> Result<Connection> {
     connection.busy_timeout(busy_timeout).map_err(explain)?;
     // `fullfsync` makes macOS flush the disk's own cache, which its normal `fsync` does not. Other systems ignore this setting.
     connection.execute_batch("PRAGMA fullfsync = ON").map_err(explain)?;
-    // The mode WAL stays in the file, so we refuse another program's database before we set it.
-    read_contents(&connection, path)?;
+    // The switch to WAL below is stored in the file. So we first make sure that the file is not another program's database.
+    refuse_foreign_file(&connection, path)?;
     connection.execute_batch("PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL").map_err(explain)?;
     // `Immediate` takes the write lock at once, so two processes cannot both find the file empty.
     let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate).map_err(explain)?;
@@ -158,6 +158,13 @@ fn open_connection(path: &Path, busy_timeout: Duration) -> Result<Connection> {
     }
     tx.commit().map_err(explain)?;
     Ok(connection)
+}
+
+/// Fails unless the file is empty, or a journal of this version.
+fn refuse_foreign_file(connection: &Connection, path: &Path) -> Result<()> {
+    match read_contents(connection, path)? {
+        Contents::Nothing | Contents::Journal => Ok(()),
+    }
 }
 
 #[derive(PartialEq)]
