@@ -224,6 +224,11 @@ impl PostgresParticipant {
     }
 }
 
+/// Ends a step without any change. Tells the coordinator that its decision cannot be followed, and what has happened to the work instead.
+fn cannot_follow_decision(what_happened: HeuristicAction) -> End<Ack> {
+    End::RollBack(Ack::Heuristic(what_happened))
+}
+
 fn transaction_id_of_row(row: &Row) -> Result<TransactionId> {
     row.get::<_, &str>("id").parse()
 }
@@ -263,8 +268,7 @@ impl Participant for PostgresParticipant {
     }
 
     async fn commit(&self, branch: &Branch) -> Result<Ack> {
-        // `End::Commit` and `End::RollBack` refer to this step's own SQL transaction. The `Ack` inside is the answer for the
-        // coordinator.
+        // `End::Commit` commits this step's own SQL transaction. The `Ack` inside is the answer for the coordinator.
         let step = async |tx: &Transaction<'_>| {
             self.lock_fence_row(tx, &branch.lock).await?;
             match self.find_share(tx, branch).await? {
@@ -275,30 +279,25 @@ impl Participant for PostgresParticipant {
                 }
                 // This commit is a repetition.
                 Some((ShareState::Committed, _)) => Ok(End::Commit(Ack::Done)),
-                // The work cannot be committed, because it was rolled back or is missing. `Ack::Heuristic` tells the coordinator
-                // which of the two has happened.
-                Some((ShareState::RolledBack, _)) => Ok(End::RollBack(Ack::Heuristic(HeuristicAction::RollBack))),
-                None => Ok(End::RollBack(Ack::Heuristic(HeuristicAction::Lose))),
+                Some((ShareState::RolledBack, _)) => Ok(cannot_follow_decision(HeuristicAction::RollBack)),
+                // The share is missing. `Lose` reports that the staged work was lost.
+                None => Ok(cannot_follow_decision(HeuristicAction::Lose)),
             }
         };
         self.server.transact(step).await
     }
 
     async fn rollback(&self, branch: &Branch) -> Result<Ack> {
-        // `End::Commit` and `End::RollBack` refer to this step's own SQL transaction. So a successful rollback of the share ends
-        // with `End::Commit`.
+        // `End::Commit` commits this step's own SQL transaction. So a successful rollback of the share ends with `End::Commit`.
         let step = async |tx: &Transaction<'_>| {
-            let newest = self.lock_fence_row(tx, &branch.lock).await?;
+            let newest_fence = self.lock_fence_row(tx, &branch.lock).await?;
             match self.find_share(tx, branch).await? {
                 Some((ShareState::Staged, work)) => self.run_statements(tx, &work.rollback).await?,
                 // This rollback is a repetition.
                 Some((ShareState::RolledBack, _)) => return Ok(End::Commit(Ack::Done)),
-                // The work is committed already. `Ack::Heuristic` tells the coordinator that its decision cannot be followed.
-                Some((ShareState::Committed, _)) => {
-                    return Ok(End::RollBack(Ack::Heuristic(HeuristicAction::Commit)));
-                }
+                Some((ShareState::Committed, _)) => return Ok(cannot_follow_decision(HeuristicAction::Commit)),
                 // Nothing is staged, but the prepare may still arrive. It will be refused for its stale fence, so no row is needed.
-                None if newest > branch.fence => return Ok(End::Commit(Ack::Done)),
+                None if newest_fence > branch.fence => return Ok(End::Commit(Ack::Done)),
                 // Nothing is staged, and a late prepare would pass the check of its fence. The rolled-back share that is stored
                 // below makes that prepare fail.
                 None => {}
@@ -318,17 +317,18 @@ impl Participant for PostgresParticipant {
                 RETURNING lock)
             DELETE FROM tenure_share WHERE participant = $1 AND lock IN (SELECT lock FROM gone)";
         // A share is kept to refuse a late prepare. If the lock has a newer fence, that fence refuses the prepare, so the share can
-        // be deleted at once.
+        // be deleted at once. `$3` is the lock's newest fence.
         const DELETE_IF_OLDER: &str =
             "DELETE FROM tenure_share WHERE participant = $1 AND id = $2 AND fence < $3 AND state <> 'staged'";
         // If the share has not been deleted, this marks it as finished. The prepare of a later hold deletes it then.
         const MARK_FINISHED: &str =
             "UPDATE tenure_share SET finished = now() WHERE participant = $1 AND id = $2 AND state <> 'staged'";
         let step = async |tx: &Transaction<'_>| {
-            let newest = self.lock_fence_row(tx, &branch.lock).await?.get() as i64;
+            let newest_fence = self.lock_fence_row(tx, &branch.lock).await?;
+            let newest_fence_as_bigint = newest_fence.get() as i64;
             let id = branch.id.to_string();
             let explain = |error| self.server.explain(error);
-            tx.execute(DELETE_IF_OLDER, &[&self.name, &id, &newest]).await.map_err(explain)?;
+            tx.execute(DELETE_IF_OLDER, &[&self.name, &id, &newest_fence_as_bigint]).await.map_err(explain)?;
             tx.execute(MARK_FINISHED, &[&self.name, &id]).await.map_err(explain)?;
             Ok(End::Commit(()))
         };

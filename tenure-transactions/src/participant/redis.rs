@@ -76,8 +76,11 @@ impl RedisParticipant {
         if !is_valid_name {
             return Err(invalid(format!("invalid participant name {name:?}: expected 1 to 64 of A-Z a-z 0-9 - _ .")));
         }
-        let server = RedisCommands::connect(url, "a participant").await?;
-        server.require_durable("a prepared transaction").await?;
+        // These two texts only appear in error messages.
+        let who_needs_the_server = "a participant";
+        let what_must_not_be_lost = "a prepared transaction";
+        let server = RedisCommands::connect(url, who_needs_the_server).await?;
+        server.require_durable(what_must_not_be_lost).await?;
         Ok(Self { name, server })
     }
 
