@@ -17,7 +17,7 @@ use tenure::{Error, ErrorKind, Guard, Result};
 
 use super::Saga;
 use super::call::{Call, Failure};
-use super::status::{Next, SagaStatus};
+use super::status::{ActiveStep, SagaStatus};
 use crate::invalid;
 use crate::journal::Journal;
 
@@ -127,13 +127,14 @@ impl<C> Definition<C> {
         Ok(())
     }
 
-    /// A new run calls this on the status that an earlier run has left. If that status has an active step, its attempt counts as
-    /// failed. The step then gets another attempt, or is given up if it has had too many.
+    /// A new run calls this on the status that an earlier run has left. If that status has an active step, the earlier run was
+    /// interrupted in that step, and its attempt counts as failed. The step then gets another attempt, or is given up if it has had
+    /// too many.
     pub(super) fn count_interrupted_attempt(&self, status: &mut SagaStatus, env: &Env) {
-        let (index, delays) = match status.next_attempt() {
-            Next::Act(index) => (index, &self.action_delays),
-            Next::Compensate(index) => (index, &self.compensation_delays),
-            Next::Nothing => return,
+        let (index, delays) = match status.active_step() {
+            ActiveStep::Action(index) => (index, &self.action_delays),
+            ActiveStep::Compensation(index) => (index, &self.compensation_delays),
+            ActiveStep::Nothing => return,
         };
         let attempts = status.steps[index].attempts;
         let error = format!("attempt {attempts} was interrupted: its process died, or lost the lock");

@@ -241,9 +241,11 @@ impl<C: Send + Sync + 'static> Saga<C> {
             return Err(Error::new(ErrorKind::Unsupported, message));
         }
         let span = report::saga_span(&self.definition.name, id, guard);
+        // `protect` ends the run with an error if the lock is lost.
         let protected_run = guard.protect(self.run_to_end(id, &intent, guard));
-        // `protect` ends the run with an error if the lock is lost, and `flatten` merges that error with those of the run.
-        let result: Result<SagaStatus> = span.clone().instrument(protected_run).await.flatten();
+        let result_unless_lost = span.clone().instrument(protected_run).await;
+        // The outer error is the loss of the lock, and the inner error is a failure of the run. The caller gets either.
+        let result: Result<SagaStatus> = result_unless_lost.flatten();
         let outcome = match &result {
             Ok(status) => status.state.to_string(),
             Err(_) => "failed".to_owned(),

@@ -24,7 +24,7 @@ use tenure::{Error, ErrorKind, Guard, Result};
 use super::Saga;
 use super::call::{Call, Failure};
 use super::definition::Definition;
-use super::status::{Next, SagaState, SagaStatus};
+use super::status::{ActiveStep, SagaState, SagaStatus};
 use crate::journal::{Entry, Keep, Written};
 use crate::report::report_event;
 use crate::retry::retry;
@@ -38,6 +38,11 @@ const MAX_TAKEOVER_RETRIES: u32 = 5;
 /// The record's id in the journal.
 pub(super) fn entry_id(saga: &str, id: &str) -> String {
     format!("saga:{saga}/{id}")
+}
+
+/// 128 random bits, as 32 hex digits.
+fn random_run_id(env: &Env) -> String {
+    format!("{:032x}", env.bits())
 }
 
 /// What the caller of a run has asked for.
@@ -75,10 +80,11 @@ impl<'a, C> Run<'a, C> {
             if run.status.is_settled() {
                 return Ok(run);
             }
-            // The record names the run that owns it: by the fence of its holder, and by a random id of 32 hex digits.
+            let run_id = random_run_id(&run.env);
+            // The record names the run that owns it, by the fence of the run's holder and by the run's id.
             run.status.fence = guard.fence();
-            run.status.run = format!("{:032x}", run.env.bits());
-            run.running_mark = Some(Running::mark(guard, run.status.run.clone()));
+            run.status.run = run_id.clone();
+            run.running_mark = Some(Running::mark(guard, run_id));
             match run.write_status().await {
                 Ok(()) => return Ok(run),
                 // `is_lost` means here that another run has written between our load and our write. If that was a late write of an
@@ -144,10 +150,10 @@ impl<'a, C> Run<'a, C> {
                 let message = format!("the lock {lock:?} is no longer held: its next holder can resume the saga");
                 return Err(Error::new(ErrorKind::Lost, message));
             }
-            let attempt = match self.status.next_attempt() {
-                Next::Act(index) => self.attempt_action(index).await,
-                Next::Compensate(index) => self.attempt_compensation(index).await,
-                Next::Nothing => return Ok(()),
+            let attempt = match self.status.active_step() {
+                ActiveStep::Action(index) => self.attempt_action(index).await,
+                ActiveStep::Compensation(index) => self.attempt_compensation(index).await,
+                ActiveStep::Nothing => return Ok(()),
             };
             match attempt {
                 // The attempt has advanced the status in memory, and this stores it.
@@ -192,10 +198,10 @@ impl<'a, C> Run<'a, C> {
             }
         }
         let definition = &self.saga.definition;
-        let (index, delays, message_prefix) = match self.status.next_attempt() {
-            Next::Act(index) => (index, &definition.action_delays, ""),
-            Next::Compensate(index) => (index, &definition.compensation_delays, "the compensation of "),
-            Next::Nothing => return Ok(()),
+        let (index, delays, message_prefix) = match self.status.active_step() {
+            ActiveStep::Action(index) => (index, &definition.action_delays, ""),
+            ActiveStep::Compensation(index) => (index, &definition.compensation_delays, "the compensation of "),
+            ActiveStep::Nothing => return Ok(()),
         };
         let step = &self.status.steps[index];
         let attempt = step.attempts;

@@ -112,11 +112,11 @@ pub enum StepState {
     Undone,
 }
 
-/// What to do next. The number is the index of the step.
+/// The action or compensation at which a saga stands. The number is the index of its step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Next {
-    Act(usize),
-    Compensate(usize),
+pub(super) enum ActiveStep {
+    Action(usize),
+    Compensation(usize),
     Nothing,
 }
 
@@ -192,17 +192,17 @@ impl SagaStatus {
 
     /// The action or compensation that has to run now. A step is marked as `Begun` or `Undoing` before it runs, so this is the step
     /// with that mark.
-    pub(super) fn next_attempt(&self) -> Next {
+    pub(super) fn active_step(&self) -> ActiveStep {
         match self.state {
             SagaState::Running => match self.index_of_step_in(StepState::Begun) {
-                Some(index) => Next::Act(index),
-                None => Next::Nothing,
+                Some(index) => ActiveStep::Action(index),
+                None => ActiveStep::Nothing,
             },
             SagaState::Compensating => match self.index_of_step_in(StepState::Undoing) {
-                Some(index) => Next::Compensate(index),
-                None => Next::Nothing,
+                Some(index) => ActiveStep::Compensation(index),
+                None => ActiveStep::Nothing,
             },
-            SagaState::Completed | SagaState::Compensated | SagaState::Stuck => Next::Nothing,
+            SagaState::Completed | SagaState::Compensated | SagaState::Stuck => ActiveStep::Nothing,
         }
     }
 
@@ -259,18 +259,18 @@ impl SagaStatus {
     /// Stops retrying the active step. After a failed action, the saga begins to compensate. After a failed compensation, the saga
     /// is stuck.
     pub(super) fn give_up(&mut self, error: String) {
-        match self.next_attempt() {
-            Next::Act(index) => {
+        match self.active_step() {
+            ActiveStep::Action(index) => {
                 self.cause = Some(format!("{} failed: {error}", self.steps[index].name));
                 self.state = SagaState::Compensating;
                 // The failed step is compensated too, because its action may have done something.
                 self.begin_compensation(index);
             }
-            Next::Compensate(index) => {
+            ActiveStep::Compensation(index) => {
                 self.steps[index].error = Some(error);
                 self.state = SagaState::Stuck;
             }
-            Next::Nothing => {}
+            ActiveStep::Nothing => {}
         }
     }
 
