@@ -21,16 +21,16 @@ where
     let mut backoff = INITIAL_BACKOFF;
     loop {
         let answer = with_timeout(env, call_limit, call()).await;
-        // The pause is drawn after every call, but it is used only after a transient error.
-        let pause = backoff.next_jittered_delay(env);
+        // This advances the backoff even after a success. That does no harm, because a success ends the loop.
+        let pause_before_retry = backoff.next_jittered_delay(env);
         let error = match answer {
             Err(error) if error.is_transient() => error,
             final_answer => return final_answer,
         };
-        if env.now() + pause >= deadline {
+        if env.now() + pause_before_retry >= deadline {
             return Err(error);
         }
-        env.sleep(pause).await;
+        env.sleep(pause_before_retry).await;
     }
 }
 
