@@ -235,7 +235,8 @@ fn fill_randomly(bytes: &mut [u8]) {
     // a lock to both.
     SEEDED_IN.with_borrow_mut(|seeded_in| {
         let needs_seed = match seeded_in {
-            // This is the thread's first call. Other code may have seeded the generator before a fork.
+            // This is the thread's first call. But the rest of the program uses the same generator, and may have seeded it in a parent
+            // process before a fork.
             None => true,
             Some(process) => process.has_forked(),
         };

@@ -143,22 +143,22 @@ impl Health {
         Self { is_quorum_member: true, ..Self::default() }
     }
 
-    /// Updates the time of the slowest recent answer with an answer that `took` so long.
+    /// Updates the time of the slowest recent answer with a new answer.
     ///
     /// The stored time fades: it halves for each half-life that has passed since it was stored. The longer of the faded time and
-    /// `took` is stored in its place.
-    pub(crate) fn record_answer_time(&self, took: Duration, now: Moment) {
+    /// `answer_time` is stored in its place.
+    pub(crate) fn record_answer_time(&self, answer_time: Duration, now: Moment) {
         // The divisor below has to fit into a `u32`.
         const MOST_HALVINGS: u64 = 31;
         let mut samples = self.samples.lock();
         let half_lives_passed = (now - samples.slowest_at).as_secs() / self.half_life_in_seconds(samples.slowest);
-        if took < samples.slowest && half_lives_passed == 0 {
+        if answer_time < samples.slowest && half_lives_passed == 0 {
             // Nothing changes. `slowest_at` must stay too, because otherwise frequent answers would keep the time from ever fading.
             return;
         }
         let halvings = half_lives_passed.min(MOST_HALVINGS) as u32;
         let faded = samples.slowest / 2_u32.pow(halvings);
-        samples.slowest = took.max(faded).min(LONGEST_ANSWER);
+        samples.slowest = answer_time.max(faded).min(LONGEST_ANSWER);
         samples.slowest_at = now;
     }
 

@@ -32,6 +32,11 @@ pub(crate) fn caller_has_timer() -> bool {
     CALLER_HAS_TIMER.try_with(|has_timer| *has_timer).unwrap_or(false)
 }
 
+/// Tells the store that the caller limits the time of `work`, so that the store adds no limit of its own.
+fn under_timer_of_caller<F: Future>(work: F) -> impl Future<Output = F::Output> {
+    CALLER_HAS_TIMER.scope(true, work)
+}
+
 /// Leaves the time limits of `work` to the store. A listing needs that, because only the store sees each of its many answers.
 pub(crate) fn under_limits_of_store<F: Future>(work: F) -> impl Future<Output = F::Output> {
     CALLER_HAS_TIMER.scope(false, work)
@@ -58,8 +63,9 @@ pub(crate) fn wait<'a, T: Send + 'static>(
     due: impl Fn() -> Moment + 'a,
     answer: impl Future<Output = Result<T>> + Send + 'static,
 ) -> impl Future<Output = Timed<T>> + 'a {
+    let answer = under_timer_of_caller(answer);
     // The operation is boxed outside of the async block, so that the caller's future stays small.
-    let mut answer: BoxFuture<'static, Result<T>> = Box::pin(CALLER_HAS_TIMER.scope(true, answer));
+    let mut answer: BoxFuture<'static, Result<T>> = Box::pin(answer);
     async move {
         let sent = env.now();
         let mut now = sent;
@@ -67,7 +73,7 @@ pub(crate) fn wait<'a, T: Send + 'static>(
         loop {
             let mut answered = env.timeout(due_at - now, &mut answer).await;
             now = env.now();
-            let was_frozen = now - due_at >= LATENESS_OF_FREEZE;
+            let was_frozen = now >= due_at + LATENESS_OF_FREEZE;
             if answered.is_none() && was_frozen {
                 // The answer may have arrived during the freeze, and just not be read yet.
                 answered = env.timeout(EXTRA_TIME_AFTER_FREEZE, &mut answer).await;

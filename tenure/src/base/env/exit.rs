@@ -134,12 +134,12 @@ pub(crate) async fn keep_unless_process_exits<T>(granted: T) -> Result<T> {
     }
     drop(granted);
     // The process normally ends during this sleep, which is longer than the wait of the exit. The sleep runs on tenure's own thread,
-    // and begins at the `await` below.
+    // so that it does not depend on the timers of the caller's runtime.
     let sleep_future = Executor::OwnThread.run(async {
         Env::system().sleep(2 * LONGEST_WAIT).await;
         Ok(())
     });
-    // The box keeps this rare case from making the future of each acquisition larger.
+    // The sleep begins here. The box keeps this rare case from making the future of each acquisition larger.
     Box::pin(sleep_future).await?;
     Err(Error::new(ErrorKind::Closed, "this process is exiting, so it gets no further lock"))
 }

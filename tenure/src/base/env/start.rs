@@ -79,15 +79,15 @@ const STEPS_IN_A_ROW: usize = 32;
 
 /// Starts `work`, and returns a future for its result. The work stays in the caller's span.
 ///
-/// `thread` is the runtime of tenure's thread, on which the work then runs. With `None`, the work runs in the caller's runtime.
+/// The work runs in `thread_runtime`, which is the runtime of tenure's thread. With `None`, the work runs in the caller's runtime.
 ///
 /// The caller takes the first step itself, unless tenure's thread is busy. So a request is sent before this returns, and the thread
 /// only wakes up for the reply.
 pub(crate) fn start_on<T: Send + 'static>(
-    thread: Option<Handle>,
+    thread_runtime: Option<Handle>,
     work: impl Future<Output = Result<T>> + Send + 'static,
 ) -> Started<T> {
-    let Some(runtime) = thread else {
+    let Some(runtime) = thread_runtime else {
         let (task, result) = split_into_task_and_result(Trace::with_current_span(work).boxed());
         super::poll_once_and_spawn(task);
         return result;

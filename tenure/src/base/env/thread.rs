@@ -19,8 +19,8 @@ use futures_util::FutureExt;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::JoinHandle;
+use tracing::Level;
 use tracing::level_filters::LevelFilter;
-use tracing::{Level, Span};
 
 use super::start::split_into_task_and_result;
 use super::{Trace, spawn_thread};
@@ -37,6 +37,8 @@ const MOST_FILE_THREADS: usize = 128;
 const MOST_CALLBACK_THREADS: usize = 512;
 /// How many lines may wait for a log that is stuck. Further ones are dropped.
 const MOST_QUEUED_LINES: usize = 4_096;
+/// The name of each thread that does blocking work, whether it looks up a host name or uses a file.
+const BLOCKING_THREAD_NAME: &str = "tenure-lookup";
 
 thread_local! {
     /// Whether the present thread is tenure's own.
@@ -142,7 +144,7 @@ async fn call_on_new_thread<T: Send + 'static>(
         let value_or_panic = catch_unwind(AssertUnwindSafe(work));
         let _ = sender.send(value_or_panic);
     };
-    spawn_thread_within(thread_limit, "tenure-lookup", run).await?;
+    spawn_thread_with_permit(thread_limit, BLOCKING_THREAD_NAME, run).await?;
     let value_or_panic = receiver.await.map_err(io::Error::other)?;
     match value_or_panic {
         Ok(value) => Ok(value),
@@ -151,7 +153,7 @@ async fn call_on_new_thread<T: Send + 'static>(
 }
 
 /// Waits for a permit of `thread_limit`, and starts a thread that keeps the permit until `run` has returned.
-async fn spawn_thread_within(
+async fn spawn_thread_with_permit(
     thread_limit: &'static Semaphore,
     name: &str,
     run: impl FnOnce() + Send + 'static,
@@ -189,7 +191,7 @@ pub(crate) async fn run_user_callback<T: Send + 'static>(
     // `task` does the work and logs to the caller's subscriber. `result` is a future for the work's result, and panics if the work does.
     let (task, result) = split_into_task_and_result(Trace::with_current_subscriber(work));
     let thread_limit = THREAD_LIMIT.get().get_or_init(|| Semaphore::new(MOST_CALLBACK_THREADS));
-    spawn_thread_within(thread_limit, "tenure-call", || super::block_on(task)).await.map_err(no_thread_error)?;
+    spawn_thread_with_permit(thread_limit, "tenure-call", || super::block_on(task)).await.map_err(no_thread_error)?;
     match AssertUnwindSafe(result).catch_unwind().await {
         Ok(result) => result,
         Err(_panic) => Err(Error::new(ErrorKind::NoReply, "a function that tenure has called has panicked. Try again")),
@@ -225,13 +227,14 @@ fn own_runtime() -> Result<&'static Handle> {
 /// Starts the thread, and waits until it has built its runtime.
 fn start_own_thread() -> io::Result<Handle> {
     let (sender, receiver) = sync_channel(1);
-    // The new thread builds the runtime itself. Our caller may be async code, and tokio would panic if that had to drop a runtime.
+    // The new thread builds the runtime itself. If we built the runtime here and the thread failed to start, we would have to drop
+    // the runtime. Our caller may be async code, and tokio panics if async code drops a runtime.
     spawn_thread("tenure", move || {
         IS_OWN_THREAD.set(true);
         let mut builder = Builder::new_current_thread();
-        // Libraries look up host names on the runtime's blocking threads, so those get the limit and the name of lookup threads.
+        // Libraries look up host names on the runtime's blocking threads, so those threads get the limit for lookups.
         builder.max_blocking_threads(MOST_LOOKUP_THREADS);
-        match super::build_runtime(&mut builder, "tenure-lookup") {
+        match super::build_runtime(&mut builder, BLOCKING_THREAD_NAME) {
             Ok(runtime) => {
                 let _ = sender.send(Ok(runtime.handle().clone()));
                 // This runs the spawned tasks until the process ends.
@@ -263,8 +266,8 @@ pub(crate) fn log(level: Level, write: impl FnOnce() + Send + 'static) {
         write();
         return;
     }
-    // This remembers the current span and its subscriber, so that the line is written within them on the other thread.
-    let span = Trace::begin(Span::current);
+    // The thread for the log has to write the line within the caller's span, and to the caller's subscriber.
+    let span = Trace::of_current_span();
     let Some(queue) = LOG_QUEUE.get().get_or_init(start_log_thread) else {
         // The thread for the log could not start.
         write();
@@ -294,12 +297,16 @@ fn start_log_thread() -> Option<SyncSender<Line>> {
     Some(queue)
 }
 
+/// The queue of the thread that writes the log; `None` if that thread was never needed, or could not start.
+fn log_queue_if_started() -> Option<&'static SyncSender<Line>> {
+    let once_in_this_process = LOG_QUEUE.get();
+    let queue_unless_start_failed = once_in_this_process.get()?;
+    queue_unless_start_failed.as_ref()
+}
+
 /// Completes when the lines that wait for the log now are written, or at once if the log is stuck.
 pub(crate) async fn until_logged() {
-    let Some(Some(queue)) = LOG_QUEUE.get().get() else {
-        // The thread for the log was never needed, or could not start. So no line waits.
-        return;
-    };
+    let Some(queue) = log_queue_if_started() else { return };
     let (sender, receiver) = oneshot::channel();
     // The thread reaches this entry after all earlier ones. If the queue is full, the entry is dropped, which also ends the wait.
     let report_written = move || {
@@ -321,22 +328,25 @@ fn an_idle_thread_does_not_wait_for_more_work() {
 #[cfg(test)]
 #[tokio::test]
 async fn files_that_hang_keep_no_name_from_being_looked_up() {
-    let (began, mut reads) = tokio::sync::mpsc::unbounded_channel();
-    let mut ends = Vec::new();
+    let (start_sender, mut start_receiver) = tokio::sync::mpsc::unbounded_channel();
+    let mut hang_senders = Vec::new();
     for _ in 0..MOST_LOOKUP_THREADS {
-        // Each read hangs until its `end` is dropped, at the end of the test.
-        let (end, ended) = sync_channel::<()>(0);
-        let began = began.clone();
-        ends.push(end);
+        // Nothing is sent on this channel. So the read hangs until the sender is dropped, at the end of the test.
+        let (hang_sender, hang_receiver) = sync_channel::<()>(0);
+        let start_sender = start_sender.clone();
+        hang_senders.push(hang_sender);
         Executor::OwnThread.spawn(async move {
-            let read = move || {
-                began.send(()).unwrap();
-                Ok(ended.recv())
+            let hanging_read = move || {
+                start_sender.send(()).unwrap();
+                Ok(hang_receiver.recv())
             };
-            let _ = run_blocking_work(read).await;
+            let _ = run_blocking_work(hanging_read).await;
         });
-        reads.recv().await.unwrap();
+        // Wait until the read occupies a thread.
+        start_receiver.recv().await.unwrap();
     }
-    let lookup = super::Env::system().timeout(std::time::Duration::from_secs(60), look_up(|| 7)).await;
-    assert_eq!(lookup.unwrap().unwrap(), 7);
+    let limit = std::time::Duration::from_secs(60);
+    let lookup = look_up(|| "an address");
+    let result = super::Env::system().timeout(limit, lookup).await.expect("the lookup has to end in time");
+    assert_eq!(result.unwrap(), "an address");
 }

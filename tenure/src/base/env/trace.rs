@@ -67,6 +67,11 @@ impl Trace {
         Self::begin(Span::none)
     }
 
+    /// The span that this thread is in, with its subscriber.
+    pub(crate) fn of_current_span() -> Self {
+        Self::begin(Span::current)
+    }
+
     /// Lets a task log to the subscriber of this thread, wherever it runs.
     pub(crate) fn with_current_subscriber<F: Future>(task: F) -> impl Future<Output = F::Output> {
         Traced { future: Some(task), trace: Self::of_current_subscriber(), kind: FutureKind::TaskOfTenure }
@@ -75,7 +80,7 @@ impl Trace {
     /// Like [`with_current_subscriber`](Self::with_current_subscriber), for work that its caller awaits. The work also stays within the
     /// caller's span.
     pub(crate) fn with_current_span<F: Future>(task: F) -> impl Future<Output = F::Output> {
-        Traced { future: Some(task), trace: Self::begin(Span::current), kind: FutureKind::TaskOfTenure }
+        Traced { future: Some(task), trace: Self::of_current_span(), kind: FutureKind::TaskOfTenure }
     }
 
     /// Begins another span of the same subscriber.
