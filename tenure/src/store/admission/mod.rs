@@ -124,7 +124,8 @@ impl Gate {
         let had_room_at_once = room > 0;
         // This value is built before the wait, so that its drop gives the room back if the caller cancels the wait.
         let mut admitted = Admitted { gate: self, room, lock_beyond_window: None, limit, admitted_at: env.now() };
-        if !had_room_at_once || admitted.end_of_pause().is_some() {
+        let must_wait = !had_room_at_once || admitted.is_window_paused();
+        if must_wait {
             // The box keeps this rare wait from making the future of each operation larger.
             Box::pin(admitted.wait(key, env, health)).await;
         }
@@ -134,6 +135,7 @@ impl Gate {
             let further_room = admitted.gate.free_room.forget_permits(wanted - 1);
             admitted.room += further_room;
         }
+        // If we had to wait for room, the window was full before we came. Then we are not the one who has filled it.
         let has_filled_window = had_room_at_once && admitted.gate.free_room.available_permits() == 0;
         if has_filled_window {
             // The time until a stall counts from now, because the window has only just become full.
@@ -163,8 +165,9 @@ impl Admitted {
                         self.room = 1;
                     }
                 }
-                // The window has stalled, and lets one operation of this lock pass without room. It lists the lock until we are dropped.
+                // The window has stalled, and lets one operation of this lock pass without room.
                 Blocked::GoBeyond => {
+                    // `decide_when_full` has added the lock to the window's `locks_beyond`. We keep the key, so that our drop removes it.
                     self.lock_beyond_window = Some(key.clone());
                     self.admitted_at = env.now();
                     return;
@@ -182,6 +185,10 @@ impl Admitted {
             env.sleep_until(end_of_pause).await;
             self.admitted_at = env.now();
         }
+    }
+
+    fn is_window_paused(&self) -> bool {
+        self.end_of_pause().is_some()
     }
 
     /// When the pause of the window ends; `None` if the window is not paused at the time `self.admitted_at`.
@@ -203,10 +210,10 @@ impl Admitted {
             // A store may ask for quicker answers than the time limit does.
             limit: self.limit.min(load.answer_within),
             is_answered,
-            // The window counts as full if it has no room for as many operations again.
+            // The window counts as full if less room is free than these operations have taken.
             was_full: self.gate.free_room.available_permits() < self.room,
         };
-        let freed_room = self.gate.window.lock().adapt_size(sample, now);
+        let freed_room = self.gate.window.lock().adapt_size_and_free_room(sample, now);
         // The drop of `self` adds this room to the gate. It is more than we took if the window has grown, and less if it has shrunk.
         self.room = freed_room;
     }

@@ -81,7 +81,7 @@ impl Window {
 
     /// Adapts the size to operations that have ended. The window shrinks if they were slow, and grows if they were quick although it
     /// was full. Returns how much room has become free.
-    pub(super) fn adapt_size(&mut self, sample: Sample, now: Moment) -> usize {
+    pub(super) fn adapt_size_and_free_room(&mut self, sample: Sample, now: Moment) -> usize {
         let Sample { room, took, limit, is_answered, was_full } = sample;
         // Operations that were sent without room are not timed, and their answer does not end a stall.
         if is_answered && room > 0 {
@@ -99,7 +99,8 @@ impl Window {
         } else if is_quick && was_full {
             self.grow(sample);
         }
-        // The operations free their own room, and the change of the size adds to that or takes from it.
+        // The operations free their own room. If the window has grown, more room becomes free, and if it has shrunk, less. The window
+        // shrinks by at most `room`, so the result is never negative.
         room + self.size - size_before
     }
 
@@ -149,7 +150,7 @@ impl Window {
     ) -> Blocked {
         // The store cannot answer while we send nothing, so its silence counts from the end of a pause.
         let silent_since = self.answered_at.max(self.paused_until);
-        // The operation stops waiting for room once the store has been silent for a whole time limit of its wait.
+        // The operation stops waiting for room when it has waited for `limit`, and the store has been silent all that time.
         let give_up_at = silent_since.max(waiting_since) + limit;
         if now >= give_up_at {
             return Blocked::SendUncounted;
@@ -164,8 +165,13 @@ impl Window {
             return Blocked::GoBeyond;
         }
 
-        // The operation asks again when the window would stall. If it has stalled already, an operation beyond it has to end first.
-        let until_next_check = if has_stalled { time_to_stall } else { stalls_at - now };
+        let until_next_check = if has_stalled {
+            // This operation may go beyond the window only after another one has ended there. We cannot know when that will be, so
+            // we check at intervals.
+            time_to_stall
+        } else {
+            stalls_at - now
+        };
         // Each wait is at least as long as all earlier ones together, so that thousands of waiting operations cost little.
         let waited_so_far = now - waiting_since;
         let next_wait = until_next_check.max(waited_so_far);
@@ -208,8 +214,10 @@ mod tests {
             ("the least size", 10, 1, 2_000, false, true, 8),
         ] {
             let mut window = Window { size, fastest: fastest * MS, ..Window::new(200) };
-            let free =
-                window.adapt_size(Sample { room: 10, took: took * MS, limit: LIMIT, is_answered, was_full }, Moment(0));
+            let free = window.adapt_size_and_free_room(
+                Sample { room: 10, took: took * MS, limit: LIMIT, is_answered, was_full },
+                Moment(0),
+            );
             assert_eq!(window.size, expected, "{what}");
             assert_eq!(free, 10 + expected - size, "{what}");
         }
