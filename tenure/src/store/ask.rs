@@ -37,10 +37,10 @@ where
     let key = key.cloned();
     let work = async move {
         let plan = Plan { purpose, key: key.as_ref(), operations: 1, limit };
-        // `carry_out` passes the number of operations that may be sent, which is always one here.
-        let send_one = |_count| send(task_store.inner.clone());
-        let ending = attempt::carry_out(&task_store, plan, send_one).await;
-        // This turns an overdue answer into an error.
+        // `carry_out` also serves batches, so it passes the size of the batch to this closure. Our batch always has one operation.
+        let send_batch = |_batch_size| send(task_store.inner.clone());
+        let ending = attempt::carry_out(&task_store, plan, send_batch).await;
+        // An overdue answer becomes an error. `task_store` may still wait for that answer in the background, to measure its time.
         ending.into_timely_result(&task_store)
     };
     store.start(work).await
@@ -67,7 +67,7 @@ pub(crate) fn apply<'a>(
 /// Releases a hold. The reply says whether the store still had it.
 pub(crate) async fn release(store: &Arc<ClientStore>, key: &Key, op: Op, limit: Duration) -> Result<Reply> {
     let Answer { value: reply, first_send_error } = apply(store, Purpose::Release, key, op, limit).await?;
-    // This outcome says that the request held the lock until this release.
+    // `NotHeld` is the request's state after the release, and `was` is its role before the release.
     let has_ended_hold = reply.outcome == Outcome::NotHeld { was: Role::Holder };
     match first_send_error {
         // The first release got no reply, so it was sent again, and the second one found no hold. We cannot tell whether the first

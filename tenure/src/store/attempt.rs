@@ -142,15 +142,15 @@ where
     let current_limit = || {
         if purpose.has_growing_limit() { store.health.grown_limit(usual_limit, store.env.now()) } else { usual_limit }
     };
-    // The timer records in this health how long the answer takes.
-    let health = if purpose.counts_for_health() { Some(&store.health) } else { None };
+    let health_to_update = if purpose.counts_for_health() { Some(&store.health) } else { None };
 
     let mut has_hung_up = false;
     // This keeps the error of the first send, if the store may have carried out that operation.
     let mut first_send_error = None;
     let timed = loop {
         let due = || sent + current_limit();
-        match time_limit::wait(&store.env, health, due, send(count)).await {
+        // `wait` records in `health_to_update` how long the answer takes.
+        match time_limit::wait(&store.env, health_to_update, due, send(count)).await {
             // After the first hang-up, the loop sends once more, because a new connection may work. The server may only have closed an
             // idle connection, for example while this process was frozen.
             Timed::InTime(Err(error)) if error.is_hang_up() && !has_hung_up => {
@@ -194,11 +194,10 @@ impl<T: Send + 'static> Ending<T> {
             Self::Answered(answer) => Ok(answer),
             Self::Failed(error) => Err(error),
             Self::Overdue { error, late } => {
-                // Only an attempt that counts for the health has to be timed to its end. We can tell those attempts by their error,
-                // because `record_overdue` makes it ambiguous for them alone.
-                let counts_for_health = error.is_ambiguous();
-                if counts_for_health {
-                    // A background task waits for the late answer.
+                // The error of an overdue attempt is ambiguous only if the attempt may write.
+                let may_write = error.is_ambiguous();
+                if may_write {
+                    // Such attempts count for the node's health. So a background task measures how long the late answer takes.
                     store.late_answer_waiter.wait_in_background(&store.env, store.executor(), late);
                 }
                 Err(error)

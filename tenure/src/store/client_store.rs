@@ -44,7 +44,7 @@ pub(crate) struct ClientStore {
     /// The subscriber for the events of nodes, which belong to no lock.
     trace: Trace,
     /// [`Capabilities::members`](crate::store::Capabilities::members) as last reported.
-    reported_members: AtomicU64,
+    reported_members_version: AtomicU64,
 }
 
 /// The time that the store's wall clock has shown, and when the client has read it.
@@ -72,7 +72,7 @@ impl ClientStore {
             wall_clock: tokio::sync::watch::Sender::new(None),
             admission: Admission::default(),
             trace: Trace::of_current_subscriber(),
-            reported_members: AtomicU64::default(),
+            reported_members_version: AtomicU64::default(),
         }
     }
 
@@ -89,12 +89,14 @@ impl ClientStore {
         &self,
         work: impl Future<Output = Result<T>> + Send + 'static,
     ) -> Started<T> {
-        // With `None`, the work runs in the caller's runtime. That also happens if tenure's own thread cannot start.
-        let runtime_of_thread = match self.executor() {
-            Executor::OwnThread => Executor::OwnThread.runtime(),
+        let executor = self.executor();
+        let thread_runtime = match executor {
+            // `runtime` starts tenure's own thread if necessary. It returns `None` if the thread cannot start.
+            Executor::OwnThread => executor.runtime(),
             Executor::Caller => None,
         };
-        env::start_on(runtime_of_thread, work)
+        // With `None`, the work runs in the caller's runtime.
+        env::start_on(thread_runtime, work)
     }
 
     /// Waits until the node of that key has room for an operation, or for several.
@@ -129,7 +131,8 @@ impl ClientStore {
 
     /// Records in the node's health how an operation has ended that was sent at `sent`: with `error`, or with a success.
     ///
-    /// It also reports an event if the node has gone down or come up, or if the store has other members than before.
+    /// It updates the metrics of the nodes from time to time. It reports an event if the node has gone down or come up, or if the
+    /// store has other members than before.
     pub(super) fn record_health(&self, sent: Moment, error: Option<&Error>) {
         let now = self.env.now();
         // An error that is only about what was asked comes from a node that works, so it counts as an answer.
@@ -139,7 +142,10 @@ impl ClientStore {
             Some(error) => self.health.record_failure(sent, now, FailureKind::of(error)),
         };
         #[cfg(feature = "metrics")]
-        self.telemetry.report_nodes(now, change.is_some(), || self.nodes_for_metrics());
+        {
+            let must_report_at_once = change.is_some();
+            self.telemetry.report_nodes(now, must_report_at_once, || self.nodes_for_metrics());
+        }
         self.report_members_if_changed();
         if let Some(change) = change {
             self.report_node_change(change, failure);
@@ -173,21 +179,21 @@ impl ClientStore {
     /// Reports a change of the store's members, which the store notices while it is used.
     fn report_members_if_changed(&self) {
         let capabilities = self.inner.capabilities();
-        // This number rises with each change of the members.
-        let version = capabilities.members;
+        // The field `members` is not a list or a count, but a version: it rises with each change of the members.
+        let members_version = capabilities.members;
         // Usually nothing has changed, and this read saves the write below.
-        if version <= self.reported_members.load(Relaxed) {
+        if members_version <= self.reported_members_version.load(Relaxed) {
             return;
         }
         // If several replies come at once, only the one that raises the stored number reports the change.
-        let reported_before = self.reported_members.fetch_max(version, Relaxed);
-        if version <= reported_before {
+        let reported_before = self.reported_members_version.fetch_max(members_version, Relaxed);
+        if members_version <= reported_before {
             return;
         }
         // The event is named after the kind of the store. A kind that is no valid name gets no event.
         let Ok(store_name) = Key::new(capabilities.kind) else { return };
-        let members = self.inner.nodes().into_iter().map(|health| health.node).collect();
-        self.telemetry.send_event(&store_name, &self.trace, EventKind::MembersChanged { members });
+        let member_names = self.inner.nodes().into_iter().map(|health| health.node).collect();
+        self.telemetry.send_event(&store_name, &self.trace, EventKind::MembersChanged { members: member_names });
     }
 }
 
