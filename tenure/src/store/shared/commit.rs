@@ -179,7 +179,10 @@ impl Verdict {
                 let message = "it was resolved before it was committed".to_owned();
                 Some(NotCommitted { error_kind: ErrorKind::RolledBack, metric_label: "resolved", message })
             }
+            // The commit has reached the store after its time was over, so the store has refused it. That is a rollback, because no
+            // earlier attempt can have committed: after an attempt without a reply, the client reports an unknown outcome instead.
             Self::TooLate => {
+                // "Was committed" refers to the user's call of `commit`. Nothing was written.
                 let message = "it was committed too late: see outcome_retention".to_owned();
                 Some(NotCommitted { error_kind: ErrorKind::RolledBack, metric_label: "late", message })
             }

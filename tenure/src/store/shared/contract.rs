@@ -170,6 +170,7 @@ pub struct Capabilities {
 impl Capabilities {
     /// A store with a queue, rising fences and notifications, that keeps its data in memory.
     pub const fn new(kind: &'static str) -> Self {
+        const SINCE_ALWAYS: Micros = 0;
         Self {
             kind,
             queue: true,
@@ -179,7 +180,7 @@ impl Capabilities {
             expiry_delay: 0,
             durable: false,
             stale_reads: false,
-            kept_since: 0,
+            kept_since: SINCE_ALWAYS,
             members: 0,
         }
     }

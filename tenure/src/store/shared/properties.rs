@@ -42,7 +42,7 @@ pub struct Properties {
 }
 
 impl Properties {
-    /// The defaults, which the other methods name.
+    /// The default properties. The description of each setter says its default.
     pub const fn new() -> Self {
         Self {
             has_queue: true,

@@ -264,6 +264,19 @@ impl Pair<'_> {
         let is_only_path = name.ends_with("file");
         names_secret && !is_only_path
     }
+
+    /// Refuses a value that has too many levels of nodes within nodes.
+    fn check_nesting(&self) -> Result<()> {
+        // The value of some options is a URL itself, such as that of a quorum's node. That URL may have nodes again, and each
+        // `?node=` in it begins a further level.
+        let is_url = OPTIONS_WITH_URLS.contains(&self.name.as_str());
+        if is_url && self.value.matches("?node=").count() > MOST_LEVELS {
+            return Err(invalid(format!(
+                "the store's URL has nodes within nodes more than {MOST_LEVELS} times: use fewer levels"
+            )));
+        }
+        Ok(())
+    }
 }
 
 impl<'a> Options<'a> {
@@ -285,14 +298,7 @@ impl<'a> Options<'a> {
                 value: decode(value, "option")?,
                 may_be_part_of_password,
             };
-            // The value of some options is a URL itself, such as that of a quorum's node. That URL may have nodes again, and each
-            // `?node=` in it begins a further level.
-            let is_url = OPTIONS_WITH_URLS.contains(&pair.name.as_str());
-            if is_url && pair.value.matches("?node=").count() > MOST_LEVELS {
-                return Err(invalid(format!(
-                    "the store's URL has nodes within nodes more than {MOST_LEVELS} times: use fewer levels"
-                )));
-            }
+            pair.check_nesting()?;
             // A secret may contain an `&`, so each later option may be a piece of it.
             if pair.is_secret() {
                 may_be_part_of_password = true;
@@ -389,16 +395,16 @@ impl<'a> Options<'a> {
     pub(crate) fn refuse_unknown_and_list(&self, known: &str) -> Result<()> {
         // The store has taken all options that it knows, so any option that is left is unknown.
         let Some(Pair { name, may_be_part_of_password, .. }) = self.not_taken.first() else { return Ok(()) };
-        let option = match self.similar_name(name) {
-            Some(similar) => format!("{name:?}. Did you mean {similar}?"),
+        let scheme = self.scheme.name;
+        let problem = match self.similar_name(name) {
+            Some(similar) => format!("{scheme} URLs have no option {name:?}. Did you mean {similar}?"),
             // The message must not show a name that may be a piece of a password.
             None if *may_be_part_of_password => {
-                "of that name (not shown: percent-encode ? and & in passwords).".to_owned()
+                format!("{scheme} URLs have no option of that name (not shown: percent-encode ? and & in passwords).")
             }
-            None => format!("{:?}.", shorten_for_message(name)),
+            None => format!("{scheme} URLs have no option {:?}.", shorten_for_message(name)),
         };
-        let scheme = self.scheme.name;
-        Err(invalid(format!("{scheme} URLs have no option {option} The options are {known}")))
+        Err(invalid(format!("{problem} The options are {known}")))
     }
 
     /// The known name that is nearest to `unknown`, if the difference is small enough for a typing error.

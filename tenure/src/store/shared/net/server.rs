@@ -51,8 +51,10 @@ impl KnownServer {
         let env = Env::system();
         let begun = env.now();
         let due = || begun + self.grown_limit(usual);
-        // The attempt gets the timers of tenure's own thread, because that thread has to finish the attempt if it is overdue.
-        match time_limit::wait(&env, Some(&self.health), due, Executor::OwnThread.with_own_timers(attempt)).await {
+        // The caller polls the attempt at first. If the attempt becomes overdue, tenure's own thread has to finish it, and the caller's
+        // runtime may have ended by then. So the attempt uses the timers of tenure's thread from the start.
+        let attempt = Executor::OwnThread.with_own_timers(attempt);
+        match time_limit::wait(&env, Some(&self.health), due, attempt).await {
             Timed::InTime(result) => Some(result),
             Timed::Overdue(late) => {
                 // The attempt goes on in the background, so that the next limit can allow for a slow server.

@@ -119,7 +119,7 @@ impl Tls {
         let verifier = Verifier {
             trust,
             checks_name: self.verify == Verify::Full,
-            // The server's name may only be in the certificate's common name if the user has named the authority.
+            // We accept the server's name in the certificate's common name only if the user has named the authority.
             accepts_common_name: self.conventions.accepts_common_name && self.ca.is_some(),
             algorithms: provider.signature_verification_algorithms,
         };
@@ -155,9 +155,10 @@ impl Tls {
         env::debug_assert_may_block();
         let authorities = self.read_authorities()?;
         let root_store = self.root_store(&authorities)?;
+        // Error messages name the option that gave the path. Only Postgres has an option for revocation lists.
+        let crl_option = "sslcrl";
         let revocation_lists = match &self.crl {
-            // An error names the option that gave the path. Only Postgres has one for this file.
-            Some(path) => read_pem("sslcrl", path, "revocation list")?,
+            Some(path) => read_pem(crl_option, path, "revocation list")?,
             None => Vec::new(),
         };
         let rustls_verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(root_store), provider.clone())
@@ -166,10 +167,10 @@ impl Tls {
             .map_err(|error| {
                 invalid(format!("the revocation list cannot be used: {error}")).with_cause(Cause::BadFile)
             })?;
-        // With `roots`, our `Verifier` accepts some certificates that rustls refuses, such as one of X.509 version 1. But it does not
-        // check whether they are revoked. So if there is a revocation list, it gets no roots, and only rustls decides.
-        let roots = if self.crl.is_some() { Vec::new() } else { authorities };
-        Ok(Trust { rustls_verifier, roots })
+        // Our `Verifier` has lenient checks that accept some certificates which rustls refuses, such as one of X.509 version 1. Those
+        // checks ignore revocation. So if there is a revocation list, the lenient checks get no roots, and only rustls decides.
+        let roots_for_lenient_checks = if self.crl.is_some() { Vec::new() } else { authorities };
+        Ok(Trust { rustls_verifier, roots: roots_for_lenient_checks })
     }
 
     /// The certificates of the user's authorities, or else those of the system.

@@ -10,9 +10,7 @@ use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{WebPkiServerVerifier, verify_server_name};
-use rustls::crypto::{
-    WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature, verify_tls13_signature_with_raw_key,
-};
+use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key};
 use rustls::pki_types::{
     CertificateDer, ServerName, SignatureVerificationAlgorithm, SubjectPublicKeyInfoDer, UnixTime,
 };
@@ -109,20 +107,20 @@ impl ServerCertVerifier for Verifier {
             return Ok(ServerCertVerified::assertion());
         };
         // This match returns early unless the certificate is trusted and only its name remains to be judged.
-        let name_check = match trust.rustls_verifier.verify_server_cert(certificate, chain, name, ocsp, now) {
+        let name_error = match trust.rustls_verifier.verify_server_cert(certificate, chain, name, ocsp, now) {
             Ok(verified) => return Ok(verified),
             // rustls verifies the name last. So if it refuses the name, everything else is valid.
-            Err(error @ Error::InvalidCertificate(NotValidForName | NotValidForNameContext { .. })) => Err(error),
+            Err(error @ Error::InvalidCertificate(NotValidForName | NotValidForNameContext { .. })) => Some(error),
             // rustls does not trust the certificate, but our further rules may. rustls has then not checked the name yet.
             Err(error) => {
                 if !self.is_trusted_directly(trust, certificate, now)? {
                     return Err(error);
                 }
-                check_name(certificate, name)
+                check_name(certificate, name).err()
             }
         };
         // The certificate is trusted. A wrong name is still accepted if names are not checked, or if the common name is right.
-        if let Err(wrong_name) = name_check
+        if let Some(wrong_name) = name_error
             && self.checks_name
             && !self.is_valid_by_common_name(trust, certificate, chain, name)
         {
@@ -138,7 +136,7 @@ impl ServerCertVerifier for Verifier {
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
         if ParsedCertificate::try_from(certificate).is_ok() {
-            return verify_tls12_signature(message, certificate, signature, &self.algorithms);
+            return rustls::crypto::verify_tls12_signature(message, certificate, signature, &self.algorithms);
         }
         // rustls cannot read this certificate, as with one of version 1. So we check the signature with the certificate's key ourselves.
         // In TLS 1.2, the signature's scheme may stand for several algorithms, and one of them has to fit.
@@ -162,7 +160,7 @@ impl ServerCertVerifier for Verifier {
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
         if ParsedCertificate::try_from(certificate).is_ok() {
-            return verify_tls13_signature(message, certificate, signature, &self.algorithms);
+            return rustls::crypto::verify_tls13_signature(message, certificate, signature, &self.algorithms);
         }
         // rustls cannot read this certificate, as with one of version 1. So we give rustls only the certificate's key.
         verify_tls13_signature_with_raw_key(message, &public_key(certificate)?, signature, &self.algorithms)
