@@ -141,8 +141,8 @@ impl Lazy {
         };
         let store = match opened {
             Ok(store) => store,
-            // An ambiguous error says that the store may have carried out the operation. But this error goes to callers whose operations
-            // were never sent, so it gets another kind.
+            // Our error goes to the callers that wait for the store to open. An ambiguous error would tell them that their operations
+            // may have been carried out. But those operations were never sent, which `Unavailable` says.
             Err(error) if error.is_ambiguous() => return Err(error.with_kind(ErrorKind::Unavailable)),
             Err(error) => return Err(error),
         };

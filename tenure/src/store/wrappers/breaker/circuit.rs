@@ -142,14 +142,14 @@ impl Circuit {
         let trial_at = now + self.cool_down;
         status.last_error = error.cloned();
         match status.open {
-            // The circuit is closed. It opens when the failures in a row reach the threshold `self.failures`.
+            // The circuit is closed. It opens when the failures in a row reach the threshold.
             None => {
-                status.failures += 1;
-                if status.failures >= self.failures {
-                    let line = format!(
-                        "the circuit breaker of the {} store opened after {} failures",
-                        self.kind, self.failures
-                    );
+                let threshold = self.failures;
+                let failures_in_a_row = status.failures + 1;
+                status.failures = failures_in_a_row;
+                if failures_in_a_row >= threshold {
+                    let line =
+                        format!("the circuit breaker of the {} store opened after {threshold} failures", self.kind);
                     env::log(Level::WARN, move || tracing::warn!(target: "tenure", "{line}"));
                     status.open = Some(Open { since: now, trial_at, has_trial: false });
                 }

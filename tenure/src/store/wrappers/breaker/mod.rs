@@ -100,11 +100,11 @@ impl Inner {
             return node.circuit.clone();
         }
         // The node is new, and may have replaced another one. So the circuits of nodes that are gone are removed first.
+        let mut nodes = self.prune_and_lock_nodes();
         let create = || {
             let circuit = Arc::new(self.main_circuit.new_with_same_thresholds());
             NodeCircuit { circuit, sample_key: key.clone() }
         };
-        let mut nodes = self.prune_and_lock_nodes();
         let node = nodes.entry(number).or_insert_with(create);
         node.circuit.clone()
     }
@@ -126,7 +126,6 @@ impl Inner {
     ) -> Vec<Result<T>> {
         // Each batch is a list of positions in `items`.
         let batches = self.positions_by_batch(items, key_and_pass);
-        // These futures send nothing before `join_all` polls them.
         let mut requests = Vec::new();
         for positions in &batches {
             // All items of a batch have the same node and pass.
@@ -134,6 +133,7 @@ impl Inner {
             let (key, pass) = key_and_pass(first);
             let circuit = self.circuit_of(key);
             let batch = positions.iter().map(|position| items[*position].clone()).collect();
+            // This only creates the future. The batch is sent when `join_all` polls that future below.
             requests.push(send_batch_through_circuit(circuit, pass, batch, &send));
         }
         let replies = join_all(requests).await.into_iter().flatten();
@@ -154,7 +154,8 @@ impl Inner {
         }
         let mut batches: Vec<Vec<usize>> = by_node_and_pass.into_values().collect();
         // Lists compare by their first element, so this sorts the batches by the position of their first item, and they are sent in
-        // that order. Otherwise a later renewal could go first, and its answer could close the circuit for an earlier request.
+        // that order. Otherwise a later renewal could be answered first, which closes an open circuit. An earlier request for a
+        // lock would then pass, although it should have failed fast.
         batches.sort_unstable();
         batches
     }
@@ -178,10 +179,11 @@ async fn send_batch_through_circuit<I, T: Clone, F: Future<Output = Vec<Result<T
         Err(refusal) => return vec![Err(refusal); batch.len()],
     };
     let replies = send(batch).await;
-    // The batch only counts as a failure if all its items have failed, because one answer shows that the node is up.
-    let have_all_failed = replies.iter().all(|reply| reply.as_ref().is_err_and(Error::is_transient));
+    // Any success shows that the node is up, and so does any error that is not transient. So the batch counts as a failure only if
+    // all its replies are transient errors.
+    let are_all_transient_errors = replies.iter().all(|reply| reply.as_ref().is_err_and(Error::is_transient));
     let first_error = replies.iter().find_map(|reply| reply.as_ref().err());
-    let failure = if have_all_failed { first_error } else { None };
+    let failure = if are_all_transient_errors { first_error } else { None };
     request.record_outcome(failure);
     replies
 }
