@@ -125,7 +125,8 @@ pub(super) const EVENTS_DROPPED: Definition =
     Definition::new("events_dropped_total", "Events that the on_event callback missed.");
 
 /// Users' dashboards may still have this name.
-pub(super) const HANDED_ON: Definition = Definition::new("handed_on_total", "Deprecated: use passed_on_total.");
+pub(super) const PASSED_ON_OLD_NAME: Definition =
+    Definition::new("handed_on_total", "Deprecated: use passed_on_total.");
 
 /// A number that goes up and down.
 #[derive(Clone, Copy, Debug)]
@@ -360,8 +361,7 @@ impl fmt::Display for Metrics {
             self.write_number(f, "counter", metric, value)?;
         }
         self.write_number(f, "counter", &EVENTS_DROPPED, self.events_dropped)?;
-        // `HANDED_ON` is the deprecated name of the counter `passed_on`.
-        self.write_number(f, "counter", &HANDED_ON, self.passed_on)?;
+        self.write_number(f, "counter", &PASSED_ON_OLD_NAME, self.passed_on)?;
 
         let [held, waiting] = &GAUGES;
         self.write_number(f, "gauge", held, self.held)?;

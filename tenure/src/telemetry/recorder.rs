@@ -19,7 +19,7 @@ use crate::record::Permits;
 use crate::telemetry::MetricsOptions;
 use crate::telemetry::lock_kind::LockKind;
 use crate::telemetry::metrics::{
-    COUNTERS, Counter::PassedOn, Definition, EVENTS_DROPPED, GAUGES, HANDED_ON, Measurement, TIMERS,
+    COUNTERS, Counter::PassedOn, Definition, EVENTS_DROPPED, GAUGES, Measurement, PASSED_ON_OLD_NAME, TIMERS,
 };
 
 /// Where an exporter receives metrics.
@@ -194,7 +194,7 @@ impl Registrar {
     /// Tells the exporter the unit and the help text of each metric.
     fn describe_all(&self) {
         self.with_exporter(|exporter| {
-            for metric in COUNTERS.iter().chain([&EVENTS_DROPPED, &HANDED_ON]) {
+            for metric in COUNTERS.iter().chain([&EVENTS_DROPPED, &PASSED_ON_OLD_NAME]) {
                 exporter.describe_counter(self.name(metric), Some(unit(metric)), metric.help.into());
             }
             for metric in GAUGES.iter().chain([&NODE_UP, &NODE_LATENCY, &NODE_FAILURE_RATE]) {
@@ -210,7 +210,7 @@ impl Registrar {
     fn register_handles(&self, labels: &[Label]) -> Handles {
         Handles {
             counters: COUNTERS.iter().map(|metric| self.counters_by_outcome(metric, labels)).collect(),
-            passed_on_by_old_name: self.counter(&HANDED_ON, labels),
+            passed_on_by_old_name: self.counter(&PASSED_ON_OLD_NAME, labels),
             gauges: GAUGES.map(|metric| self.gauge(&metric, labels)),
             histograms: TIMERS.map(|metric| self.histogram(&metric, labels)),
         }

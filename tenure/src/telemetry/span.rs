@@ -52,19 +52,20 @@ impl LockSpan {
         });
         // The caller's span becomes the parent of the hold's span, so it is only needed if the subscriber wants our spans.
         let is_enabled = span.span().is_some();
-        let caller = if is_enabled { Trace::begin(Span::current) } else { Trace::default() };
+        let caller = if is_enabled { Trace::of_current_span() } else { Trace::default() };
         Self { caller, span }
     }
 
     /// Begins the span of the hold that was granted. It is a child of the caller's span, and follows from the span of the acquisition.
     pub(crate) fn begin_hold_span(&self, name: &Key, permits: Permits, fence: Fence) -> HoldSpan {
         let caller = span_id(&self.caller);
-        let Some(lock_span) = self.span.span() else {
-            // The subscriber ignores our spans, so the hold gets none. It still gets a copy of our `Trace`, because that carries the
-            // subscriber to which the hold's warnings go.
-            return HoldSpan { span: self.span.clone(), caller };
+        let lock_trace: &Trace = &self.span;
+        let Some(lock_span) = lock_trace.span() else {
+            // The subscriber ignores our spans, so the hold gets no span. The hold still gets a copy of `lock_trace`, which carries the
+            // subscriber for the hold's warnings.
+            return HoldSpan { span: lock_trace.clone(), caller };
         };
-        let hold = self.span.begin_another(|| {
+        let hold_trace = lock_trace.begin_another(|| {
             debug_span!(
                 target: "tenure", parent: caller.clone(), "tenure.hold", otel.kind = "internal",
                 tenure.lock.name = name.as_str(), tenure.lock.kind = LockKind::of(permits).name(),
@@ -72,10 +73,10 @@ impl LockSpan {
                 tenure.lock.loss = Empty, "error.type" = Empty, otel.status_code = Empty,
             )
         });
-        if let Some(hold_span) = hold.span() {
+        if let Some(hold_span) = hold_trace.span() {
             hold_span.follows_from(lock_span);
         }
-        HoldSpan { span: hold, caller }
+        HoldSpan { span: hold_trace, caller }
     }
 }
 
@@ -192,8 +193,9 @@ pub(super) fn record(trace: &Trace, event: &EventKind) {
         }
         EventKind::RolledBack { cause, .. } => {
             span.record("tenure.tx.outcome", "rolled_back");
-            // A commit is an error if its lock was lost, if one of its commands was refused, or if the store failed. It is no error if
-            // it found an unexpected value, was resolved before, or came too late.
+            // A rollback counts as an error if the lock was lost, if a command was refused, or if the store failed. The other causes
+            // are no errors: a key had an unexpected value, `Client::resolve` had already rolled the transaction back, or the commit
+            // reached the store too late.
             let is_error = matches!(*cause, "lost" | "refused" | "store");
             if is_error {
                 record_error(span, cause);
