@@ -115,7 +115,7 @@ impl Lazy {
     ///
     /// [`Invalid`](crate::ErrorKind::Invalid) for an invalid URL.
     pub fn new(url: &str) -> Result<Self> {
-        check(url)?;
+        check_url(url)?;
         let (driver, _) = find(url)?;
         let url = Arc::<str>::from(url);
         Ok(Self::of(driver.kind, driver.properties, move || {
@@ -160,7 +160,7 @@ pub(crate) fn properties_of(kind: &str) -> Properties {
 }
 
 /// Checks a URL, and opens nothing.
-fn check(url: &str) -> Result<()> {
+fn check_url(url: &str) -> Result<()> {
     (code_for(url)?.check)(url)
 }
 

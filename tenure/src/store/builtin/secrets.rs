@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
-use super::{check, parse_url};
+use super::{check_url, parse_url};
 use crate::store::shared::scheme::Target;
 use crate::store::shared::url::{OPTIONS_WITH_URLS, Pair, Url};
 
@@ -123,7 +123,7 @@ fn has_nested_secrets(option: &Pair<'_>) -> bool {
 fn option_without_secrets(option: &Pair<'_>) -> Option<String> {
     if has_nested_secrets(option) {
         // The value is a URL with secrets. If that URL is invalid, a password may be anywhere in it, so we show none of it.
-        if check(&option.value).is_err() {
+        if check_url(&option.value).is_err() {
             return None;
         }
         let url = without_secrets(&option.value);

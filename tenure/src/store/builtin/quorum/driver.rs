@@ -73,7 +73,7 @@ const INSTEAD_OF_COMMITS: &str =
 fn check(url: &str) -> crate::base::error::Result<()> {
     let (nodes, _longest_ttl) = super::url::quorum_nodes(url)?;
     for node in nodes {
-        crate::store::builtin::check(&node.url)?;
+        crate::store::builtin::check_url(&node.url)?;
     }
     Ok(())
 }
