@@ -95,7 +95,7 @@ impl Store for Memory {
         records.purge_if_due(now);
         let record = records.by_key.entry(key.clone()).or_default();
         let (reply, notifications) = record.apply(op, now, &self.0.inbox);
-        // The record has nothing left to remember, not even its last fence.
+        // `expires` is the time from which the store may forget the whole record, even its last fence.
         if record.expires <= now {
             records.by_key.remove(key);
         }
