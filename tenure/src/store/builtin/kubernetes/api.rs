@@ -14,7 +14,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 
 use super::connection::{Answer, Connection, request};
-use super::errors::{NO_RIGHTS, after_write, explain, with_unknown_outcome};
+use super::errors::{NO_RIGHTS_NEEDED, explain, with_unknown_outcome, with_unknown_outcome_unless_refused};
 use super::lease::{Kind, Lease};
 use crate::base::env::{Env, Moment, NEVER};
 use crate::base::error::{Error, Result};
@@ -129,9 +129,9 @@ impl Api {
     pub(super) async fn ping(&self) -> Result<()> {
         let answer = self.connection.send(request(Method::GET, API_GROUP_PATH, None)).await?;
         if answer.body["kind"] != "APIResourceList" {
-            return Err(self.explain_answer(&answer, NO_RIGHTS));
+            return Err(self.explain_answer(&answer, NO_RIGHTS_NEEDED));
         }
-        answer.date()?;
+        answer.server_time()?;
         Ok(())
     }
 
@@ -139,12 +139,12 @@ impl Api {
     pub(super) async fn get(&self, name: &str) -> Result<Lease> {
         let mut answer = self.send(Method::GET, &format!("/{name}"), None).await?;
         if is_absent(&answer) {
-            return Ok(Lease::absent(name, answer.date()?));
+            return Ok(Lease::absent(name, answer.server_time()?));
         }
         if answer.code != 200 {
             return Err(self.explain_answer(&answer, "get"));
         }
-        let lease = self.parse_and_remember(answer.body.take(), answer.date()?);
+        let lease = self.parse_and_remember(answer.body.take(), answer.server_time()?);
         lease.ok_or_else(|| self.explain_answer(&answer, "get"))
     }
 
@@ -155,8 +155,9 @@ impl Api {
         let mut lease = Lease::parse(json, now)?;
         // A namespace that has a Lease exists.
         self.trust_namespace();
-        // Another library's hold counts from its last write. But the server records no times of writes for a Lease that was created
-        // empty. For such a Lease, we use the time at which we first saw its present version, as client-go does.
+        // The hold of another library expires some time after the Lease's last write, so we need the time of that write. But the server
+        // records no such times for a Lease that was created empty. Like client-go, we then use the time at which we first saw the
+        // Lease's present version.
         let has_no_times = lease.write_times().all(Value::is_null);
         if has_no_times {
             let mut versions = self.versions.lock();
@@ -172,11 +173,11 @@ impl Api {
     /// All Leases whose labels match the selector.
     pub(super) async fn list_all(&self, selector: &str) -> Result<Vec<Lease>> {
         let never_has_enough = |_: &[Lease]| false;
-        self.list(selector, never_has_enough).await
+        self.list_until(selector, never_has_enough).await
     }
 
     /// The Leases whose labels match the selector. It reads no further page once it `has_enough`.
-    pub(super) async fn list(&self, selector: &str, has_enough: fn(&[Lease]) -> bool) -> Result<Vec<Lease>> {
+    pub(super) async fn list_until(&self, selector: &str, has_enough: fn(&[Lease]) -> bool) -> Result<Vec<Lease>> {
         let selector = utf8_percent_encode(selector, NON_ALPHANUMERIC).to_string();
         let mut leases = Vec::new();
         let mut page_token = String::new();
@@ -187,7 +188,7 @@ impl Api {
             let Some(Value::Array(items)) = items else {
                 return Err(self.explain_answer(&answer, "list"));
             };
-            let now = answer.date()?;
+            let now = answer.server_time()?;
             for item in items {
                 if let Some(lease) = self.parse_and_remember(item, now) {
                     leases.push(lease);
@@ -211,10 +212,10 @@ impl Api {
         let path = format!("/api/v1/namespaces/{}", self.namespace);
         match self.connection.send_once(request(Method::GET, &path, None)).await {
             Ok(answer) if answer.code == 404 && answer.body["details"]["kind"] == "namespaces" => {
-                return Err(self.explain_answer(&answer, NO_RIGHTS));
+                return Err(self.explain_answer(&answer, NO_RIGHTS_NEEDED));
             }
             // Our account has no right to read the namespace. We never ask again, because each refusal is a line in the audit log.
-            Ok(answer) if answer.code == 403 => self.trusted_until.store(NEVER.0, Relaxed),
+            Ok(answer) if answer.code == 403 => self.trust_namespace_forever(),
             // The namespace exists, or the server has not said.
             _ => self.trust_namespace(),
         }
@@ -224,6 +225,11 @@ impl Api {
     fn trust_namespace(&self) {
         let until = Env::system().now() + TRUST_NAMESPACE_FOR;
         self.trusted_until.fetch_max(until.0, Relaxed);
+    }
+
+    fn trust_namespace_forever(&self) {
+        let Moment(end_of_time) = NEVER;
+        self.trusted_until.store(end_of_time, Relaxed);
     }
 
     /// Reads a Lease, lets `decide` change it, and writes it. After a conflict it starts again.
@@ -278,7 +284,8 @@ impl Api {
                 Decision::Write(result) => result,
                 Decision::Keep(result) => return Ok(result),
             };
-            let written = self.put(&lease, &mut conflicts).await.map_err(after_write)?;
+            // `try_put` counts each conflict, and fails after too many. That error ends the loop.
+            let written = self.try_put(&lease, &mut conflicts).await.map_err(with_unknown_outcome_unless_refused)?;
             if written == Write::Done {
                 return Ok(result);
             }
@@ -308,7 +315,7 @@ impl Api {
     ///
     /// The server only accepts the write if the Lease still has the `resourceVersion` and the `uid` that we send. Without the `uid`, a
     /// late write would bring back a deleted Lease. We also create with PUT, because a Role with `resourceNames` allows no POST.
-    async fn put(&self, lease: &Lease, conflicts: &mut Conflicts) -> Result<Write> {
+    async fn try_put(&self, lease: &Lease, conflicts: &mut Conflicts) -> Result<Write> {
         let mut answer = self.send(Method::PUT, &format!("/{}", lease.name()), Some(&lease.json)).await?;
         if matches!(answer.code, 200 | 201) && answer.body["kind"] == "Lease" {
             return Ok(Write::Done);
@@ -338,16 +345,17 @@ impl Api {
             if !is_ours {
                 return Ok(());
             }
-            let deleted = self.delete(&lease, &mut conflicts).await.map_err(after_write)?;
+            // After a conflict, the loop reads the Lease again. `try_delete` counts each conflict, and fails after too many.
+            let deleted = self.try_delete(&lease, &mut conflicts).await.map_err(with_unknown_outcome_unless_refused)?;
             if deleted == Write::Done {
                 return Ok(());
             }
         }
     }
 
-    /// Deletes the Lease, unless it has changed since it was read. Such a conflict is counted in `conflicts`, and is an error once there
-    /// have been too many.
-    pub(super) async fn delete(&self, lease: &Lease, conflicts: &mut Conflicts) -> Result<Write> {
+    /// Sends one request that deletes the Lease, unless the Lease has changed since it was read. Such a conflict is counted in
+    /// `conflicts`, and is an error once there have been too many.
+    pub(super) async fn try_delete(&self, lease: &Lease, conflicts: &mut Conflicts) -> Result<Write> {
         let uid = &lease.json["metadata"]["uid"];
         let options = json!({ "preconditions": { "uid": uid, "resourceVersion": lease.version() } });
         let answer = self.send(Method::DELETE, &format!("/{}", lease.name()), Some(&options)).await?;

@@ -5,7 +5,7 @@ use serde_json::Value;
 use crate::base::error::{Error, ErrorKind};
 
 /// The `verbs` for a request that needs no rights on Leases, but only a login.
-pub(super) const NO_RIGHTS: &str = "";
+pub(super) const NO_RIGHTS_NEEDED: &str = "";
 /// How many characters of the server's message an error shows.
 const MAX_SHOWN: usize = 500;
 
@@ -22,6 +22,7 @@ pub(super) fn explain(code: u16, status: &Value, namespace: &str, verbs: &str) -
     let is_policy =
         shown_message.starts_with("admission webhook") || shown_message.contains("ValidatingAdmissionPolicy '");
     let is_timeout_or_overload = matches!(code, 408 | 429);
+    // The user reads each advice after the words "the Kubernetes API server answered", with the code and the server's message.
     let (kind, advice) = match code {
         // An admission policy can refuse with any code that it likes, so this case comes first.
         400..500 if is_policy && !is_timeout_or_overload => (ErrorKind::Denied, "Let that policy admit Leases"),
@@ -31,12 +32,12 @@ pub(super) fn explain(code: u16, status: &Value, namespace: &str, verbs: &str) -
             (ErrorKind::Unavailable, "Wait until the quota is counted")
         }
         403 if shown_message.contains("being terminated") => (ErrorKind::Denied, "Use another namespace"),
-        403 if verbs == NO_RIGHTS => (ErrorKind::Denied, "Log in, for example with token_file=FILE"),
+        403 if verbs == NO_RIGHTS_NEEDED => (ErrorKind::Denied, "Log in, for example with token_file=FILE"),
         403 => (ErrorKind::Denied, add_rule.as_str()),
         404 if status["details"]["kind"] == "namespaces" => {
             (ErrorKind::Invalid, "Create the namespace, or name another")
         }
-        // The callers try again after a conflict. They only report it if it keeps coming although the Lease has not changed.
+        // The callers try again after a conflict. So a 409 only gets here after several conflicts on a Lease that has not changed.
         409 => (ErrorKind::Unavailable, "Nobody changes the Lease, so look for a caching proxy or a webhook"),
         408 | 429 | 500.. => (ErrorKind::Unavailable, "Check that it and its etcd are up and not overloaded"),
         // A body of the kind `Status` shows that an API server has refused the request, and not some other server.
@@ -57,7 +58,7 @@ pub(super) fn unanswered(cause: impl Into<Box<dyn std::error::Error + Send + Syn
 }
 
 /// The error of a write. Unless the server has clearly refused the write, it may have carried it out.
-pub(super) fn after_write(error: Error) -> Error {
+pub(super) fn with_unknown_outcome_unless_refused(error: Error) -> Error {
     match error.kind() {
         ErrorKind::Unavailable | ErrorKind::Unsupported | ErrorKind::Corrupt => with_unknown_outcome(error),
         _ => error,

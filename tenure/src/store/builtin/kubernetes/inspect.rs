@@ -10,7 +10,7 @@ use serde_json::json;
 use super::Kubernetes;
 use super::api::{API_GROUP_PATH, Api};
 use super::connection::{BoxError, Connection, request};
-use super::errors::NO_RIGHTS;
+use super::errors::NO_RIGHTS_NEEDED;
 use super::lease::Kind;
 use super::url::{self, Config, Pod};
 use crate::base::env::{Env, Executor};
@@ -141,9 +141,9 @@ async fn missing_rights(api: &Api) -> Result<Vec<&'static str>> {
             json!({ "namespace": api.namespace, "group": "coordination.k8s.io", "resource": "leases", "verb": verb });
         let review = json!({ "spec": { "resourceAttributes": right } });
         let answer = api.connection.send(request(Method::POST, path, Some(&review))).await?;
-        // Without this field, the server has refused the question itself, for which a login is enough.
         let Some(is_allowed) = answer.body["status"]["allowed"].as_bool() else {
-            return Err(api.explain_answer(&answer, NO_RIGHTS));
+            // The server has refused to answer. Each user who has logged in may ask this question, so no right can be missing.
+            return Err(api.explain_answer(&answer, NO_RIGHTS_NEEDED));
         };
         if !is_allowed {
             missing.push(verb);
@@ -159,23 +159,23 @@ async fn missing_rights(api: &Api) -> Result<Vec<&'static str>> {
 async fn clocks_apart(api: &Api) -> Result<Duration> {
     const SECOND: i64 = 1_000_000;
     let our_clock = || Env::system().now().0 as i64;
-    // The highest lower end and the lowest upper end of all ranges so far, in microseconds.
-    let mut fastest_at_least = i64::MIN;
-    let mut slowest_at_most = i64::MAX;
+    // All times and offsets are in microseconds.
+    let mut highest_lower_end = i64::MIN;
+    let mut lowest_upper_end = i64::MAX;
     for _ in 0..CONNECTIONS {
         let mut probe = request(Method::GET, API_GROUP_PATH, None);
         let sent = our_clock();
         // With this header, the request gets a new connection.
         probe.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-        let date = api.connection.send(probe).await?.date()? as i64;
+        let server_time = api.connection.send(probe).await?.server_time()? as i64;
         let received = our_clock();
-        // The server has read its clock between `sent` and `received`, and has rounded it down to a second.
-        let offset_at_least = date - received;
-        let offset_at_most = date + SECOND - sent;
-        fastest_at_least = fastest_at_least.max(offset_at_least);
-        slowest_at_most = slowest_at_most.min(offset_at_most);
+        // The server has read its clock between `sent` and `received`, and has rounded the time down to a second.
+        let lower_end = server_time - received;
+        let upper_end = server_time + SECOND - sent;
+        highest_lower_end = highest_lower_end.max(lower_end);
+        lowest_upper_end = lowest_upper_end.min(upper_end);
     }
     // The difference is negative if all ranges overlap.
-    let apart = (fastest_at_least - slowest_at_most).max(0);
+    let apart = (highest_lower_end - lowest_upper_end).max(0);
     Ok(Duration::from_micros(apart as u64))
 }

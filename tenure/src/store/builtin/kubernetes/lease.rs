@@ -118,7 +118,7 @@ impl Lease {
     }
 
     /// As [`key`](Self::key). But a Lease of another library lacks our annotation, and then counts as the lock with the Lease's name.
-    pub(super) fn any_key(&self, kind: Kind) -> Option<Key> {
+    pub(super) fn own_or_foreign_key(&self, kind: Kind) -> Option<Key> {
         self.key(kind).or_else(|| Key::new(self.name()).ok().filter(|key| kind.lease_name(key) == self.name()))
     }
 

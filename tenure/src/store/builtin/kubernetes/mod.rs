@@ -143,7 +143,7 @@ impl Kubernetes {
     ///
     /// [`ErrorKind::Invalid`] for more than ten minutes.
     pub fn with_skew(self, skew: Duration) -> Result<Self> {
-        check_range("skew", skew, url::SKEW)?;
+        check_range("skew", skew, url::SKEW_RANGE)?;
         Ok(Self { skew, ..self })
     }
 
@@ -166,7 +166,7 @@ impl Kubernetes {
         F: Future<Output = Result<T>> + Send + 'static,
     {
         let work: BoxFuture<'static, _> = Box::pin(work(self.inner.clone()));
-        // Nothing runs yet. Once it is spawned, `task` does the work, and `result` waits for its output.
+        // `task` does the work, but only begins when it is spawned below. `result` is a future for the work's output.
         let (task, result) = split_into_task_and_result(work);
         Box::pin(async move {
             // This fails in the child of a fork, which must not use its parent's connections.
@@ -201,7 +201,8 @@ impl Kubernetes {
         }
         let mut by_key = HashMap::new();
         for lease in leases {
-            if let Some(key) = lease.any_key(kind) {
+            // A Lease is left out if no key leads to its name, for example if somebody has copied one of ours under a generated name.
+            if let Some(key) = lease.own_or_foreign_key(kind) {
                 by_key.insert(key, lease);
             }
         }
@@ -241,19 +242,17 @@ impl Inner {
         // For a release: whether the request was a holder or a waiter, in the last attempt that still found it.
         let mut released_role = Role::None;
         // If the latest attempt has tried to create the Lease: the server's time at that attempt.
-        let mut created_at = None;
+        let mut tried_to_create_at = None;
         // `change` calls this once for each attempt, with the Lease that it has read. It also updates the two variables above.
         let decide = |lease: &mut Lease| {
             let mut decision = locks::apply(lease, &key, &op, padding)?;
             let creates_lease = !lease.exists() && matches!(decision, Decision::Write(_));
-            created_at = creates_lease.then_some(lease.now);
-            if is_release && let Outcome::NotHeld { was } = &mut decision.result_mut().outcome {
-                if *was == Role::None {
-                    // The request is gone. An earlier attempt may have removed it despite its conflict, if a proxy sent that write
-                    // twice. So we report the role that it had then, and not a lost lock.
+            tried_to_create_at = creates_lease.then_some(lease.now);
+            if is_release {
+                let reply = decision.result_mut();
+                released_role = role_before_release(reply.outcome, released_role);
+                if let Outcome::NotHeld { was } = &mut reply.outcome {
                     *was = released_role;
-                } else {
-                    released_role = *was;
                 }
             }
             Ok(decision)
@@ -261,12 +260,22 @@ impl Inner {
         let priority = if matches!(op, Op::Renew(_)) { Priority::Renewal } else { Priority::Usual };
         let reply = self.api.change(&Kind::Lock.lease_name(&key), priority, decide).await;
         // We clean up even if the server has refused to create the Lease, because our old Leases may have used up the namespace's quota.
-        if let Some(now) = created_at {
-            self.executor.spawn(async move { self.upkeep.after_creation(&self.api, now).await });
+        if let Some(server_time) = tried_to_create_at {
+            self.executor.spawn(async move { self.upkeep.after_creation(&self.api, server_time).await });
         }
         // If a holder's release ends with an error, it may still have been written: a proxy may have repeated the write, and passed on
         // only the second answer. So that error has to say that the outcome is unknown.
         if released_role == Role::Holder { reply.map_err(errors::with_unknown_outcome) } else { reply }
+    }
+}
+
+/// The role that a request had until its release. `outcome` is from the latest attempt, and `earlier_role` from the attempts before it.
+fn role_before_release(outcome: Outcome, earlier_role: Role) -> Role {
+    match outcome {
+        Outcome::NotHeld { was } if was != Role::None => was,
+        // The latest attempt has not found the request. A proxy may have sent the write of an earlier attempt twice: the first copy has
+        // removed the request, and the second copy has got a conflict. So the earlier role counts, and the lock was not lost.
+        _ => earlier_role,
     }
 }
 

@@ -50,14 +50,17 @@ async fn clean_up(api: &Api, now: Micros) {
     let last_hour = this_hour.saturating_sub(1);
     // Each of our Leases has a label with the hour of its last write. With this selector, the server leaves out those that were written
     // recently, so the Leases in use do not slow the listing down.
-    let old_locks = format!("{KIND_LABEL}=lock,{HOUR_LABEL} notin ({this_hour},{last_hour})");
-    let Ok(mut leases) = api.list(&old_locks, has_enough_abandoned).await else { return };
+    let selector = format!("{KIND_LABEL}=lock,{HOUR_LABEL} notin ({this_hour},{last_hour})");
+    let Ok(mut leases) = api.list_until(&selector, has_enough_abandoned).await else { return };
     leases.retain(is_abandoned);
     leases.truncate(MAX_DELETIONS);
-    // Each Lease gets one attempt. After a conflict it stays, because somebody has just changed it.
-    let delete = |lease| async move { api.delete(lease, &mut Conflicts::default()).await };
+    // After a conflict the Lease stays, because somebody has just changed it. We do not try again, so we need no count of conflicts.
+    let delete_once = |lease| async move {
+        let mut unused_count = Conflicts::default();
+        api.try_delete(lease, &mut unused_count).await
+    };
     for chunk in leases.chunks(DELETIONS_AT_ONCE) {
-        let deleted = try_join_all(chunk.iter().map(delete)).await;
+        let deleted = try_join_all(chunk.iter().map(delete_once)).await;
         if deleted.is_err() {
             return;
         }

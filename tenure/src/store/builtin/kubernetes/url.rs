@@ -20,7 +20,7 @@ const TLS_CONVENTIONS: &Conventions = &Conventions {
 
 pub(super) const DEFAULT_SKEW: Duration = Duration::from_secs(5);
 /// The least and the most that `skew` may be. It stays far below the hour after which an unused Lease is deleted with its last fence.
-pub(super) const SKEW: (Duration, Duration) = (Duration::ZERO, Duration::from_secs(600));
+pub(super) const SKEW_RANGE: (Duration, Duration) = (Duration::ZERO, Duration::from_secs(600));
 
 /// A parsed and checked URL.
 #[derive(Clone, Debug)]
@@ -81,7 +81,7 @@ pub(super) fn parse(text: &str) -> Result<Config> {
     let server =
         options.take_parsed("server", "https://host:port, or http://host:port for `kubectl proxy`", parse_server)?;
     let token_file = options.take_parsed("token_file", "the path of a file", |path| std::path::absolute(path).ok())?;
-    let skew = options.take_duration("skew", SKEW)?.unwrap_or(DEFAULT_SKEW);
+    let skew = options.take_duration("skew", SKEW_RANGE)?.unwrap_or(DEFAULT_SKEW);
     let tls = Tls::of_url(TLS_CONVENTIONS, options)?;
     options.refuse_unknown()?;
     let default_tls = Tls::new(TLS_CONVENTIONS);

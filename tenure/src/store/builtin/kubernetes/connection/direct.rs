@@ -92,7 +92,8 @@ impl Direct {
         {
             return Ok(known.header.clone());
         }
-        // The file may be on a disk that hangs, which must not block tenure's thread. `run_user_callback` runs the read on another thread.
+        // The file may be on a disk that hangs, which must not block tenure's thread. So we run the read in the same way as a callback
+        // of the user: on a thread of its own.
         let file = file.to_owned();
         let read = run_user_callback(async move { read_token(&file) }).await;
         let header = match (read, known) {
@@ -117,10 +118,17 @@ impl Direct {
         };
         let only_reads = request.method().is_safe();
         let repeated = self.send_on_new(request).await;
-        // If the request writes, the first copy may have been carried out. After a success or a conflict (409) of the second copy, the
-        // caller finds out what is stored. Any other result leaves that open, so we return an error that says so.
+        if only_reads {
+            return repeated;
+        }
+        // The request writes, and its first copy may have been carried out. That does no harm if the second copy succeeds. It also does
+        // no harm if the second copy gets a conflict (409), because the caller then reads the Lease again.
         let is_settled = repeated.as_ref().is_ok_and(|response| matches!(response.status().as_u16(), 200..300 | 409));
-        if only_reads || is_settled { repeated } else { Err(with_unknown_outcome(first_error)) }
+        if is_settled {
+            return repeated;
+        }
+        // Any other result of the second copy says nothing about the first copy. So we report the failure of the first.
+        Err(with_unknown_outcome(first_error))
     }
 
     /// The idle connection that was used last, if it can take a request.
@@ -149,7 +157,7 @@ impl Direct {
     /// Sends the request, and then keeps the connection for the next one.
     async fn send_on(&self, mut sender: Sender, request: Request<Full<Bytes>>) -> Result<Response<Bytes>> {
         // If this function fails or is cancelled, dropping this guard closes all idle connections.
-        let mut guard = CloseIdleOnDrop { direct: self, is_served: false };
+        let mut guard = CloseIdleOnDrop { direct: self, is_armed: true };
         sender.ready().await.map_err(|error| self.explain_failure(error))?;
         let mut sent = pin!(sender.send_request(request));
         let answered = match Env::system().timeout(SUSPECT_AFTER, &mut sent).await {
@@ -162,11 +170,13 @@ impl Direct {
             }
         };
         let response = collect(answered.map_err(|error| self.explain_failure(error))?).await?;
-        // After these refusals, the guard also closes all idle connections, this one included. Behind a load balancer, a new connection
-        // may reach a server that does not refuse.
-        let is_refused = matches!(response.status().as_u16(), 401 | 429 | 500..);
-        guard.is_served = !is_refused;
         self.idle.lock().push(Idle { sender, since: Env::system().now() });
+        // After a refusal, the guard stays armed. It then closes all idle connections, also the one that we have just added. The next
+        // request needs a new connection, which a load balancer may pass to a server that does not refuse.
+        let is_refused = matches!(response.status().as_u16(), 401 | 429 | 500..);
+        if !is_refused {
+            guard.disarm();
+        }
         Ok(response)
     }
 
@@ -201,12 +211,18 @@ impl Direct {
 /// renewal its whole time limit.
 struct CloseIdleOnDrop<'a> {
     direct: &'a Direct,
-    is_served: bool,
+    is_armed: bool,
+}
+
+impl CloseIdleOnDrop<'_> {
+    fn disarm(&mut self) {
+        self.is_armed = false;
+    }
 }
 
 impl Drop for CloseIdleOnDrop<'_> {
     fn drop(&mut self) {
-        if !self.is_served {
+        if self.is_armed {
             self.direct.close_idle();
         }
     }

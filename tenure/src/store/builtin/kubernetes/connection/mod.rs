@@ -51,8 +51,8 @@ pub(super) struct Answer {
 }
 
 impl Answer {
-    /// The server's clock, rounded down to a second.
-    pub(super) fn date(&self) -> Result<Micros> {
+    /// The server's clock from the `Date` header, rounded down to a second.
+    pub(super) fn server_time(&self) -> Result<Micros> {
         let message = "the reply of the Kubernetes API server has no valid Date header, by which locks expire. Let each proxy \
                        on the way pass that header on";
         self.date.ok_or_else(|| Error::new(ErrorKind::Unsupported, message))
@@ -123,7 +123,10 @@ impl Connection {
         self.wait_for_end_of_pause().await?;
         let response = match Env::system().timeout(TIMEOUT, (self.transport)(request)).await {
             Some(response) => response?,
-            None => return Err(unanswered(format!("{TIMEOUT:?} have passed")).with_cause(Cause::Silent)),
+            None => {
+                let error = unanswered(format!("{TIMEOUT:?} have passed"));
+                return Err(error.with_cause(Cause::Silent));
+            }
         };
         let code = response.status().as_u16();
         let header = |name| response.headers().get(name).and_then(|value| value.to_str().ok());

@@ -33,21 +33,13 @@ enum State {
 /// Carries out an operation on our copy of the Lease. The decision has the reply, and says whether the Lease has to be written.
 pub(super) fn apply(lease: &mut Lease, key: &Key, op: &Op, padding: Duration) -> Result<Decision<Reply>> {
     let now = lease.now;
-    let mut before = match load(lease, padding)? {
-        State::Ours(record) => record,
+    let before = match load(lease, padding)? {
+        State::Ours(record) => with_last_fence_protected(record, now, padding),
         State::Foreign(holder) => {
             let outcome = outcome_beside_foreign(&holder, lease, op)?;
             return Ok(Decision::Keep(Reply { outcome, now }));
         }
     };
-    // The record must keep its last fence, because this server's clock may be behind that fence. The rule would empty an expired
-    // record, so we move its expiry just past `now`.
-    before.expires = before.expires.max(now + 1);
-    if before.fence == 0 {
-        // The record has no fence yet. But somebody may just have deleted an earlier Lease, with its last fence. Fences are times, so we
-        // begin with a time that no server has reached yet.
-        before.fence = now + micros(padding);
-    }
     let mut record = before.clone();
     // This store sends no notifications, so it needs no inbox for them.
     let (mut reply, _notifications) = record.apply(&padded(op, padding), now, &Inbox::default());
@@ -70,6 +62,20 @@ pub(super) fn apply(lease: &mut Lease, key: &Key, op: &Op, padding: Duration) ->
     lease.set_data(Kind::Lock, key, &bytes);
     spec::write_holders(lease, &record);
     Ok(Decision::Write(reply))
+}
+
+/// Prepares a record for the rule, so that its next fence is later than all earlier ones. Fences are times, and the clock of this
+/// server may be behind the clock of the server that gave the last fence.
+fn with_last_fence_protected(mut record: Record, now: Micros, padding: Duration) -> Record {
+    // The rule forgets the last fence of an expired record, and then takes the next fence from the clock. So the record must not count
+    // as expired.
+    record.expires = record.expires.max(now + 1);
+    if record.fence == 0 {
+        // The record has no fence yet. But somebody may just have deleted an earlier Lease, with its last fence. So we begin with a time
+        // that no server has reached yet.
+        record.fence = now + micros(padding);
+    }
+    record
 }
 
 fn count_requests(record: &Record) -> usize {
@@ -112,7 +118,7 @@ pub(super) fn is_abandoned(lease: &Lease) -> bool {
 /// Reads our record from the Lease, and compares it with the `spec` to learn whether another library has taken the Lease.
 fn load(lease: &Lease, padding: Duration) -> Result<State> {
     let mut record = lease.data(Record::from_bytes)?.unwrap_or_default();
-    let spec_names_our_holder = spec::names_holder_of(lease, &record);
+    let spec_names_our_holder = spec::names_first_holder(lease, &record);
     // An operator who applies a manifest again may put any name into the `spec`, or none. Our holders keep the lock then, unless the
     // `spec` shows that another library has really taken over.
     let is_held = record.holders.iter().any(|holder| holder.until > lease.now);
@@ -181,7 +187,9 @@ fn is_worth_writing(before: &Record, after: &Record, op: &Op) -> bool {
     };
     // The queues have the same length, so we compare them waiter by waiter.
     for (old, new) in before.queue.iter().zip(&after.queue) {
-        let needs_refresh = new.until > old.until.saturating_add(half_queue_ttl);
+        // Each refresh sets the expiry to the present time plus the `queue_ttl`. So the expiry has moved by the time that has passed.
+        let since_last_write = new.until.saturating_sub(old.until);
+        let needs_refresh = since_last_write > half_queue_ttl;
         let new_with_old_expiry = Entry { until: old.until, ..new.clone() };
         let has_other_change = new_with_old_expiry != *old;
         if needs_refresh || has_other_change {

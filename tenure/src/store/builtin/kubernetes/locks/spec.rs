@@ -20,8 +20,9 @@ const DURATION_AT_RELEASE: u64 = 1;
 /// Writes the record's holders into the `spec`, so that other libraries stay out until the last of them has expired.
 pub(super) fn write_holders(lease: &mut Lease, record: &Record) {
     let now = lease.now;
+    let old_spec_names_first_holder = names_first_holder(lease, record);
     // The first holder of a new Lease does not count as a change of holder.
-    let has_new_holder = lease.exists() && !names_holder_of(lease, record);
+    let has_new_holder = lease.exists() && !old_spec_names_first_holder;
     let spec = &mut lease.json["spec"];
     let Some(first) = record.holders.first() else {
         // Nobody holds the lock, so we write what client-go writes for a release. The Java clients fail if one of these fields is missing.
@@ -31,7 +32,8 @@ pub(super) fn write_holders(lease: &mut Lease, record: &Record) {
         spec["renewTime"] = format_time(now);
         return;
     };
-    let last_expiry = record.holders.iter().map(|holder| holder.until).fold(now, Micros::max);
+    let last_expiry = record.holders.iter().map(|holder| holder.until).max().unwrap_or(first.until);
+    let time_left = last_expiry.saturating_sub(now);
     let mut transitions = spec["leaseTransitions"].as_u64().unwrap_or(0);
     if has_new_holder {
         transitions = transitions.saturating_add(1);
@@ -40,7 +42,7 @@ pub(super) fn write_holders(lease: &mut Lease, record: &Record) {
     spec["holderIdentity"] = identity_of(first).into();
     spec["acquireTime"] = format_time(first.since);
     spec["renewTime"] = format_time(now);
-    spec["leaseDurationSeconds"] = int32((last_expiry - now).div_ceil(SECOND));
+    spec["leaseDurationSeconds"] = int32(time_left.div_ceil(SECOND));
     spec["leaseTransitions"] = int32(transitions);
 }
 
@@ -59,7 +61,7 @@ fn int32(number: u64) -> Value {
 }
 
 /// Whether the `spec` names the first holder of our record.
-pub(super) fn names_holder_of(lease: &Lease, record: &Record) -> bool {
+pub(super) fn names_first_holder(lease: &Lease, record: &Record) -> bool {
     let Some(identity) = holder_identity(lease) else { return false };
     let Some(first) = record.holders.first() else { return false };
     identity.ends_with(&first.id.to_string())
@@ -67,8 +69,8 @@ pub(super) fn names_holder_of(lease: &Lease, record: &Record) -> bool {
 
 /// Whether the `spec` is as we have left it.
 pub(super) fn is_ours(lease: &Lease, record: &Record) -> bool {
-    let is_released_by_us = holder_identity(lease).is_none() && renew_time(lease).is_some_and(is_our_time);
-    names_holder_of(lease, record) || is_released_by_us
+    let is_released_by_us = holder_identity(lease).is_none() && renew_time(lease).is_some_and(is_written_by_tenure);
+    names_first_holder(lease, record) || is_released_by_us
 }
 
 /// Whether another library has taken the Lease since our first holder got it. That library's `renewTime` shows this.
@@ -82,11 +84,12 @@ pub(super) fn was_taken_over(lease: &Lease, record: &Record) -> bool {
     let Some(renewed) = renew_time(lease) else { return false };
     let ours_since = record.holders.first().map_or(0, |first| first.since);
     // The other library's clock may be behind ours, so a time shortly before our grant counts too.
-    !is_our_time(renewed) && renewed + FOREIGN_CLOCK_LAG > ours_since
+    let is_after_our_grant = renewed + FOREIGN_CLOCK_LAG > ours_since;
+    is_after_our_grant && !is_written_by_tenure(renewed)
 }
 
-/// Our times are whole seconds, unlike those of client-go.
-fn is_our_time(time: Micros) -> bool {
+/// Whether tenure has written this time of a `spec`. Our times are whole seconds, unlike those of client-go.
+fn is_written_by_tenure(time: Micros) -> bool {
     time.is_multiple_of(SECOND)
 }
 
