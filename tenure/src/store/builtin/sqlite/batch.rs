@@ -33,8 +33,7 @@ pub(super) fn apply(
     // Counting the clients is slow, so it is done only when needed, and only once. A batch adds no entries of other clients.
     let mut counted_clients = None;
     let mut last_outcome = None;
-    // The latest operation, if it has skipped the rule.
-    let mut skipped_op = None;
+    let mut last_op_if_shortcut = None;
     for op in ops {
         if matches!(op, Op::Acquire(_)) && may_be_full(record) {
             let clients = *counted_clients.get_or_insert_with(|| count_clients(record, now, inbox));
@@ -45,11 +44,11 @@ pub(super) fn apply(
         }
         let outcome = match try_shortcut(record, op, last_outcome, now, inbox) {
             Some(outcome) => {
-                skipped_op = Some(op);
+                last_op_if_shortcut = Some(op);
                 outcome
             }
             None => {
-                skipped_op = None;
+                last_op_if_shortcut = None;
                 let (reply, new_notifications) = record.apply(op, now, inbox);
                 notifications.extend(new_notifications);
                 reply.outcome
@@ -60,7 +59,7 @@ pub(super) fn apply(
     }
     // Only the rule updates the expiry of the whole record. So if the last operation has skipped the rule, we repeat it through the rule,
     // which changes nothing else.
-    if let Some(op) = skipped_op {
+    if let Some(op) = last_op_if_shortcut {
         record.apply(op, now, inbox);
     }
     (replies, notifications)
@@ -96,8 +95,8 @@ fn renew(record: &mut Record, op: &Renew, now: Micros) -> Option<Outcome> {
 
 /// Adds a waiter to the queue or refreshes its entry, as the rule would. `None` if the request needs the rule itself.
 ///
-/// The lock has just been busy for another request, with the answer `retry_in`. So the holder knows already that there are waiters,
-/// and nothing expires sooner than `retry_in`.
+/// The lock has just been busy for another request, with the answer `retry_in`. The rule has then told the holder that others wait, so
+/// this function sends no notification. Nothing in the record expires sooner than `retry_in`, so this function reuses that time.
 fn queue_waiter(record: &mut Record, op: &Acquire, retry_in: Duration, now: Micros, inbox: &Inbox) -> Option<Outcome> {
     // A request with an owner may overtake the queue, and one with a `queue_ttl` of zero does not wait.
     let waits_in_order = op.owner.is_none() && !op.queue_ttl.is_zero();
@@ -162,13 +161,13 @@ fn count_clients(record: &Record, now: Micros, inbox: &Inbox) -> usize {
 /// Refuses a new request if the lock has as many entries as [`MOST_WORK`] allows for so many `clients`. With more entries, the
 /// renewals would become too slow.
 fn check_room(key: &Key, record: &Record, op: &Op, clients: usize, now: Micros) -> Result<()> {
-    let most = MOST_WORK / clients;
+    let max_entries = MOST_WORK / clients;
     // With few clients, the rule's own limit comes first.
-    if most >= Record::MAX_REQUESTS {
+    if max_entries >= Record::MAX_REQUESTS {
         return Ok(());
     }
     let live_entries = || record.holders.iter().chain(&record.queue).filter(|entry| entry.until > now);
-    if live_entries().count() < most {
+    if live_entries().count() < max_entries {
         return Ok(());
     }
     let is_known = live_entries().any(|entry| entry.id == op.id());
@@ -176,8 +175,8 @@ fn check_room(key: &Key, record: &Record, op: &Op, clients: usize, now: Micros) 
         return Ok(());
     }
     let message = format!(
-        "the lock {key:?} has as many holders and waiters as a SQLite file can renew: {most} for {clients} clients. Use several \
-         locks, fewer processes, or a store with a server"
+        "the lock {key:?} has as many holders and waiters as a SQLite file can renew: {max_entries} for {clients} clients. Use \
+         several locks, fewer processes, or a store with a server"
     );
     Err(Error::new(ErrorKind::Overloaded, message))
 }

@@ -17,12 +17,15 @@ use crate::base::env::Env;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::record::Micros;
 
+/// The offset until it is loaded from the file. It is so low that the time since the machine was started cannot lift the clock above 0.
+const OFFSET_NOT_LOADED: i64 = i64::MIN;
+
 #[derive(Debug)]
 pub(super) struct Clock {
     env: Env,
     /// The system's name for its clock, which is another one after each start. If it is empty, the wall clock is used.
     name: String,
-    /// The time at which the machine was started, on this clock.
+    /// The offset: the time at which the machine was started, on this clock.
     zero: Cell<i64>,
 }
 
@@ -34,18 +37,17 @@ impl Clock {
             let message = format!("the clock of a SQLite file needs /proc, which cannot be read: {error}. Mount it");
             Error::with_source(ErrorKind::Unsupported, message, error)
         })?;
-        // `i64::MIN` is a placeholder until the row is loaded. It keeps `now` from being ahead of the wall clock, which `add_row` needs.
-        let clock = Self { env, name, zero: Cell::new(i64::MIN) };
-        file.run_with_retries(|connection| clock.load_or_add_row(connection, file.format))?;
+        let clock = Self { env, name, zero: Cell::new(OFFSET_NOT_LOADED) };
+        file.run_with_retries(|connection| clock.reload_offset(connection, file.format))?;
         Ok(clock)
     }
 
     /// Sets `zero` from this clock's row in the file, and adds that row if it is missing. Each batch of operations calls this again,
     /// because a restore from a backup may have changed or removed the row.
-    pub(super) fn load_or_add_row(&self, connection: &Connection, format: Format) -> rusqlite::Result<()> {
-        // This is the SQL expression for a row's name, whose columns depend on the file's format.
-        let name_of_row = format.clock_name().of_row;
-        let mut find = connection.prepare_cached(&format!("SELECT zero FROM clock WHERE {name_of_row} = ?1"))?;
+    pub(super) fn reload_offset(&self, connection: &Connection, format: Format) -> rusqlite::Result<()> {
+        // The formats of the file store a clock's name in different columns.
+        let name_sql = format.clock_name().select_sql;
+        let mut find = connection.prepare_cached(&format!("SELECT zero FROM clock WHERE {name_sql} = ?1"))?;
         loop {
             let stored_zero = find.query_row([&self.name], |row| row.get(0)).optional()?;
             if let Some(zero) = stored_zero {
@@ -60,12 +62,16 @@ impl Clock {
     /// Adds this clock's row, unless it exists. The clock begins at the present time, or at the latest time that any clock of the file
     /// has `seen`, if that is later.
     fn add_row(&self, connection: &Connection, format: Format) -> rusqlite::Result<()> {
-        let name_values = format.clock_name().values;
-        // The columns are the name (?1), `zero` and `seen`. `zero` is the time at which the clock begins, minus the time since the
-        // machine was started (?3). `seen` is the present time (?2).
-        let insert = format!(
-            "INSERT OR IGNORE INTO clock SELECT {name_values}, max(?2, ifnull(max(seen), 0)) - ?3, ?2 FROM clock"
-        );
+        // These are the SQL expressions for the new row. Their parameters are the clock's name (?1), the present time (?2), and the time
+        // since the machine was started (?3).
+        let name = format.clock_name().insert_sql;
+        let latest_seen = "ifnull(max(seen), 0)";
+        let clock_begins_at = format!("max(?2, {latest_seen})");
+        let zero = format!("{clock_begins_at} - ?3");
+        let seen = "?2";
+        let insert = format!("INSERT OR IGNORE INTO clock SELECT {name}, {zero}, {seen} FROM clock");
+        // If a restore from a backup has removed our row, this clock is running already. It may be ahead of the wall clock, and must not
+        // go back. If the offset was never loaded, the wall clock is the later one.
         let present = self.env.wall().max(self.now());
         connection.execute(&insert, params![self.name, present as i64, self.since_start() as i64])?;
         Ok(())

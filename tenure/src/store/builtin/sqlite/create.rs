@@ -31,13 +31,15 @@ const ROOT: u32 = 0;
 #[cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports it"))]
 pub fn create(path: &Path) -> Result<()> {
     // When a process closes any handle of a file, POSIX ends all locks that the process has on that file, also those of SQLite.
-    // So this opens only a file that is new, and other threads wait until it is closed again.
+    // So no other thread may begin to use the new file until our handle `file` is closed. The mutex ensures that, because `file` is
+    // dropped before `_guard`.
     static ONE_AT_A_TIME: PerProcess<Mutex<()>> = PerProcess::new();
     let _guard = ONE_AT_A_TIME.get().lock();
 
     if was_removed_in_use(path) {
         return Err(removed_in_use(path));
     }
+    // `new_file` never opens a file that exists, because closing that handle would end SQLite's locks.
     let file = match new_file(path) {
         Ok(file) => file,
         Err(error) if error.kind() == AlreadyExists && path.is_file() => return Ok(()),
@@ -48,8 +50,8 @@ pub fn create(path: &Path) -> Result<()> {
     // `new_file` has asked for the group's bits, so only the umask can have removed them.
     let umask_admits_group =
         || file.metadata().is_ok_and(|file| file.mode() & GROUP_READS_AND_WRITES == GROUP_READS_AND_WRITES);
-    // The group gets both rights or none. A user who can only read the file could not lock anything, but could use the request ids in
-    // it to send false notifications.
+    // The group may read and write, or do neither. A user who may only read cannot take locks. But that user could find the secret ids of
+    // requests in the file, and with an id could tell a waiter falsely that it has got the lock.
     let mode = if folder_is_shared || umask_admits_group() { 0o660 } else { 0o600 };
     // An error is ignored, because some file systems have no modes.
     let _ = file.set_permissions(Permissions::from_mode(mode));

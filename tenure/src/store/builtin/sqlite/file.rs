@@ -108,7 +108,8 @@ impl File {
             _fork_guard: fork_guard,
         };
         file.format = file.set_up(options)?;
-        // This gives SQLite's side files to the file's group, and notes which files are open, so that we notice if one is replaced.
+        // SQLite has now opened two more files: its log and its shared memory. If the database is shared with a Unix group, both get
+        // that group too. We also remember the identity of all three files, so that we notice if somebody replaces one.
         file.files = Files::share_and_remember(&file.path);
         file.checkpoint();
         Ok(file)
@@ -275,10 +276,11 @@ impl File {
 fn new_connection(path: &Path) -> rusqlite::Result<Connection> {
     let connection =
         Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX)?;
-    // We switch SQLite's own waiting off, and use `retry`. SQLite pauses too long for a lock, and does not wait at each step.
+    // While another process has the file, `retry` does the waiting, and SQLite does not. SQLite's own pauses are too long for us, and
+    // some of its statements fail as busy without any pause.
     connection.busy_timeout(Duration::ZERO)?;
-    // SQLite falls back to reading only if this user may not write. We refuse that, because even a read would create a log that belongs
-    // to this user, which would keep the file's owner out. "main" is SQLite's name for the opened database.
+    // If this user may not write, SQLite opens the file read-only. We refuse such a connection. Even a read would create a log that
+    // belongs to this user, and that log would keep the file's owner out. "main" is SQLite's name for the opened database.
     if connection.is_readonly("main")? {
         let read_only = rusqlite::ffi::Error::new(rusqlite::ffi::SQLITE_READONLY);
         return Err(rusqlite::Error::SqliteFailure(read_only, None));

@@ -31,8 +31,8 @@ impl OpenFile {
     pub fn new(path: &Path) -> Result<Self> {
         static OPEN: PerProcess<OpenFiles> = PerProcess::new();
         let this = Self(Arc::new(identity_at(path)));
-        // After a fork, `inherited` gives the list of each ancestor, as it was at that fork.
-        let may_be_inherited = OPEN.inherited().any(|of_ancestor| this.may_be_among(of_ancestor));
+        // After a fork, `inherited` gives one list for each ancestor of this process: the files that it had open at the fork.
+        let may_be_inherited = OPEN.inherited().any(|files_of_ancestor| this.may_be_among(files_of_ancestor));
         if may_be_inherited {
             let fix = "Open it only after the fork, or let the child call exec";
             let message =
@@ -47,8 +47,8 @@ impl OpenFile {
     }
 
     /// Whether an ancestor may have had this file open at the fork.
-    fn may_be_among(&self, of_ancestor: &OpenFiles) -> bool {
-        match of_ancestor.try_lock() {
+    fn may_be_among(&self, files_of_ancestor: &OpenFiles) -> bool {
+        match files_of_ancestor.try_lock() {
             Ok(files) => files.iter().filter_map(Weak::upgrade).any(|file| file == self.0),
             // A thread of the ancestor had the list at the fork, or has panicked with it. So the list proves nothing.
             Err(_) => true,

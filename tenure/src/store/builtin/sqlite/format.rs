@@ -31,9 +31,9 @@ pub(super) enum Format {
 /// The SQL for the name of a clock, whose columns depend on the format.
 pub(super) struct ClockName {
     /// An expression for the name of a row.
-    pub(super) of_row: &'static str,
+    pub(super) select_sql: &'static str,
     /// The values of the columns that store the name `?1`.
-    pub(super) values: &'static str,
+    pub(super) insert_sql: &'static str,
 }
 
 impl Format {
@@ -54,8 +54,8 @@ impl Format {
 
     pub(super) fn clock_name(self) -> ClockName {
         match self {
-            Self::First => ClockName { of_row: legacy::CLOCK_NAME_OF_ROW, values: legacy::CLOCK_NAME_VALUES },
-            Self::Second => ClockName { of_row: "name", values: "?1" },
+            Self::First => ClockName { select_sql: legacy::CLOCK_NAME_OF_ROW, insert_sql: legacy::CLOCK_NAME_VALUES },
+            Self::Second => ClockName { select_sql: "name", insert_sql: "?1" },
         }
     }
 

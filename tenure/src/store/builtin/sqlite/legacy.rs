@@ -66,8 +66,16 @@ pub(super) fn migrate(connection: &mut Connection, schema: &str) -> rusqlite::Re
          INSERT INTO clock SELECT {CLOCK_NAME_OF_ROW}, zero, seen FROM first_clock;
          INSERT INTO record SELECT name, value, expires FROM first_record;"
     ))?;
-    // The records were copied in their old encoding, so each is now rewritten.
-    for row in tx.prepare("SELECT name, value FROM first_record")?.query_map([], |row| row.try_into())? {
+    encode_records_anew(&tx)?;
+    tx.execute_batch("DROP TABLE first_record; DROP TABLE first_clock")?;
+    tx.commit()
+}
+
+/// Rewrites each record in the new table, which has got it in the old encoding.
+fn encode_records_anew(tx: &Connection) -> rusqlite::Result<()> {
+    let mut select = tx.prepare("SELECT name, value FROM first_record")?;
+    let rows = select.query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?;
+    for row in rows {
         let (name, value): (String, Vec<u8>) = row?;
         // A damaged record stays as it is.
         if let Some(record) = decode(&value) {
@@ -75,6 +83,5 @@ pub(super) fn migrate(connection: &mut Connection, schema: &str) -> rusqlite::Re
             tx.prepare_cached(update)?.execute(params![name, record.to_bytes(), record.expires as i64])?;
         }
     }
-    tx.execute_batch("DROP TABLE first_record; DROP TABLE first_clock")?;
-    tx.commit()
+    Ok(())
 }

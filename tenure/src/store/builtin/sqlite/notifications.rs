@@ -35,7 +35,8 @@ pub(super) struct Receiver {
 impl Receiver {
     /// Delivers notifications to `hub` until it is dropped.
     pub(super) fn new(hub: Hub) -> Result<Self> {
-        let name = Inbox::from(format!("tenure/{:032x}", Env::system().bits()));
+        let random_bits = Env::system().bits();
+        let name = Inbox::from(format!("tenure/{random_bits:032x}"));
         let socket = UnixDatagram::bind_addr(&address(&name)?)?;
         socket.set_nonblocking(true)?;
         let spawned = Executor::OwnThread.spawn(async move {

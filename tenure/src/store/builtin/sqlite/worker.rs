@@ -40,7 +40,7 @@ impl Worker {
     /// Carries out the requests that have arrived, and sends their replies. They share one transaction, because a transaction costs
     /// much more than an operation in it.
     pub(super) fn apply_pending(&self) {
-        // This is called once for each request. An earlier call may have taken ours into its batch, and left none.
+        // Each request causes one call of this function. But an earlier call may have taken all requests into its batch.
         let Ok(first) = self.requests.try_recv() else { return };
         let mut requests = vec![first];
         // `begin_write` calls this closure after each pause while it waits for other processes. Requests that arrive meanwhile join the
@@ -79,7 +79,7 @@ impl Worker {
     fn carry_out(&self, tx: Transaction<'_>, requests: &[Request]) -> Result<Vec<Result<Reply>>> {
         let explain = |error| self.file.explain(error);
         // The clock's offset is stored in the file, where a restore from a backup may have changed it.
-        self.clock.load_or_add_row(&tx, self.file.format).map_err(explain)?;
+        self.clock.reload_offset(&tx, self.file.format).map_err(explain)?;
         let mut notifications = Vec::new();
         let mut replies = Vec::with_capacity(requests.len());
         for of_one_lock in requests.chunk_by(|one, other| one.key == other.key) {
