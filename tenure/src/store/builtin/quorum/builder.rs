@@ -138,7 +138,7 @@ impl QuorumBuilder {
         let open = Arc::new(open);
         self.opener = Some(Arc::new(move |name| {
             let open = open.clone();
-            // The user's function may block, so it must not run on tenure's own background thread.
+            // The user's function may block. So if tenure's background thread opens the node, the function gets a thread of its own.
             Box::pin(run_user_callback(async move { open(name).await }))
         }));
         self

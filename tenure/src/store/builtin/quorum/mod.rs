@@ -47,13 +47,13 @@ use self::members::options::PlaceOf;
 use self::members::stored::is_reserved;
 use self::node::{Node, Opener};
 use self::replica::Replicas;
-use self::voters::{Group, Voters, preference, votes_needed, weighted};
+use self::voters::{Group, PERMITS_OF_MUTEX, Voters, preference, votes_needed, weighted};
 use crate::base::env::{Env, Executor};
 use crate::base::error::{Cause, Error, ErrorKind, Result};
 use crate::base::health::NodeHealth;
 use crate::base::key::Key;
 use crate::base::sync::Mutex;
-use crate::record::{Micros, Notification, Op, Permits, Reply, RequestId};
+use crate::record::{Micros, Notification, Op, Reply, RequestId};
 use crate::store::shared::notifications::Watches;
 use crate::store::shared::{Capabilities, HoldListener, Hub, Load, NoteStore, Properties, Snapshot, Store, Watch};
 
@@ -246,7 +246,7 @@ impl Inner {
 
     /// How long a node may take to answer about a mutex.
     fn time_limit(&self, node: usize) -> Duration {
-        self.time_limit_for_lock(node, || Permits::ALL)
+        self.time_limit_for_lock(node, || PERMITS_OF_MUTEX)
     }
 
     /// How long a node may take to answer about a lock. `permits` returns how many permits that lock has.
@@ -265,7 +265,8 @@ impl Inner {
             if self.is_ring {
                 group_size
             } else {
-                self.with_least_votes(votes_needed(group_size, permits()), group_size)
+                let needed_for_lock = votes_needed(group_size, permits());
+                self.raise_to_votes_option(needed_for_lock, group_size)
             }
         };
         let voters = self.view().voters(votes_in_group);
@@ -275,14 +276,14 @@ impl Inner {
     }
 
     /// Returns the larger of `votes` and the option `votes`. The option cannot ask for more votes than the group has `members`.
-    fn with_least_votes(&self, votes: usize, members: usize) -> usize {
+    fn raise_to_votes_option(&self, votes: usize, members: usize) -> usize {
         let least = self.least_votes.min(members);
         votes.max(least)
     }
 
-    /// Whether the node has a vote at `now` by its own clock: it has kept its data for so long that it knows all holds.
-    fn has_vote(&self, node: usize, now: Micros) -> bool {
-        self.node(node).has_kept_data_for(self.longest_ttl, now)
+    /// Whether the node has a vote at that `time` on its own clock: it has then kept its data for so long that it knows all holds.
+    fn has_vote_at(&self, node: usize, time: Micros) -> bool {
+        self.node(node).has_kept_data_for(self.longest_ttl, time)
     }
 
     /// The error of a node that has no vote.
@@ -299,15 +300,22 @@ impl Inner {
         }
         // In a ring, the one node of each group that the key prefers decides alone.
         let preferred_node_alone = |group: &Vec<usize>| {
-            let members = self.by_preference(view, key, group.clone()).into_iter().take(1).collect();
-            Group { members, votes: 1 }
+            let mut ranked = self.by_preference(view, key, group.clone());
+            ranked.truncate(1);
+            Group { members: ranked, votes: 1 }
         };
         Voters(view.groups.iter().map(preferred_node_alone).collect())
     }
 
-    /// The nodes that decide about a mutex or a note with that key. A mutex is stored as a lock with `Permits::ALL` permits.
+    /// The nodes that decide about a mutex or a note with that key.
     fn mutex_voters(&self, view: &View, key: &Key) -> Voters {
-        self.voters(view, key, Permits::ALL)
+        self.voters(view, key, PERMITS_OF_MUTEX)
+    }
+
+    /// The [voters](Self::voters) that can say whether a hold lasts. Usually these are all voters. During a change of members they are
+    /// only the old ones, because the new ones have not heard of earlier holds.
+    fn voters_that_know_all_holds(&self, view: &View, key: &Key, permits: u32) -> Voters {
+        self.voters(view, key, permits).only_old_members()
     }
 
     /// The nodes that must agree before this client gets or renews a lock: the [voters](Self::voters), with the option `votes`.
@@ -318,7 +326,7 @@ impl Inner {
         // stay enough, so that it can replace a dead member.
         if !is_reserved(key) {
             for group in &mut groups {
-                group.votes = self.with_least_votes(group.votes, group.members.len());
+                group.votes = self.raise_to_votes_option(group.votes, group.members.len());
             }
         }
         Voters(groups)
@@ -336,7 +344,7 @@ impl Inner {
 
     /// Ends the rests of all voters if too few of them are well, so that they get requests again. A holder cannot wait until
     /// those nodes have rested.
-    fn end_rests_if_needed(&self, voters: &Voters) {
+    fn stop_skipping_failed_nodes_if_needed(&self, voters: &Voters) {
         let enough_are_well = voters.agree(|node| self.node(node).is_well());
         if !enough_are_well {
             for node in voters.nodes() {
@@ -400,15 +408,15 @@ impl Store for Quorum {
                 watches.add(node, || store.watch(key, id));
             }
         }
-        // The request remembers its watchers, so that nodes which are reached later can be added to them.
-        let mut requests = self.0.requests.lock();
-        // The request is kept for as long as it is watched, so it needs no time of its own.
+        // This process keeps the state of a request for as long as a task watches it. So the watch needs no further time.
         let keep_for = Duration::ZERO;
+        let mut requests = self.0.requests.lock();
         let request = requests.get_or_add(id, self.0.env.now(), keep_for);
-        // Forget the watchers that were dropped.
-        request.watchers.retain(|watcher| watcher.strong_count() > 0);
-        request.watchers.push(Arc::downgrade(&watches));
-        // The result wakes its task at a notification from any node, and writes the fence of a notified grant into the request.
+        // Forget the watches that were dropped.
+        request.watches.retain(|earlier| earlier.strong_count() > 0);
+        // Remember the new watches, so that a node which is reached later can be added to them.
+        request.watches.push(Arc::downgrade(&watches));
+        // The returned `Watch` wakes the waiter when any node notifies it. It stores the fence of a grant in `notified_fence`.
         Watch::over_several_stores(watches, request.notified_fence.clone())
     }
 

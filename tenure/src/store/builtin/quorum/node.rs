@@ -66,7 +66,7 @@ pub(super) enum Trust {
     /// It has no vote: it may have forgotten a hold.
     NoVote,
     /// It knows all holds, but may have forgotten a lock's last fence.
-    Holds,
+    KnowsHolds,
     /// It knows everything.
     Full,
 }
@@ -176,26 +176,27 @@ impl Node {
         self: &Arc<Self>,
         env: &Env,
         limit: impl Fn() -> Duration,
-        query: impl FnOnce(Arc<dyn Store>) -> BoxFuture<'static, Result<T>>,
+        ask: impl FnOnce(Arc<dyn Store>) -> BoxFuture<'static, Result<T>>,
     ) -> Result<T> {
         let Some(store) = self.store() else {
-            // The node must be opened first, which `query` does.
-            return Box::pin(self.query(env, limit(), query)).await;
+            // The node must be opened first, which `Self::query` does.
+            return Box::pin(self.query(env, limit(), ask)).await;
         };
         let sent = self.begin_query(env, limit())?;
-        // A background task may have to finish this future, so its timers must belong to the runtime of that task.
-        let future_answer = self.executor.with_own_timers(query(store.clone()));
+        // A background task may have to finish this future after the caller's runtime has ended. So the future uses the timers of the
+        // background runtime.
+        let future_answer = self.executor.with_own_timers(ask(store.clone()));
         let due = || sent + limit();
-        let answer = match time_limit::wait(env, Some(&self.health), due, future_answer).await {
+        let answer_in_time = match time_limit::wait(env, Some(&self.health), due, future_answer).await {
             Timed::InTime(answer) => Some(answer),
             Timed::Overdue(late_answer) => {
                 self.await_late_answer(env, late_answer);
                 None
             }
         };
-        // The limit may have grown, and the error names the one that has passed.
+        // The limit may have grown during the wait. An error has to say how long we have really waited, so we ask for the limit again.
         let last_limit = limit();
-        match answer {
+        match answer_in_time {
             Some(answer) => self.end_query(env, sent, answer),
             None => Err(self.record_failure(env, sent, no_answer_error(last_limit))),
         }
@@ -283,6 +284,7 @@ impl Node {
             // Perhaps the node has just closed an idle connection, so the next request may try it at once.
             self.end_rest();
         } else {
+            // Without earlier failures, this is the shortest rest. Each earlier failure doubles it.
             let rest = REST.after_failures(earlier_failures).next_delay();
             let Moment(rest_ends) = now + env.jitter(rest);
             self.rests_until.store(rest_ends, Relaxed);
@@ -323,7 +325,7 @@ impl Node {
         if kept_for < micros(longest_ttl) {
             Trust::NoVote
         } else if kept_for < micros(longest_ttl) + micros(retention) {
-            Trust::Holds
+            Trust::KnowsHolds
         } else {
             Trust::Full
         }
@@ -397,9 +399,9 @@ pub(super) fn too_few_error(did: &str, voters: &Voters, errors: &[(usize, Error)
     let summary = error_with_reasons(&what, errors.iter().map(|(_, error)| error));
 
     let lasting_errors = || errors.iter().filter(|(_, error)| !error.is_transient());
-    let has_lasting_error = |node: usize| lasting_errors().any(|(failed_node, _)| *failed_node == node);
-    let may_succeed_later = voters.agree(|node| !has_lasting_error(node));
-    if may_succeed_later {
+    let nodes_with_lasting_error: Vec<usize> = lasting_errors().map(|(node, _)| *node).collect();
+    let other_nodes_are_enough = voters.agree(|node| !nodes_with_lasting_error.contains(&node));
+    if other_nodes_are_enough {
         return summary;
     }
     match lasting_errors().next() {
@@ -410,14 +412,19 @@ pub(super) fn too_few_error(did: &str, voters: &Voters, errors: &[(usize, Error)
 
 /// An error of kind `Unavailable` that says what failed, and why at each node: `what: a, b: why; c: why`.
 pub(super) fn error_with_reasons<'a>(what: &str, errors: impl IntoIterator<Item = &'a Error> + Clone) -> Error {
-    // Nodes that failed for the same reason are named together. An error that belongs to no node adds no name.
+    // Nodes that failed for the same reason are named together.
     let mut reasons: Vec<Reason<'_>> = Vec::new();
     for error in errors.clone() {
         let why = error.message_without_node();
-        let node_name: Option<&str> = error.node();
-        match reasons.iter_mut().find(|reason| reason.why == why) {
-            Some(same_reason) => same_reason.nodes.extend(node_name),
-            None => reasons.push(Reason { why, nodes: node_name.into_iter().collect() }),
+        let index = match reasons.iter().position(|reason| reason.why == why) {
+            Some(index) => index,
+            None => {
+                reasons.push(Reason { why, nodes: Vec::new() });
+                reasons.len() - 1
+            }
+        };
+        if let Some(node_name) = error.node() {
+            reasons[index].nodes.push(node_name);
         }
     }
     let texts: Vec<String> = reasons.iter().map(Reason::text).collect();

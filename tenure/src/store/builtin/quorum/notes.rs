@@ -20,12 +20,11 @@ use futures_util::future::{BoxFuture, try_join_all};
 use super::locks::read::SCAN_TIMEOUT;
 use super::members::View;
 use super::members::stored::{Membership, members_key};
-use super::voters::{Group, Voters};
+use super::voters::{Group, PERMITS_OF_MUTEX, Voters};
 use super::{Inner, Quorum};
 use crate::base::env;
 use crate::base::error::{Error, ErrorKind, Result, invalid};
 use crate::base::key::Key;
-use crate::record::Permits;
 use crate::store::shared::{Note, NoteStore, Store};
 
 /// How often a change of members tries to copy the notes.
@@ -69,9 +68,8 @@ impl NoteStore for Quorum {
     /// Writes the note, and returns it if it has won. If another writer's note has won, this returns that note.
     async fn raise(&self, key: &Key, note: &Note) -> Result<Note> {
         let inner = &self.0;
-        // A note has the same voters as a mutex.
-        let permits_of_mutex = Permits::ALL;
-        let voters = inner.checked_voters(key, permits_of_mutex).await?;
+        // The number of votes that a lock needs depends on its permits. A note needs as many votes as a mutex.
+        let voters = inner.checked_voters(key, PERMITS_OF_MUTEX).await?;
         // All writers ask the home first, and go on with the note that it keeps. So rivals do not split the nodes among them.
         // Without an answer from the home, a writer goes on with its own note.
         let proposal = inner.raise_at_home(&voters, key, note).await.unwrap_or_else(|| note.clone());
@@ -80,16 +78,22 @@ impl NoteStore for Quorum {
         if enough_have_it && highest(&stored) == Some(note) {
             return Ok(note.clone());
         }
-        // The caller has not won, so it must not get its own note back.
-        highest_except(&stored, note).cloned().ok_or_else(|| unsettled_error(key))
+        // Our note has not won. It may still be the highest, if it shares the nodes with a rival of the same version. But returning our
+        // note would tell the caller that it has won. So we return the best rival.
+        match highest_except(&stored, note) {
+            Some(rival) => Ok(rival.clone()),
+            None => Err(unsettled_error(key)),
+        }
     }
 
     async fn list(&self) -> Result<Vec<Key>> {
         let inner = &self.0;
         let view = inner.checked_view().await?;
         let list_at_node = |store: Arc<dyn Store>| async move { note_store_of(&*store)?.list().await };
+        let keys_by_node =
+            inner.ask_all_with_min_timeout(SCAN_TIMEOUT, &inner.voters_for_all_keys(), list_at_node).await?;
         let mut names = BTreeSet::new();
-        for (node, keys) in inner.ask_all_within(SCAN_TIMEOUT, &inner.voters_for_all_keys(), list_at_node).await? {
+        for (node, keys) in keys_by_node {
             // A node of a ring keeps its copies of the notes that have moved to another node. Those do not count.
             let belongs_to_node = |key: &Key| inner.mutex_voters(&view, key).nodes().contains(&node);
             names.extend(keys.into_iter().filter(belongs_to_node));
@@ -102,10 +106,10 @@ impl NoteStore for Quorum {
         const NEEDS_ALL: &str = "a note is only removed if all members answer";
         let inner = &self.0;
         let view = inner.read_members().await?;
-        view.options.check()?;
+        view.options_agreement.fail_if_refused()?;
         let all = view.all_members();
-        // First make sure that all members answer. A node that failed lately gets no requests for a while, so end that rest.
-        inner.end_rests_if_needed(&all);
+        // First make sure that all members answer. That includes the nodes which this client skips because they failed lately.
+        inner.stop_skipping_failed_nodes_if_needed(&all);
         let pinged = inner.ask_all(&all, |store| async move { store.ping().await }).await;
         if let Err(error) = pinged {
             return Err(Error::with_source(error.kind(), format!("{NEEDS_ALL}: {error}"), error));
@@ -121,7 +125,7 @@ impl Inner {
     /// The members, if the nodes do not refuse the options of this client.
     async fn checked_view(self: &Arc<Self>) -> Result<Arc<View>> {
         let view = self.fresh_view().await?;
-        view.options.check()?;
+        view.options_agreement.fail_if_refused()?;
         Ok(view)
     }
 
@@ -172,7 +176,8 @@ impl Inner {
     pub(super) async fn clear_notes(self: &Arc<Self>, node: usize) -> Result<()> {
         let keys = self.node(node).query(&self.env, SCAN_TIMEOUT, list_if_any).await?;
         let Some(first) = keys.first() else { return Ok(()) };
-        // A member stores the lists of members as the holders of a lock record with a reserved key.
+        // A quorum stores its list of members at each of its nodes, as a holder of a reserved lock record. So if this node has such a
+        // list, it has belonged to a quorum.
         let members_record = self.read_record_at(node, &members_key()).await?.record;
         let was_member = members_record.holders.iter().any(|entry| Membership::from_entry(entry).is_some());
         if !was_member {
@@ -219,8 +224,9 @@ impl Inner {
     /// A dead node that stays is needed only if other nodes join, because only then do some of its keys move.
     fn ring_without_dead_nodes(&self, both: &View, after: &View) -> Voters {
         let members_after = after.nodes();
-        let is_member_before_and_after = |node: &usize| both.groups.iter().all(|group| group.contains(node));
-        let some_node_joins = !members_after.iter().all(is_member_before_and_after);
+        // A member joins if one of the two groups lacks it. That is the old group, or the new group if the change is being undone.
+        let joins = |member: &usize| both.groups.iter().any(|group| !group.contains(member));
+        let some_node_joins = members_after.iter().any(joins);
         let mut needed = Vec::new();
         for node in both.nodes() {
             let passes_keys_on = some_node_joins && members_after.contains(&node);
@@ -238,7 +244,7 @@ impl Inner {
     /// Copies each note that one of the `sources` has to its nodes `after` the change.
     async fn copy_from(&self, sources: &Voters, after: &View) -> Result<()> {
         let mut nodes_by_key: BTreeMap<Key, Vec<usize>> = BTreeMap::new();
-        for (node, keys) in self.ask_all_within(SCAN_TIMEOUT, sources, list_if_any).await? {
+        for (node, keys) in self.ask_all_with_min_timeout(SCAN_TIMEOUT, sources, list_if_any).await? {
             for key in keys {
                 nodes_by_key.entry(key).or_default().push(node);
             }

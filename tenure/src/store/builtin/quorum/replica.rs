@@ -48,18 +48,18 @@ impl Replicas {
 
 impl Inner {
     /// Asks the node's replica. If there is none, or it fails, this asks the node itself.
-    pub(super) async fn query_replica<T, F: Future<Output = Result<T>>>(
+    pub(super) async fn query_replica_or_node<T, F: Future<Output = Result<T>>>(
         &self,
         node: usize,
         limit: Duration,
         query: impl Fn(Arc<dyn Store>) -> F,
     ) -> Result<T> {
-        // `timeout` returns `None` if the replica takes longer than `limit`.
         if let Some(replica) = self.replica(node).await {
-            if let Some(Ok(answer)) = self.env.timeout(limit, query(replica)).await {
+            let result_in_time = self.env.timeout(limit, query(replica)).await;
+            if let Some(Ok(answer)) = result_in_time {
                 return Ok(answer);
             }
-            // The replica has failed, so nobody asks it until the next search.
+            // The replica has failed or is too slow, so nobody asks it until the next search.
             self.replicas.remember(node, Found { at: self.env.now(), store: None });
         }
         self.node(node).query(&self.env, limit, query).await

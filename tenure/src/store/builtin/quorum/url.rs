@@ -74,10 +74,11 @@ impl Inner {
     ///
     /// If too few can be reached and a node has denied access, the error is that denial. Otherwise it lists the errors of the nodes.
     async fn reach(&self) -> Result<()> {
-        let nodes = self.view().nodes();
-        let needed = if self.is_ring { 1 } else { nodes.len() / 2 + 1 };
+        let node_numbers = self.view().nodes();
+        let needed = if self.is_ring { 1 } else { node_numbers.len() / 2 + 1 };
         let open_node = |node: Arc<Node>| async move { (node.name.clone(), node.open().await) };
-        let mut pending: FuturesUnordered<_> = nodes.iter().map(|node| open_node(self.node(*node))).collect();
+        let nodes = node_numbers.iter().map(|number| self.node(*number));
+        let mut pending: FuturesUnordered<_> = nodes.map(open_node).collect();
         let mut reached = 0;
         let mut errors = Vec::new();
         let mut first_denial = None;
@@ -93,7 +94,7 @@ impl Inner {
                 // Any other error means that the URL is wrong, so further answers cannot help.
                 Err(error) => return Err(error),
             }
-            let not_failed = nodes.len() - errors.len();
+            let not_failed = node_numbers.len() - errors.len();
             if not_failed < needed {
                 return Err(first_denial.unwrap_or_else(|| error_with_reasons("too few nodes answer", &errors)));
             }
@@ -115,7 +116,7 @@ fn parse(text: &str) -> Result<(QuorumBuilder, UrlOf)> {
     let mut builder = with_options(builder, &mut url.options)?;
     let weights = url.options.take_parsed("weights", "a number for each node, such as 1,1,2", parse_weights)?;
     let all_use_replicas = take_read_option(&mut url.options)?;
-    let has_hosts = url.hosts.is_some();
+    let each_node_has_own_url = url.hosts.is_none();
     let Nodes { names, url_of } = nodes_in(url, &listed_urls)?;
 
     if let Some(weights) = weights {
@@ -131,10 +132,11 @@ fn parse(text: &str) -> Result<(QuorumBuilder, UrlOf)> {
     if all_use_replicas || node_urls.iter().any(|node| node.uses_replica) {
         builder.find_replica = Some(replica_finder(url_of.clone(), all_use_replicas));
     }
-    // If each node has a URL of its own, two clients could agree on the place at some nodes and differ at others. So the clients
-    // compare their places. A list of hosts needs no such check, because all its nodes have the same options: a client with
-    // another prefix, for example, shares no data with this one at any node.
-    if !has_hosts {
+    // With a URL for each node, two clients could use different places at only some of the nodes. They would seem to share the quorum,
+    // but such a node could vote for both, and both could get a majority. So the clients compare their places.
+    //
+    // With a list of hosts, all nodes have the same place. A client with another place then has a separate quorum, with separate locks.
+    if each_node_has_own_url {
         builder.place_of = Some(place_finder(url_of.clone()));
     }
     builder.opener = Some(opener(url_of.clone(), listed_urls));
@@ -253,18 +255,18 @@ fn place_finder(url_of: UrlOf) -> PlaceOf {
 
 /// Returns the function that opens a node by its name.
 ///
-/// A member that joined later is not among the `listed_urls`, so its login is unknown. If such a node refuses the connection,
-/// the function tries again with the login and the options of the listed nodes.
+/// A member that joined later is not among the `listed_urls`, so its login is unknown. If opening such a node fails with a lasting
+/// error, such as a rejected login, the function tries again with the login and the options of the listed nodes.
 fn opener(url_of: UrlOf, listed_urls: Vec<String>) -> Opener {
     Arc::new(move |name| {
         let node = NodeUrl::parse(&url_of(&name));
         let second_url = url_like_listed_nodes(&listed_urls, &name);
         Box::pin(async move {
             let node = node?;
-            let opened = open(&node.master).await;
-            let is_refused = opened.as_ref().is_err_and(|error| !error.is_transient());
+            let opened = open(&node.master_url).await;
+            let has_lasting_error = opened.as_ref().is_err_and(|error| !error.is_transient());
             match second_url {
-                Some(url) if is_refused => open(&url).await,
+                Some(url) if has_lasting_error => open(&url).await,
                 _ => opened,
             }
         })
@@ -277,10 +279,11 @@ fn opener(url_of: UrlOf, listed_urls: Vec<String>) -> Opener {
 /// It also returns `None` if the options say where the locks are, because other clients may open the member by its name alone.
 fn url_like_listed_nodes(listed_urls: &[String], name: &str) -> Option<String> {
     let member = parse_url(name).ok()?;
-    // `name_of` strips the login and the options from a URL.
-    let has_no_login_or_options = name_of(name).ok()? == name;
+    // The name is a URL that another client has stored, so it may have a login or options of its own. `name_of` strips both.
+    let stripped_name = name_of(name).ok()?;
+    let has_login_or_options = stripped_name != name;
     let is_listed = listed_urls.iter().any(|url| name_of(url).is_ok_and(|listed_name| listed_name == name));
-    if is_listed || !has_no_login_or_options {
+    if is_listed || has_login_or_options {
         return None;
     }
 
@@ -299,7 +302,6 @@ fn url_like_listed_nodes(listed_urls: &[String], name: &str) -> Option<String> {
         return None;
     }
 
-    let node = NodeUrl::parse(candidate).ok()?;
     let mut url = parse_url(candidate).ok()?;
     // In a Postgres URL, these options can point to another server or schema than the member's name does.
     for option in ["host", "hostaddr", "port", "options"] {
@@ -308,14 +310,16 @@ fn url_like_listed_nodes(listed_urls: &[String], name: &str) -> Option<String> {
             return None;
         }
     }
-    let has_default_place = node.place.is_empty();
-    if has_default_place { Some(node.master) } else { None }
+    let NodeUrl { master_url, place, .. } = NodeUrl::parse(candidate).ok()?;
+    let has_default_place = place.is_empty();
+    // `master_url` is the candidate without the option `read`.
+    if has_default_place { Some(master_url) } else { None }
 }
 
 /// The URL of one node.
 struct NodeUrl {
     /// The URL without the option `read`, because members and fences must not come from a replica.
-    master: String,
+    master_url: String,
     /// Whether the URL had `read=replica`.
     uses_replica: bool,
     /// The [`PLACE_OPTIONS`] that differ from their defaults, such as `prefix=shop&db=2`.
@@ -326,8 +330,11 @@ impl NodeUrl {
     fn parse(text: &str) -> Result<Self> {
         let mut url = parse_url(text)?;
         let uses_replica = take_read_option(&mut url.options)?;
-        // The master's URL must not have the option `read`. The line above has taken it out of `url`, so a rebuilt text lacks it.
-        let master = if text.contains("read=") { rebuild(&url, url.hosts, NO_FURTHER_OPTION) } else { text.to_owned() };
+        // The master's URL must have neither `read=replica` nor `read=master`. That option has just been taken out of `url`, so a
+        // rebuilt text lacks it. A URL without the option stays exactly as the user has written it.
+        let may_have_read_option = text.contains("read=");
+        let master_url =
+            if may_have_read_option { rebuild(&url, url.hosts, NO_FURTHER_OPTION) } else { text.to_owned() };
         // The option `names` says how the store turns the name of a lock into its key.
         let key_formats = url.options.take_all("names");
         if key_formats.iter().any(|format| format.eq_ignore_ascii_case("plain")) {
@@ -346,18 +353,18 @@ impl NodeUrl {
                 place.push(format!("{name}={value}"));
             }
         }
-        Ok(Self { master, uses_replica, place: place.join("&") })
+        Ok(Self { master_url, uses_replica, place: place.join("&") })
     }
 
     /// Opens a store that reads from a replica of the node.
     async fn open_replica(self) -> Option<Arc<dyn Store>> {
-        let url = parse_url(&self.master).ok()?;
+        let url = parse_url(&self.master_url).ok()?;
         let replica_url = match url.scheme.family.replicas {
             // This kind of store finds a replica itself if its URL asks for one.
             Replicas::ByOption => rebuild(&url, url.hosts, "read=replica"),
             // For this kind of store, the master has to be asked for the address of a replica, with `INFO replication`.
             Replicas::ByInfo => {
-                let address = find_replica(&self.master).await?;
+                let address = find_replica(&self.master_url).await?;
                 rebuild(&url, Some(&address.to_string()), NO_FURTHER_OPTION)
             }
             Replicas::None => return None,
@@ -401,7 +408,7 @@ pub(super) fn quorum_nodes(url: &str) -> Result<(Vec<NamedNode>, Duration)> {
     let Quorum(quorum) = builder.build()?;
     let mut nodes = Vec::new();
     for name in quorum.view().membership.groups.concat() {
-        let url = NodeUrl::parse(&url_of(&name))?.master;
+        let url = NodeUrl::parse(&url_of(&name))?.master_url;
         nodes.push(NamedNode { name, url });
     }
     Ok((nodes, quorum.longest_ttl))
@@ -432,7 +439,8 @@ fn name_of(text: &str) -> Result<String> {
         Some(hosts) => format!("//{hosts}{}", url.path),
         None => url.path.to_owned(),
     };
-    // If the location still has an `@`, everything between the `//` and the last `@` counts as a login, and is left out.
+    // The path may still have an `@`, for example in the name of a file or of a Postgres database. The text before an `@` could be a
+    // login, so the name leaves out everything between the `//` and the last `@`.
     if let Some(after_slashes) = location.strip_prefix("//")
         && let Some((_login, after_login)) = after_slashes.rsplit_once('@')
     {

@@ -12,6 +12,9 @@ use siphasher::sip::SipHasher13;
 
 use crate::record::Permits;
 
+/// How many permits a mutex has. A mutex is stored as a lock with the largest number of permits, of which its holder takes all.
+pub(super) const PERMITS_OF_MUTEX: u32 = Permits::ALL;
+
 /// Nodes, by number, and how many of them have to agree.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Group {
@@ -86,6 +89,11 @@ pub fn votes_needed(nodes: usize, limit: u32) -> usize {
     let most_holders = if limit == Permits::ALL { 1 } else { limit as usize };
     let all_votes = nodes * most_holders;
     all_votes / (most_holders + 1) + 1
+}
+
+/// How many of `nodes` are more than half of them.
+pub(super) fn majority_of(nodes: usize) -> usize {
+    votes_needed(nodes, PERMITS_OF_MUTEX)
 }
 
 /// How much a key prefers a node. The node with the highest number has the key, for all clients and in every version.

@@ -32,9 +32,11 @@ const ROUNDS: u32 = 4;
 /// A reader or a permit draws its fence after it was outbid in so many rounds.
 const OUTBID_BEFORE_DRAWING: u32 = 2;
 /// After so many lost rounds a request gives up its entry at its home as well as those at the other nodes.
-const ROUNDS_WITH_HOME: u32 = 12;
+const MAX_LOST_ROUNDS_AT_HOME: u32 = 12;
+/// The pause between two rounds of one call.
+const SHORTEST_PAUSE: Duration = Duration::from_millis(4);
 /// The pauses before the next call where no node can say how long the others hold the lock: the first and the longest.
-const PAUSE: Backoff = Backoff::new(Duration::from_millis(4), Duration::from_millis(250));
+const PAUSE: Backoff = Backoff::new(SHORTEST_PAUSE, Duration::from_millis(250));
 /// A proposed fence that leaves the choice to the node.
 const ANY_FENCE: u64 = 0;
 
@@ -88,6 +90,8 @@ enum Kept {
     Nothing,
     EntryInQueue,
     Grant,
+    /// An earlier call for the request has won. That hold stays at the home and at all other nodes.
+    EarlierHold,
 }
 
 impl Inner {
@@ -99,14 +103,14 @@ impl Inner {
         let op = &Acquire { retention: self.retention, ..op.clone() };
         // This process remembers the request for as long as a node may keep it, and for the time that the answers take.
         let keep_for = longest_stay_of(op) + 2 * self.node_timeout;
+        let call_mutex = self.record_call_and_get_mutex(op, keep_for);
         // Calls for the same request run one after the other. Otherwise one could give up the votes of another.
-        let call_mutex = self.requests.lock().get_or_add(op.id, self.env.now(), keep_for).begin_call(op);
-        let _only_call = call_mutex.lock().await;
+        let _call_guard = call_mutex.lock().await;
 
         let voters = self.checked_voters(key, op.permits.limit()).await?;
         let nodes = self.by_preference(&self.view(), key, voters.nodes());
         let Some(progress) = self.mark_sent_and_take_progress(op, keep_for) else {
-            // No node was asked, so the reply has no time of a store, which zero stands for.
+            // The request was released meanwhile. No node has told us its clock, so `now` is 0.
             return Ok(Reply { outcome: Outcome::Refused(Refusal::AlreadyReleased), now: 0 });
         };
         let mut ballot = Ballot { key, op, voters, nodes, home: None };
@@ -140,6 +144,14 @@ impl Inner {
              with `tenure quorum set-options`",
             self.longest_ttl
         )))
+    }
+
+    /// Records that this process asks for the lock, and remembers the request for `keep_for`. Returns the mutex for the request's calls.
+    fn record_call_and_get_mutex(&self, op: &Acquire, keep_for: Duration) -> Arc<tokio::sync::Mutex<()>> {
+        let mut requests = self.requests.lock();
+        let request = requests.get_or_add(op.id, self.env.now(), keep_for);
+        request.record_call(op);
+        request.call_mutex.clone()
     }
 
     /// Records that the request is about to be sent, and returns what earlier calls have reached. A notified fence and a deferral
@@ -197,9 +209,9 @@ impl Inner {
             return Ok(AtHome::Granted { fence });
         }
         let is_first_waiter = matches!(reply.outcome, Outcome::Busy { ahead: 0, .. });
-        if is_first_waiter && self.is_free_without(ballot, home).await {
-            // Only the home has a holder. That holder gets a moment to collect its other votes: the caller is told to come back
-            // after `DEFERRAL`, and that next call votes.
+        if is_first_waiter && self.would_win_without_home(ballot, home).await {
+            // Only the home has a holder. That holder is either still collecting its other votes, or is left over from a hold that has
+            // ended. We give it `DEFERRAL` to finish: the caller comes back after that time, and its next call votes.
             self.requests.lock().mark_deferred(ballot.op.id);
             reply.outcome = Outcome::Busy { ahead: 0, retry_in: DEFERRAL };
         }
@@ -216,7 +228,7 @@ impl Inner {
     }
 
     /// Whether enough nodes would grant the request without the home. The home alone may still have a hold that has ended.
-    async fn is_free_without(&self, ballot: &Ballot<'_>, home: usize) -> bool {
+    async fn would_win_without_home(&self, ballot: &Ballot<'_>, home: usize) -> bool {
         let others = ballot.nodes.iter().copied().filter(|node| *node != home && self.node(*node).is_well());
         let answers = join_all(others.map(|node| async move { (node, self.would_grant(ballot, node).await) })).await;
         ballot.voters.agree(|node| answers.iter().any(|(other, would_grant)| *other == node && *would_grant))
@@ -241,22 +253,20 @@ impl Inner {
             round += 1;
             // This counter is only a statistic.
             self.rounds.fetch_add(1, Relaxed);
-            // A fence is a time on the wall clock, so the present time can serve as a proposal.
             let now = self.fence_clock();
             if self.is_too_old(ballot, fence, now) {
+                // The nodes may have forgotten later fences, and would then accept this outdated one. A fence is a time on the wall
+                // clock, so we propose the present time instead.
                 fence = now;
             }
-            let mut bid = if round == 1 { Bid::First } else { Bid::Later };
             let should_draw = ballot.may_draw() && times_outbid >= OUTBID_BEFORE_DRAWING;
             let drawn_fence = if should_draw { self.draw_fence(ballot, fence).await } else { None };
-            if let Some(drawn_fence) = drawn_fence {
-                fence = drawn_fence;
-                bid = Bid::Drawn;
-            } else if fence != own_fence && ballot.is_set_aside_for_drawing(fence) {
-                // Some fences are set aside for drawing, so a new proposal takes the next one, which is not set aside. A fence
-                // that the request had before this call stays as it is.
-                fence += 1;
-            }
+            let bid = match drawn_fence {
+                Some(_) => Bid::Drawn,
+                None if round == 1 => Bid::First,
+                None => Bid::Later,
+            };
+            fence = drawn_fence.unwrap_or_else(|| avoid_fences_for_drawing(ballot, fence, own_fence));
 
             let (decision, mut errors) = self.run_round(ballot, fence, bid).await;
             match decision {
@@ -311,16 +321,16 @@ impl Inner {
         }
         // From here on the request is in no queue, so no notification will come. The caller has to ask again after a pause.
         let retry_in = self.env.jitter(PAUSE.after_failures(loss.lost_rounds).next_delay());
-        if loss.kept_at_home == Kept::Nothing {
+        if matches!(loss.kept_at_home, Kept::Nothing | Kept::EarlierHold) {
             return AfterRefusal::Return(Reply { outcome: Outcome::Busy { ahead, retry_in }, ..refusal });
         }
 
         // The home has granted the request, so nobody is ahead of it, but other nodes have refused it. Either the previous holder
         // is about to release those nodes, or a rival has another home.
         let busy = Reply { outcome: Outcome::Busy { ahead: 0, retry_in }, ..refusal };
-        // If rivals have different homes, each keeps the other from a majority. So the request gives up its grant when the home
-        // that all clients prefer answers again, or when it has lost too often.
-        if self.has_better_home(ballot) || loss.lost_rounds >= ROUNDS_WITH_HOME {
+        // Rivals with different homes keep each other from a majority. We may have chosen our home while the preferred node was down.
+        // If that node is back, we give up our grant, so that the next call goes there. We also give up after too many lost rounds.
+        if self.has_better_home(ballot) || loss.lost_rounds >= MAX_LOST_ROUNDS_AT_HOME {
             self.give_up(ballot.key, ballot.op.id);
             return AfterRefusal::Return(busy);
         }
@@ -329,8 +339,7 @@ impl Inner {
         }
         // The second round follows at once, and each later one after a short pause.
         if round > 1 {
-            let mut shortest_pause = PAUSE;
-            self.env.sleep(self.env.jitter(shortest_pause.next_delay())).await;
+            self.env.sleep(self.env.jitter(SHORTEST_PAUSE)).await;
         }
         AfterRefusal::VoteAgain
     }
@@ -343,7 +352,7 @@ impl Inner {
             let earlier_call_has_won = request.held_until > self.env.now() && !request.is_over;
             if earlier_call_has_won {
                 // An earlier call for this request was granted, and the client may be using that hold. So nothing is released.
-                return loss;
+                return Loss { kept_at_home: Kept::EarlierHold, lost_rounds: 0 };
             }
             request.lost_rounds += 1;
             loss.lost_rounds = request.lost_rounds;
@@ -388,6 +397,14 @@ impl Inner {
         // lower once the nodes have forgotten this one. So such nodes come last: the sort is stable, and `false` comes first.
         let has_clock_ahead = |node: &usize| view.with_clock_ahead.contains(node);
         candidates.sort_by_key(has_clock_ahead);
-        candidates.into_iter().find(|node| self.node(*node).is_well() && self.has_vote(*node, now))
+        candidates.into_iter().find(|node| self.node(*node).is_well() && self.has_vote_at(*node, now))
     }
+}
+
+/// The fence to propose in place of `fence`. Some fences are set aside for drawing, and a new proposal must not take one of those.
+/// `own_fence` is the fence that the request had before this call. It is no new proposal, and has to stay as it is.
+fn avoid_fences_for_drawing(ballot: &Ballot<'_>, fence: u64, own_fence: u64) -> u64 {
+    let is_new_proposal = fence != own_fence;
+    // Two fences in a row are never both set aside.
+    if is_new_proposal && ballot.is_set_aside_for_drawing(fence) { fence + 1 } else { fence }
 }

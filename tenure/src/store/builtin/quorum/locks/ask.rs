@@ -21,7 +21,9 @@ use crate::store::builtin::quorum::Inner;
 use crate::store::shared::{Snapshot, Store};
 
 /// After this time a node that has not answered is slow.
-pub(super) const SLOW: Duration = Duration::from_millis(5);
+pub(super) const SLOW_AFTER: Duration = Duration::from_millis(5);
+/// How long an operation waits for an answer that it can do without.
+pub(super) const BRIEF_WAIT: Duration = SLOW_AFTER;
 
 /// The number of a node, and its answer to one operation.
 pub(super) type Answer = (usize, Result<Reply>);
@@ -81,7 +83,8 @@ impl Inner {
                 let _under_way = under_way;
                 (node, inner.apply_and_record(node, &key, &op).await)
             };
-            // A background task may have to finish this future, so its timers must belong to the runtime of that task.
+            // A background task may have to finish this future after the caller's runtime has ended. So the future uses the timers of
+            // the background runtime.
             answers.push(self.executor.with_own_timers(answer).boxed());
         }
         Pending { answers, executor: self.executor }
@@ -98,14 +101,16 @@ impl Inner {
             let answer = async move {
                 // Before the client closes, `flush` waits until this guard is dropped.
                 let _under_way = under_way;
-                let (reply, earlier_attempts) =
-                    join(inner.apply_and_record(node, &key, &op), inner.release_earlier_attempts(node, op.id())).await;
-                match earlier_attempts {
+                let release = inner.apply_and_record(node, &key, &op);
+                let earlier_releases = inner.release_earlier_attempts(node, op.id());
+                let (reply, earlier_result) = join(release, earlier_releases).await;
+                match earlier_result {
                     Err(error) if reply.is_ok() => (node, Err(error)),
                     _ => (node, reply),
                 }
             };
-            // A background task may have to finish this future, so its timers must belong to the runtime of that task.
+            // A background task may have to finish this future after the caller's runtime has ended. So the future uses the timers of
+            // the background runtime.
             answers.push(self.executor.with_own_timers(answer).boxed());
         }
         Pending { answers, executor: self.executor }
@@ -123,7 +128,8 @@ impl Inner {
 
     /// Carries out an operation for a request of this process at one node, and records the answer in the state of the request.
     pub(crate) async fn apply_and_record(self: &Arc<Self>, node: usize, key: &Key, op: &Op) -> Result<Reply> {
-        let apply = |store: Arc<dyn Store>| {
+        let watch_and_apply = |store: Arc<dyn Store>| {
+            // The node may queue the request. So the tasks that wait for the request must first listen to this node's notifications.
             self.watch_at(node, &*store, key, op.id());
             let key = key.clone();
             let op = op.clone();
@@ -133,7 +139,7 @@ impl Inner {
         // because it may grow during the wait.
         let permits = || self.requests.lock().permits_of(op.id());
         let limit = || self.time_limit_for_lock(node, permits);
-        let reply = self.node(node).query_with_growing_limit(&self.env, limit, apply).await;
+        let reply = self.node(node).query_with_growing_limit(&self.env, limit, watch_and_apply).await;
         self.record_reply(node, key, op, &reply);
         reply
     }
@@ -150,7 +156,7 @@ impl Inner {
             is_wanted = !request.is_over;
         }
         let release = match op {
-            Op::Acquire(acquire) if !is_wanted => undo(acquire, reply),
+            Op::Acquire(acquire) if !is_wanted => release_that_undoes(acquire, reply),
             Op::Release(release) if self.must_repeat(node, key, release, reply) => Some(release.clone()),
             _ => None,
         };
@@ -168,11 +174,11 @@ impl Inner {
 
     /// Adds that node to the watches of a request. The node may have been reached, or have become a member, since they began.
     fn watch_at(&self, node: usize, store: &dyn Store, key: &Key, id: RequestId) {
-        let watchers = match self.requests.lock().get(id) {
-            Some(request) => request.watchers.clone(),
+        let watches_of_tasks = match self.requests.lock().get(id) {
+            Some(request) => request.watches.clone(),
             None => return,
         };
-        for watches in watchers.iter().filter_map(Weak::upgrade) {
+        for watches in watches_of_tasks.iter().filter_map(Weak::upgrade) {
             watches.add(node, || store.watch(key, id));
         }
     }
@@ -216,7 +222,7 @@ impl Inner {
 }
 
 /// The release that undoes an acquisition with that reply; `None` if the node has nothing of it.
-fn undo(acquire: &Acquire, reply: &Result<Reply>) -> Option<Release> {
+fn release_that_undoes(acquire: &Acquire, reply: &Result<Reply>) -> Option<Release> {
     match reply {
         Ok(Reply { outcome: Outcome::Held { .. } | Outcome::Busy { .. }, .. }) => Some(Release::new(acquire.id)),
         // The acquisition may still arrive, so a tombstone has to refuse it.

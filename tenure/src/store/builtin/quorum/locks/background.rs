@@ -64,6 +64,12 @@ impl Background {
         self.under_way.subscribe()
     }
 
+    /// Waits until no operation is under way.
+    async fn until_idle(&self) {
+        // Each operation has a receiver of this channel, and a channel is closed while it has no receiver.
+        self.under_way.closed().await;
+    }
+
     fn add(&self, node: usize, key: &Key, release: Release) -> ReleaseId {
         let mut releases = self.releases.lock();
         releases.last_serial += 1;
@@ -129,9 +135,9 @@ impl Inner {
     /// Waits for the answers that are still to come, and then sends each unconfirmed release once more. It does not retry,
     /// because a node that is down must not keep the process from ending.
     pub(crate) async fn flush(&self) {
-        // Wait for the operations first, because a late grant needs a release of its own. The channel is closed once no operation
-        // is under way. The limit only matters if the nodes are slow, or other clients keep them busy.
-        self.env.timeout(2 * self.node_timeout, self.background.under_way.closed()).await;
+        // Wait for the operations that are under way first, because a late grant needs a release of its own. The limit only matters if
+        // the nodes are slow, or other clients keep them busy.
+        self.env.timeout(2 * self.node_timeout, self.background.until_idle()).await;
         let ids: Vec<ReleaseId> = self.background.releases.lock().unconfirmed.keys().copied().collect();
         for id in &ids {
             // A node that failed lately gets no requests for a while. End that rest: the node may be back, and this is the last try.

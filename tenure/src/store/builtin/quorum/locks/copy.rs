@@ -58,14 +58,14 @@ impl Inner {
     ) {
         let until = self.env.now() + grant.time_left();
         // Nothing is sent on this channel. The task drops the sender when it has tried once to make the copies.
-        let (first_attempt, first_attempt_ended) = oneshot::channel();
+        let (first_copies_sender, first_copies_receiver) = oneshot::channel();
         if let Some(request) = self.requests.lock().get(id) {
             request.fence = grant.fence;
             request.held_until = until;
-            // The request no longer waits in the queue of any node.
+            // The request has won. It no longer has a home, which is the node in whose queue it waits, and its losses no longer count.
             request.home = None;
             request.lost_rounds = 0;
-            request.first_copies_sent = Some(first_attempt_ended);
+            request.first_copies_receiver = Some(first_copies_receiver);
         }
         let inner = self.clone();
         let hold = Hold { key: key.clone(), id, until, nodes };
@@ -74,16 +74,16 @@ impl Inner {
             tokio::task::yield_now().await;
             // Each remaining answer is recorded in the request as it comes. They show which nodes have the hold already.
             while pending.next().await.is_some() {}
-            inner.copy_until_done(&hold, first_attempt).await;
+            inner.copy_until_done(&hold, first_copies_sender).await;
         });
     }
 
-    /// Sends copies until all nodes have the hold, or it is renewed, released or lost. It drops `first_attempt` when each node has
-    /// been asked once, which wakes a caller that waits for that.
-    async fn copy_until_done(self: &Arc<Self>, hold: &Hold, first_attempt: oneshot::Sender<()>) {
+    /// Sends copies until all nodes have the hold, or it is renewed, released or lost. It drops `first_copies_sender` when each node
+    /// has been asked once, which wakes a caller that waits for that.
+    async fn copy_until_done(self: &Arc<Self>, hold: &Hold, first_copies_sender: oneshot::Sender<()>) {
         let Some(missing) = self.missing_copies(hold, Attempt::First) else { return };
         self.send_copies(hold, missing.nodes, hold.until - self.env.now()).await;
-        drop(first_attempt);
+        drop(first_copies_sender);
 
         let mut backoff = COPY_AGAIN;
         // The second attempt follows at once.
@@ -116,8 +116,9 @@ impl Inner {
         }
         let needs_copy = |node: &usize| match request.state(*node) {
             State::Holder => false,
-            // The node has queued a copy behind another request, so it usually needs no further one. But for a lease, only a new
-            // copy extends that entry in the queue, so the first attempt sends one.
+            // The node has queued a copy behind another request. A renewal does not extend that entry, but a new copy does. An ordinary
+            // hold is renewed regularly, and gets a new copy once the entry has expired. A lease may never be renewed again, so it
+            // sends one new copy now, in the first attempt.
             State::Waiter => request.is_lease && attempt == Attempt::First,
             State::Absent | State::Asked | State::Unknown => true,
         };

@@ -17,7 +17,7 @@ use std::time::Duration;
 use super::votes::Ballot;
 use crate::record::{Acquire, Op, Outcome, RequestId, micros};
 use crate::store::builtin::quorum::Inner;
-use crate::store::builtin::quorum::members::stored::{counter_key, op_to_add_entry};
+use crate::store::builtin::quorum::members::stored::{counter_key, shared_hold_without_value};
 
 /// The last fence of each block of this size is set aside.
 const BLOCK: u64 = 16;
@@ -47,17 +47,18 @@ impl Inner {
         let block_of_home = members.iter().position(|node| *node == home)? as u64;
         let period_length = BLOCK * members.len() as u64;
 
+        let random_id = RequestId::new(self.env.bits());
         // The home's counter is a lock record whose fence is the number of a period. Each grant has a higher fence than the last,
         // so it gives a period that nobody had before.
         let take_period = Op::Acquire(Acquire {
             // Only the fence of the grant matters, so the hold may expire at once.
             ttl: Duration::from_millis(1),
-            // The counter must outlast every request that has not seen the drawn fence.
+            // If the home forgot the counter, a request that has not seen our fence could draw the same period again. So the counter
+            // stays for as long as the nodes may hold the lock for such a request.
             retention: self.longest_ttl,
             // Ask for the first period that begins at `least` or later.
             fence: least.div_ceil(period_length),
-            // The rest is a shared hold with a random id and no value.
-            ..op_to_add_entry(RequestId::new(self.env.bits()), &())
+            ..shared_hold_without_value(random_id)
         });
         let reply = self.apply_at(home, &counter_key(ballot.key, members.len()), &take_period).await.ok()?;
         let Outcome::Held { fence: period, .. } = reply.outcome else { return None };
@@ -65,9 +66,10 @@ impl Inner {
         let block_start = period.checked_mul(period_length)? + block_of_home * BLOCK;
         // The last fence of the block is the one that is set aside.
         let fence = block_start + (BLOCK - 1);
-        // A store that answers with its clock instead of a count would put the lock's fences centuries ahead.
+        // Fences are times in microseconds. A store may ignore the period that we ask for, and answer with its clock. Multiplied by the
+        // length of a period, that answer would put the lock's fences centuries ahead.
         let is_near = fence <= least + micros(MOST_AHEAD);
         // A home that lost its data lately has no vote, and may have forgotten its counter.
-        if is_near && self.has_vote(home, reply.now) { Some(fence) } else { None }
+        if is_near && self.has_vote_at(home, reply.now) { Some(fence) } else { None }
     }
 }

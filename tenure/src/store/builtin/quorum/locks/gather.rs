@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
-use super::ask::SLOW;
+use super::ask::BRIEF_WAIT;
 use crate::base::error::{Error, Result};
 use crate::store::builtin::quorum::Inner;
 use crate::store::builtin::quorum::node::too_few_error;
@@ -31,19 +31,19 @@ impl Inner {
         voters: &Voters,
         query: impl Fn(Arc<dyn Store>) -> F,
     ) -> Result<Vec<(usize, T)>> {
-        self.ask_all_within(self.node_timeout, voters, query).await
+        self.ask_all_with_min_timeout(self.node_timeout, voters, query).await
     }
 
-    /// Like [`ask_all`](Self::ask_all), but each node gets at least the time `least_limit`, even if its usual limit is shorter.
-    pub(crate) async fn ask_all_within<T, F: Future<Output = Result<T>>>(
+    /// Like [`ask_all`](Self::ask_all), but each node gets at least the time `min_timeout`, even if its usual limit is shorter.
+    pub(crate) async fn ask_all_with_min_timeout<T, F: Future<Output = Result<T>>>(
         &self,
-        least_limit: Duration,
+        min_timeout: Duration,
         voters: &Voters,
         query: impl Fn(Arc<dyn Store>) -> F,
     ) -> Result<Vec<(usize, T)>> {
         let query = &query;
         let ask = |node| async move {
-            let limit = least_limit.max(self.time_limit(node));
+            let limit = min_timeout.max(self.time_limit(node));
             self.node(node).query(&self.env, limit, query).await
         };
         self.gather(voters, ask).await
@@ -80,9 +80,10 @@ impl Inner {
         let mut errors = Vec::new();
         loop {
             let next = if are_enough(voters, &answers) {
-                // The remaining answers are optional. A node that is well is still worth waiting for. If only nodes that failed lately
-                // are left, they get just the few milliseconds of `SLOW`.
-                let limit = if well_and_pending.is_empty() { SLOW } else { 2 * self.node_timeout };
+                // The remaining answers are optional. Nodes that failed lately are probably still down. A node that is well is worth
+                // waiting for: twice its usual time limit lets it either answer or fail by that limit.
+                let only_failed_nodes_are_left = well_and_pending.is_empty();
+                let limit = if only_failed_nodes_are_left { BRIEF_WAIT } else { 2 * self.node_timeout };
                 self.env.timeout(limit, pending.next()).await.flatten()
             } else {
                 pending.next().await

@@ -27,7 +27,7 @@ use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 
-use super::ask::SLOW;
+use super::ask::BRIEF_WAIT;
 use super::requests::State;
 use super::votes::Vote;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -36,7 +36,7 @@ use crate::record::{Acquire, Entry, Micros, Op, Outcome, Permits, Renew, Reply, 
 use crate::store::builtin::quorum::Inner;
 use crate::store::builtin::quorum::members::View;
 use crate::store::builtin::quorum::node::{error_with_reasons, too_few_error};
-use crate::store::builtin::quorum::voters::Voters;
+use crate::store::builtin::quorum::voters::{PERMITS_OF_MUTEX, Voters};
 use crate::store::shared::Snapshot;
 
 /// What the nodes have of one request.
@@ -109,7 +109,8 @@ impl Survey {
             // The node did not answer, or it has no vote and may have forgotten the lease.
             None => true,
         };
-        if voters.agree(may_hold) { Verdict::Unknown } else { Verdict::Ended }
+        let enough_may_hold = voters.agree(may_hold);
+        if enough_may_hold { Verdict::Unknown } else { Verdict::Ended }
     }
 
     /// Whether the request holds the lock or waits for it.
@@ -139,11 +140,17 @@ impl Survey {
                 None => {}
             }
         }
-        if !had_ended {
-            // A node that lacked the lease and did not answer the release may have got a copy in between. Its answer in the survey
-            // is removed, so that it counts as unknown.
-            self.answers.retain(|node, at_node| at_node.holds() || votes[*node].former_role().is_some());
+        if had_ended {
+            // The survey has proved the end already. A node that did not answer the release must not make that uncertain again.
+            return;
         }
+        // A node that lacked the lease and did not answer the release may have got a copy in between. Its answer in the survey is
+        // removed, so that it counts as unknown.
+        self.answers.retain(|node, at_node| {
+            let has_answered_release = votes[*node].former_role().is_some();
+            let may_have_got_copy = !at_node.holds() && !has_answered_release;
+            !may_have_got_copy
+        });
     }
 
     /// Whether that node has answered that it does not hold the lock for the request.
@@ -168,7 +175,7 @@ impl Survey {
     /// How many permits the request's lock has. If no node has the request, this assumes a mutex.
     fn permits(&self) -> u32 {
         let with_request = self.answers.values().find(|at_node| !at_node.entries.is_empty());
-        with_request.map_or(Permits::ALL, |at_node| at_node.permits)
+        with_request.map_or(PERMITS_OF_MUTEX, |at_node| at_node.permits)
     }
 }
 
@@ -188,19 +195,19 @@ impl Inner {
 
     /// Waits a moment until the nodes that lacked a hold at its grant or renewal were sent a copy.
     pub(super) async fn await_first_copies(&self, id: RequestId) {
-        let (first_copies_sent, held_until) = match self.requests.lock().get(id) {
-            Some(request) => (request.first_copies_sent.take(), request.held_until),
+        let (first_copies_receiver, held_until) = match self.requests.lock().get(id) {
+            Some(request) => (request.first_copies_receiver.take(), request.held_until),
             None => return,
         };
-        if let Some(first_copies_sent) = first_copies_sent {
+        if let Some(first_copies_receiver) = first_copies_receiver {
             let limit = self.limit_for_optional_nodes(held_until - self.env.now());
-            self.env.timeout(limit, first_copies_sent).await;
+            self.env.timeout(limit, first_copies_receiver).await;
         }
     }
 
     /// How long an operation waits for nodes that it can do without, if the lease has that much time left.
     fn limit_for_optional_nodes(&self, left: Duration) -> Duration {
-        (left / 20).max(SLOW).min(2 * self.node_timeout)
+        (left / 20).max(BRIEF_WAIT).min(2 * self.node_timeout)
     }
 
     /// Asks the nodes whether a hold lasts, and fails if too few can say. `fence` is the one that the caller has.
@@ -214,8 +221,9 @@ impl Inner {
                 Ok(Vouched::Lasts(survey.view))
             }
             Verdict::Ended => {
-                // The rest of a guard's hold is released at the nodes. The rest of a lease must expire by itself instead: a copy that
-                // is still under way may give it a majority again, and a release would then end a lease that somebody has extended.
+                // A few nodes may still have entries of the hold. For a guard, we release those entries. For a lease, they must expire
+                // by themselves. A copy that is still under way may give the lease a majority again, and somebody may then extend it.
+                // Our release would end that lease.
                 let is_guard = self.requests.lock().get(id).is_some_and(|request| !request.is_lease);
                 if is_guard {
                     self.requests.lock().mark_over(id);
@@ -242,6 +250,8 @@ impl Inner {
         let a_node_has_later_one = survey.entries().any(|entry| entry.fence > fence);
         let may_be_original = a_node_has_later_one && !request.is_granted();
         if a_node_has_it || may_be_original {
+            // The recorded fence is zero while it is unknown. A known fence may rise, because a client that passes the lock on to its
+            // next task gives it a later fence. It never falls.
             request.fence = request.fence.max(fence);
         }
     }
@@ -294,7 +304,10 @@ impl Inner {
         let mut second = self.survey_once(key, id).await?;
         if second.verdict() == Verdict::Ended {
             // A node that lacks the lease only in the second survey counts as if it had not answered.
-            second.answers.retain(|node, at_node| at_node.holds() || first.lacks(*node));
+            second.answers.retain(|node, at_node| {
+                let lacks_only_in_second = !at_node.holds() && !first.lacks(*node);
+                !lacks_only_in_second
+            });
         }
         Ok(second)
     }
@@ -304,19 +317,21 @@ impl Inner {
         let mut view = self.fresh_view().await?;
         loop {
             let survey = self.read_entries(view, key, id).await;
-            // This client believes that the members are changing, and the old and the new ones do not both vouch for the hold. The
-            // change may have ended already, so that others renew and release the lease without the old members. So read the
-            // members again, and start over if they differ.
-            if survey.view.is_changing() && !self.lasts_in_both_groups(key, &survey) {
+            let may_have_outdated_members = survey.view.is_changing() && !self.lasts_in_both_groups(key, &survey);
+            if may_have_outdated_members {
+                // Our view says that the members are changing, and one of the two groups does not vouch for the hold. The change may
+                // have ended already, so that others renew and release the lease without the old members. So read the members again,
+                // and start over if they differ.
                 view = self.read_members().await?;
                 if view.membership != survey.view.membership {
                     continue;
                 }
             }
-            // At least as many of the old members must answer as a mutex needs.
-            let needed = self.mutex_voters(&survey.view, key).only_old_members();
-            if !survey.is_answered_by(&needed) {
-                return Err(too_few_error("answered", &needed, &survey.errors));
+            // Each hold was granted by at least as many nodes as a mutex needs, usually a majority. With fewer answers than that, the
+            // survey could miss all nodes that have the hold.
+            let must_answer = self.voters_that_know_all_holds(&survey.view, key, PERMITS_OF_MUTEX);
+            if !survey.is_answered_by(&must_answer) {
+                return Err(too_few_error("answered", &must_answer, &survey.errors));
             }
             self.record_survey(id, &survey);
             return Ok(survey);
@@ -333,8 +348,8 @@ impl Inner {
     async fn read_entries(&self, view: Arc<View>, key: &Key, id: RequestId) -> Survey {
         let permits = self.requests.lock().permits_of(id);
         let voters = self.voters(&view, key, permits);
-        // A node that failed lately gets no requests for a while. A holder cannot wait for that if the other nodes are too few.
-        self.end_rests_if_needed(&voters);
+        // This client skips a node for a while after it has failed. If the other nodes are too few, we ask that node all the same.
+        self.stop_skipping_failed_nodes_if_needed(&voters);
         let mut unanswered = voters.nodes();
         let read = |node: usize| async move { (node, self.read_or_repair_record_at(node, key, id).await) };
         let mut pending: FuturesUnordered<_> = unanswered.iter().copied().map(read).collect();
@@ -355,7 +370,7 @@ impl Inner {
                 Err(error) => survey.errors.push((node, error)),
             }
             // The answer may show that the lock is a semaphore, for which more nodes have to vouch.
-            survey.vouching_nodes = self.voters(&survey.view, key, survey.permits()).only_old_members();
+            survey.vouching_nodes = self.voters_that_know_all_holds(&survey.view, key, survey.permits());
         }
     }
 
@@ -368,13 +383,12 @@ impl Inner {
         }
         let all_failed_lately = unanswered.iter().all(|node| !self.node(*node).is_well());
         if all_failed_lately {
-            // Those nodes are probably still down, so they get only a few milliseconds.
-            return Some(SLOW);
+            // Those nodes are probably still down.
+            return Some(BRIEF_WAIT);
         }
-        match verdict {
-            Verdict::Lasts(left) => Some(self.limit_for_optional_nodes(left)),
-            Verdict::Ended | Verdict::Unknown => None,
-        }
+        // A long wait would use up the time of a hold that lasts. A hold that has ended has no time to lose.
+        let Verdict::Lasts(left) = verdict else { return None };
+        Some(self.limit_for_optional_nodes(left))
     }
 
     /// Reads a record at one node, and repairs it first if the node reports it as `Missing`.
@@ -403,7 +417,7 @@ impl Inner {
             Some(latest) if !is_waiter(latest) => Some(latest.until.saturating_sub(now)),
             _ => None,
         };
-        AtNode { entries, left, has_vote: self.has_vote(node, now), permits: record.limit, now }
+        AtNode { entries, left, has_vote: self.has_vote_at(node, now), permits: record.limit, now }
     }
 
     /// Records in the state of a request what the survey has found: its attempt at each node, and what it asked for. Other

@@ -1,7 +1,8 @@
 //! Reading a quorum: a lock as a majority has it, all names, and how the nodes are.
 //!
 //! The *voters* of a key are the nodes that decide about it. Each node has its own clock, so all times in a result are converted to
-//! the *agreed clock*, which is the median of the nodes' clocks. A request has an id of its own for each *attempt* at a node.
+//! the *agreed clock*, which is the median of the nodes' clocks. A request has an id of its own for each *attempt* at a node. A node
+//! may have a *replica*, which is a server that follows the node and can answer reads in its place.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,11 +14,11 @@ use serde::Serialize;
 use super::gather::{are_enough, has_answered};
 use crate::base::error::{Cause, Result};
 use crate::base::key::Key;
-use crate::record::{Entry, Micros, Permits, Record, RequestId};
+use crate::record::{Entry, Micros, Record, RequestId};
 use crate::store::builtin::quorum::members::View;
 use crate::store::builtin::quorum::members::stored::is_reserved;
 use crate::store::builtin::quorum::node::too_few_error;
-use crate::store::builtin::quorum::voters::Voters;
+use crate::store::builtin::quorum::voters::{PERMITS_OF_MUTEX, Voters};
 use crate::store::builtin::quorum::{Inner, Quorum};
 use crate::store::shared::{Snapshot, Store};
 
@@ -53,6 +54,8 @@ impl Quorum {
 
 /// How long a node may take to list its locks. Redis looks at all its keys for that.
 pub(crate) const SCAN_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a node may take to read many locks at once.
+const BATCH_TIMEOUT: Duration = SCAN_TIMEOUT;
 
 /// The entry of a holder at one node.
 struct HolderAtNode<'a> {
@@ -90,7 +93,7 @@ impl Inner {
         NodeStatus {
             name: self.node(node).name.to_string(),
             up: error.is_none(),
-            votes: self.has_vote(node, now),
+            votes: self.has_vote_at(node, now),
             is_silent: error.as_ref().is_some_and(|error| error.cause() == Cause::Silent),
             error: error.map(|error| error.to_string()),
         }
@@ -100,7 +103,8 @@ impl Inner {
         let view = self.view();
         let voters = self.mutex_voters(&view, key);
         let read = |store: Arc<dyn Store>| async move { store.read(key).await };
-        let snapshots = self.gather(&voters, |node| self.query_replica(node, self.time_limit(node), read)).await?;
+        let snapshots =
+            self.gather(&voters, |node| self.query_replica_or_node(node, self.time_limit(node), read)).await?;
         Ok(self.merge(&view, key, &snapshots))
     }
 
@@ -132,8 +136,9 @@ impl Inner {
         let keys = keys.as_slice();
         let voters = self.mutex_voters(view, &keys[0]);
         let read = |store| read_many_at(store, keys);
+        let ask_node = |node: usize| self.query_replica_or_node(node, BATCH_TIMEOUT, read);
         // For each node that answered, this has its number and an iterator over its results.
-        let mut answers = match self.gather(&voters, |node| self.query_replica(node, SCAN_TIMEOUT, read)).await {
+        let mut answers = match self.gather(&voters, ask_node).await {
             Ok(answers) => answers,
             Err(error) => return vec![Err(error); keys.len()],
         };
@@ -187,10 +192,10 @@ impl Inner {
             }
         }
 
-        // The limit is still zero if no node has a request. Then the lock counts as a mutex, whose limit is `Permits::ALL`.
-        let permits = if merged.limit == 0 { Permits::ALL } else { merged.limit };
-        // While the members change, only the old ones know all holds.
-        let voters = self.voters(view, key, permits).only_old_members();
+        // If no node has a request, the lock's number of permits is unknown, and we assume a mutex.
+        let has_no_request = merged.limit == 0;
+        let permits = if has_no_request { PERMITS_OF_MUTEX } else { merged.limit };
+        let voters = self.voters_that_know_all_holds(view, key, permits);
         for (id, copies) in holders {
             // A node that got the hold later may have it under a later fence, so the earliest fence is the granted one.
             let Some(original) = copies.iter().min_by_key(|copy| copy.entry.fence) else { continue };
@@ -211,14 +216,14 @@ impl Inner {
     pub(crate) async fn scan(&self) -> Result<Vec<Key>> {
         let scan = |store: Arc<dyn Store>| async move { store.scan().await };
         let voters = self.voters_for_all_keys();
-        let answers = self.gather(&voters, |node| self.query_replica(node, SCAN_TIMEOUT, scan)).await?;
+        let answers = self.gather(&voters, |node| self.query_replica_or_node(node, SCAN_TIMEOUT, scan)).await?;
         let names: BTreeSet<Key> = answers.into_iter().flat_map(|(_, names)| names).collect();
         Ok(names.into_iter().filter(|name| !is_reserved(name)).collect())
     }
 
     /// The names of the locks at each node.
     pub(crate) async fn scan_all(&self, voters: &Voters) -> Result<Vec<(usize, Vec<Key>)>> {
-        self.ask_all_within(SCAN_TIMEOUT, voters, |store| async move { store.scan().await }).await
+        self.ask_all_with_min_timeout(SCAN_TIMEOUT, voters, |store| async move { store.scan().await }).await
     }
 
     pub(crate) async fn ping(&self) -> Result<()> {
@@ -248,14 +253,16 @@ fn agreed_holder(
     original: &HolderAtNode<'_>,
     copies: &[HolderAtNode<'_>],
 ) -> Option<Entry> {
-    // Measures a duration at one node, or returns `None` if that node does not have the hold.
     let duration_at = |node: usize, measure: fn(&HolderAtNode<'_>) -> Micros| {
-        match copies.iter().find(|copy| copy.node == node) {
-            Some(copy) => Some(measure(copy)),
-            None if has_answered(node, snapshots) => None,
-            // A node that did not answer may have the hold as well, and for any time.
-            None => Some(Micros::MAX),
+        if let Some(copy) = copies.iter().find(|copy| copy.node == node) {
+            return Some(measure(copy));
         }
+        if has_answered(node, snapshots) {
+            // The node has answered, and lacks the hold.
+            return None;
+        }
+        // A node that did not answer may have the hold, and for any time.
+        Some(Micros::MAX)
     };
     // `agreed_value` returns the longest duration that enough nodes reach.
     let left = voters.agreed_value(|node| duration_at(node, time_left_at_node))?;

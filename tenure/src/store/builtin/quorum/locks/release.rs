@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures_util::future::join;
 
-use super::ask::SLOW;
+use super::ask::BRIEF_WAIT;
 use super::lease::{Survey, Verdict};
 use super::requests::{Request, State, longest_stay_of};
 use super::votes::{Vote, waiter_or_none};
@@ -20,7 +20,7 @@ use crate::base::key::Key;
 use crate::record::{Op, Outcome, Release, Reply, Role};
 use crate::store::builtin::quorum::Inner;
 use crate::store::builtin::quorum::members::READ_AGAIN;
-use crate::store::builtin::quorum::node::{Trust, error_with_reasons};
+use crate::store::builtin::quorum::node::error_with_reasons;
 use crate::store::builtin::quorum::voters::Voters;
 
 /// A release, and what this process knows about its request.
@@ -42,28 +42,28 @@ struct Tally {
     still_acquiring: Vec<usize>,
     /// Whether this process knows that a majority held the lock until the release.
     was_held: bool,
-    /// By the number of the node. A node confirms a release with `Vote::No`.
+    /// By the number of the node.
     votes: Vec<Vote>,
 }
 
 impl Tally {
     /// Whether enough nodes have confirmed the release, or never had the request.
     fn is_released(&self) -> bool {
-        self.voters.agree(|node| matches!(self.votes[node], Vote::No(_)) || !self.asked.contains(&node))
+        self.voters.agree(|node| self.votes[node].confirms_release() || !self.asked.contains(&node))
     }
 
     /// Whether enough nodes are ready to grant the lock to the next request.
     fn can_grant_next(&self, is_well: impl Fn(usize) -> bool) -> bool {
-        self.voters.agree(|node| match self.votes[node] {
-            // The node has confirmed the release.
-            vote @ Vote::No(_) => {
-                // If it did not know the request, the release may have overtaken the acquisition. That acquisition then still takes
-                // the lock at this node for a moment.
-                let may_have_overtaken = self.still_acquiring.contains(&node) && vote.former_role() == Some(Role::None);
-                !may_have_overtaken
+        self.voters.agree(|node| {
+            let vote = self.votes[node];
+            if !vote.confirms_release() {
+                // Such a node is free only if it needed no release, and it must be up to grant the lock.
+                return !self.asked.contains(&node) && is_well(node);
             }
-            // The node has not confirmed a release. It is free only if it needed none, and it must be up to grant the lock.
-            _ => !self.asked.contains(&node) && is_well(node),
+            // If the node did not know the request, the release may have overtaken the acquisition. That acquisition then still takes
+            // the lock at this node for a moment.
+            let may_have_overtaken = self.still_acquiring.contains(&node) && vote.former_role() == Some(Role::None);
+            !may_have_overtaken
         })
     }
 
@@ -83,27 +83,28 @@ impl Inner {
     ///
     /// If this process knows all nodes that have the request, it releases it there at once. Otherwise it surveys the nodes first.
     pub(crate) async fn release(self: &Arc<Self>, key: &Key, op: &Release) -> Result<Reply> {
-        // These values hold if this process does not know the request. It may then be the lease of another process, and it was
-        // granted if the caller has a fence for it.
-        let mut is_lease = true;
+        // These are the defaults for a request that this process does not know. Such a request may be the lease of another process, and
+        // was granted if the caller has a fence for it.
+        let mut may_be_lease = true;
         let mut is_holder = op.fence > 0;
         let mut knows_its_nodes = false;
         if let Some(request) = self.requests.lock().get(op.id) {
             if request.is_unsent {
-                // No node has the request. Marking it as over keeps it from being sent. No store has answered, so the time is zero.
+                // No node has the request. Marking it as over keeps it from being sent.
                 request.is_over = true;
+                // No node has told us its clock, so `now` is 0.
                 return Ok(Reply { outcome: Outcome::NotHeld { was: Role::None }, now: 0 });
             }
-            is_lease = request.is_lease;
+            may_be_lease = request.is_lease;
             is_holder = is_holder || request.is_granted();
             knows_its_nodes = !request.nodes_that_may_have_it().is_empty();
         }
-        if knows_its_nodes && !is_lease {
+        if knows_its_nodes && !may_be_lease {
             let (reply, _) = self.release_at_all(Target { key, op, is_holder, survey: None }).await?;
             return Ok(reply);
         }
 
-        if is_lease {
+        if may_be_lease {
             // Another process may have noticed a change of members before this one, and copied the lease to new members.
             let _ = self.read_members_if_older_than(READ_AGAIN).await;
         }
@@ -115,7 +116,7 @@ impl Inner {
         let (reply, votes) = released?;
         survey.update_after_release(&votes);
         // The reply has to say whether the lease lasted until now. If the nodes cannot tell, the call fails although it has released.
-        if is_lease && survey.verdict() == Verdict::Unknown {
+        if may_be_lease && survey.verdict() == Verdict::Unknown {
             let what = "the lock is released, but too few nodes of the quorum can say whether it was held until now";
             return Err(error_with_reasons(what, &self.doubts(&survey)).with_kind(ErrorKind::NoReply));
         }
@@ -129,8 +130,8 @@ impl Inner {
         let permits = self.requests.lock().permits_of(op.id);
         let voters = self.voters(&view, key, permits);
         if target.is_holder {
-            // A node that failed lately gets no requests for a while. A holder cannot wait for that if the other nodes are too few.
-            self.end_rests_if_needed(&voters);
+            // This client skips a node for a while after it has failed. If the other nodes are too few, we ask that node all the same.
+            self.stop_skipping_failed_nodes_if_needed(&voters);
         }
         let (ops, mut tally) = self.end_request_and_plan_releases(target, voters);
         let mut pending = self.send_releases(key, ops);
@@ -140,27 +141,26 @@ impl Inner {
         let mut errors = Vec::new();
         loop {
             // The next request should find the lock free at every node, so this waits for all answers. But once enough nodes are
-            // free, the others get only the few milliseconds of `SLOW`. One reply is always needed, to make the result from.
+            // free, the others get only a brief wait. One reply is always needed, to make the result from.
             let has_enough_answers = last_reply.is_some() && tally.can_grant_next(|node| self.node(node).is_well());
             let answer = if has_enough_answers {
-                self.env.timeout(SLOW, pending.next()).await.flatten()
+                self.env.timeout(BRIEF_WAIT, pending.next()).await.flatten()
             } else {
                 pending.next().await
             };
             // There is no answer if all nodes have answered, or if the rest is too slow.
             let Some((node, reply)) = answer else { break };
-            // `Vote::of` asks how far the node is trusted only if the reply is a grant. A release gets none, so any value will do.
-            tally.votes[node] = Vote::of(&reply, |_| Trust::Full);
+            tally.votes[node] = Vote::of_release(&reply);
             match reply {
                 Ok(reply) => last_reply = Some(reply),
                 Err(error) => errors.push(error),
             }
         }
 
-        // The release has also succeeded if too few nodes have confirmed it, but none has failed.
-        let has_succeeded = tally.is_released() || errors.is_empty();
+        // The error of a node only matters if the other nodes are too few.
+        let has_failed = !errors.is_empty() && !tally.is_released();
         match last_reply {
-            Some(reply) if has_succeeded => {
+            Some(reply) if !has_failed => {
                 self.requests.lock().remove(op.id);
                 let outcome = Outcome::NotHeld { was: tally.former_role() };
                 Ok((Reply { outcome, ..reply }, tally.votes))
@@ -177,7 +177,8 @@ impl Inner {
         let op = target.op;
         let mut requests = self.requests.lock();
         let now = self.env.now();
-        let request = requests.get_or_add(op.id, now, self.longest_ttl.max(op.tombstone));
+        let remember_for = self.longest_ttl.max(op.tombstone);
+        let request = requests.get_or_add(op.id, now, remember_for);
         request.is_over = true;
 
         let mut asked = request.nodes_that_may_have_it();
@@ -193,7 +194,7 @@ impl Inner {
             asked.dedup();
         }
 
-        // Without a survey the request is no lease.
+        // A lease is always surveyed before its release. So without a survey there is no lease, and no time that a lease has left.
         let lease_left = target.survey.map_or(Duration::ZERO, Survey::longest_left);
         let release_at = |node: usize| Release {
             id: request.id_at(node),
@@ -211,11 +212,20 @@ impl Inner {
     fn tombstone_at(&self, node: usize, request: &Request, lease_left: Duration) -> Duration {
         if request.may_arrive(node) {
             // An operation of this process got no answer.
-            let longest_ttl = request.acquire.as_ref().map_or(self.longest_ttl, longest_stay_of);
-            longest_ttl.max(lease_left)
-        } else if request.state(node) == State::Holder {
-            // The node has the lease. So another process only sends it a copy if that process renews the lease at the same time as
-            // this release, and a few time limits of a node cover that.
+            let longest_stay = match &request.acquire {
+                Some(acquire) => longest_stay_of(acquire),
+                // This process does not know what the request has asked for, so we assume the most that the quorum allows.
+                None => self.longest_ttl,
+            };
+            return longest_stay.max(lease_left);
+        }
+        if lease_left.is_zero() {
+            // Other processes only send copies of a lease that has time left.
+            return Duration::ZERO;
+        }
+        if request.state(node) == State::Holder {
+            // The node has the lease. So a copy can only come from a renewal that another process makes during this release. Such a
+            // copy arrives within a few node timeouts.
             lease_left.min(4 * self.node_timeout)
         } else {
             // The node lacks the lease. So another process may be sending it copies for as long as the lease would have lasted.

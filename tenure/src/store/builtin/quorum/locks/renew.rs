@@ -10,7 +10,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::ask::{Pending, SLOW};
+use super::ask::{BRIEF_WAIT, Pending};
 use super::lease::Vouched;
 use super::votes::{Grant, Vote, common_grant, common_time_left, waiter_or_none};
 use crate::base::backoff::Backoff;
@@ -52,14 +52,14 @@ impl Renewal<'_> {
             return self.votes.iter().filter_map(Vote::fence).find_map(|candidate| self.grant_under_exactly(candidate));
         };
         // A later fence counts too. A node has one if it had granted the lock to others before it got its copy of the hold.
-        let counts = |fence, trust: Trust| trust.has_vote() && fence >= own_fence;
-        common_grant(&self.voters, &self.votes, own_fence, counts)
+        let is_counted = |fence, trust: Trust| trust.has_vote() && fence >= own_fence;
+        common_grant(&self.voters, &self.votes, own_fence, is_counted)
     }
 
     /// The common grant of the nodes that hold the lock under this very fence, if they are enough.
     fn grant_under_exactly(&self, candidate: u64) -> Option<Grant> {
-        let counts = |fence, trust: Trust| trust.has_vote() && fence == candidate;
-        common_grant(&self.voters, &self.votes, candidate, counts)
+        let is_counted = |fence, trust: Trust| trust.has_vote() && fence == candidate;
+        common_grant(&self.voters, &self.votes, candidate, is_counted)
     }
 
     /// The fence of the hold, if this process knows it. The client may name a later fence than the granted one, after it has passed
@@ -89,12 +89,13 @@ impl Renewal<'_> {
             vote @ Vote::No(_) => self.granted_fence.is_some() && vote.is_queued(),
             Vote::Pending | Vote::Yes { .. } | Vote::Failed => true,
         };
-        if self.voters.agree(may_hold) {
+        let enough_may_hold = self.voters.agree(may_hold);
+        if enough_may_hold {
             return None;
         }
-        // Any node's refusal supplies the time for the reply.
+        // A reply needs the clock of a node. At least one node has said no by now, so we take the clock from that answer.
         let refusal = self.votes.iter().find_map(Vote::refusal)?;
-        Some(Reply { outcome: Outcome::NotHeld { was: waiter_or_none(&self.votes) }, ..refusal })
+        Some(Reply { outcome: Outcome::NotHeld { was: waiter_or_none(&self.votes) }, now: refusal.now })
     }
 }
 
@@ -102,9 +103,9 @@ impl Inner {
     /// Renews a hold at its nodes. If too few of them still have it, this tries to restore it at the others.
     pub(crate) async fn renew(self: &Arc<Self>, key: &Key, op: &Renew) -> Result<Reply> {
         self.check_ttl(op.ttl)?;
-        // `fresh_view` may have to read the members from a majority. A node that failed lately gets no requests for a while, but a
-        // holder cannot wait for that rest to end if the other nodes are too few.
-        self.end_rests_if_needed(&self.view().majority());
+        // This client skips a node for a while after it has failed. But we may need a majority now, to read the members again. If the
+        // other nodes are too few for that, we ask the failed nodes all the same.
+        self.stop_skipping_failed_nodes_if_needed(&self.view().majority());
         let mut view = self.fresh_view().await?;
         self.check_or_store_options(&view).await?;
         let is_certain = self.is_certain(op.id);
@@ -119,7 +120,7 @@ impl Inner {
         let permits = self.requests.lock().permits_of(op.id);
         let voters = self.voters_for_grant(&view, key, permits);
         let sent = self.env.now();
-        self.end_rests_if_needed(&voters);
+        self.stop_skipping_failed_nodes_if_needed(&voters);
         let (ops, granted_fence) = self.raise_ttl_and_plan_renewals(op, &voters);
         let mut pending = self.send(key, ops);
         let votes = vec![Vote::Pending; self.node_count()];
@@ -127,8 +128,8 @@ impl Inner {
 
         let mut grant = self.await_renewal(&mut renewal, &mut pending).await;
         if grant.is_none() {
-            // While the members change, only the old ones can vouch for a hold.
-            let vouching_nodes = self.voters(&view, key, permits).only_old_members();
+            // Fewer nodes may be enough to vouch than to renew: neither new members nor the option `votes` count here.
+            let vouching_nodes = self.voters_that_know_all_holds(&view, key, permits);
             grant = self.restore(&mut renewal, &vouching_nodes).await;
         }
         match grant {
@@ -142,12 +143,14 @@ impl Inner {
         self.requests.lock().get(id).is_some_and(|request| !request.is_lease && request.held_until > self.env.now())
     }
 
-    /// Raises the ttl that the request has stored to that of this renewal. Returns the operation for each voter, and the granted
-    /// fence if this process knows it.
+    /// Raises the ttl that this process remembers for the request to that of this renewal. Returns the operation for each voter, and
+    /// the granted fence if this process knows it.
     fn raise_ttl_and_plan_renewals(&self, op: &Renew, voters: &Voters) -> (Vec<(usize, Op)>, Option<u64>) {
         let mut requests = self.requests.lock();
-        let request = requests.get_or_add(op.id, self.env.now(), op.ttl);
-        // The stored ttl says how long a node may keep the request. A copy that a node gets later may last as long as this renewal.
+        let remember_for = op.ttl;
+        let request = requests.get_or_add(op.id, self.env.now(), remember_for);
+        // The remembered ttl must cover the longest time for which any node may keep the request. A node may get a copy that lasts as
+        // long as this renewal, so we raise that ttl.
         if let Some(acquire) = &mut request.acquire {
             acquire.ttl = acquire.ttl.max(op.ttl);
         }
@@ -163,10 +166,10 @@ impl Inner {
         loop {
             let answer = match grant {
                 None => pending.next().await,
-                // Enough nodes have renewed the hold, and have it for longer than this renewal asks for, because a renewal never
-                // shortens a hold. Further answers may show a still longer time, so they get the few milliseconds of `SLOW`.
+                // An earlier operation has given the hold more time than this renewal asks for, and the hold keeps that time. The nodes
+                // may differ in how much they have left. So we wait briefly for more answers, which may prove a longer time to the caller.
                 Some(grant) if grant.time_left() > renewal.op.ttl => {
-                    self.env.timeout(SLOW, pending.next()).await.flatten()
+                    self.env.timeout(BRIEF_WAIT, pending.next()).await.flatten()
                 }
                 Some(grant) => return Some(grant),
             };
@@ -192,9 +195,10 @@ impl Inner {
     /// the `vouching_nodes` hold the lock.
     async fn restore(self: &Arc<Self>, renewal: &mut Renewal<'_>, vouching_nodes: &Voters) -> Option<Grant> {
         let op = renewal.op;
-        // This is the time for which enough of those nodes hold the lock, under any fence. It is zero if too few hold it.
-        let vouched_for = common_time_left(vouching_nodes, &renewal.votes, |_, trust| trust.has_vote()).unwrap_or(0);
-        let vouched_until = renewal.sent + Duration::from_micros(vouched_for);
+        let is_counted = |_any_fence: u64, trust: Trust| trust.has_vote();
+        // The time is zero if too few of the vouching nodes hold the lock.
+        let vouched_micros = common_time_left(vouching_nodes, &renewal.votes, is_counted).unwrap_or(0);
+        let vouched_until = renewal.sent + Duration::from_micros(vouched_micros);
         let attempts = if renewal.is_certain { ATTEMPTS_IF_CERTAIN } else { ATTEMPTS_IF_UNCERTAIN };
         for attempt in 0..attempts {
             let Some(longest_left) = renewal.votes.iter().filter_map(Vote::left).max() else {
@@ -283,9 +287,9 @@ impl Inner {
         match vote {
             Vote::Yes { trust: Trust::NoVote, .. } => Some(self.no_vote_error(node)),
             Vote::Yes { grant, .. } => {
-                // If this process does not know the granted fence, the error names the fence of every node.
-                let counts = granted_fence.is_some_and(|granted_fence| grant.fence >= granted_fence);
-                if counts {
+                // If this process does not know the granted fence, it cannot tell which answers are right. Then no answer counts.
+                let is_counted = granted_fence.is_some_and(|granted_fence| grant.fence >= granted_fence);
+                if is_counted {
                     None
                 } else {
                     Some(self.node(node).objection(format!("holds it under fence {}", grant.fence)))

@@ -14,7 +14,8 @@ use tokio::sync::oneshot;
 use crate::base::env::Moment;
 use crate::base::error::{Error, Result};
 use crate::base::sync::modelled::atomic::{AtomicU64, Ordering};
-use crate::record::{Acquire, Op, Outcome, Permits, Release, Reply, RequestId, Role};
+use crate::record::{Acquire, Op, Outcome, Release, Reply, RequestId, Role};
+use crate::store::builtin::quorum::voters::PERMITS_OF_MUTEX;
 use crate::store::shared::notifications::Watches;
 
 /// The state of a request at one node.
@@ -50,9 +51,10 @@ impl Attempt {
             (Op::Acquire(acquire), Outcome::Busy { .. }) if !acquire.queue_ttl.is_zero() => State::Waiter,
             // A renewal leaves a waiter in the queue.
             (Op::Renew(_), Outcome::NotHeld { was: Role::Waiter }) => State::Waiter,
-            // In the next two cases the node does not have the request now. But this operation may have overtaken an earlier one that
-            // asks for the lock, and that is still on its way. So the node still needs a release.
+            // The node lacks the request now. But any state except `Absent` shows that we have sent it an acquisition. The renewal may
+            // have overtaken that acquisition, so the node still needs a release.
             (Op::Renew(_), _) if self.state != State::Absent => State::Unknown,
+            // The node has refused this acquisition. But an earlier operation got no answer, and may still bring the request there.
             (Op::Acquire(_), _) if self.may_arrive => State::Unknown,
             _ => State::Absent,
         };
@@ -76,7 +78,8 @@ impl Attempt {
 
 #[derive(Debug)]
 pub(crate) struct Request {
-    id: RequestId,
+    /// The id of its first attempt. The ids of later attempts count up from it.
+    first_id: RequestId,
     /// What it asks for; `None` before this process has asked or read it.
     pub(super) acquire: Option<Acquire>,
     /// The fence that a majority granted; zero before.
@@ -92,15 +95,16 @@ pub(crate) struct Request {
     /// The fence of a grant that a node notified; zero: none.
     pub(crate) notified_fence: Arc<AtomicU64>,
     /// The watches of the tasks that wait for its notifications.
-    pub(crate) watchers: Vec<Weak<Watches>>,
+    pub(crate) watches: Vec<Weak<Watches>>,
     /// Other processes may renew and release it; see `lease.rs`.
     pub(super) is_lease: bool,
     /// Ends when the nodes that lacked the hold at its last grant or renewal have been sent a copy once.
-    pub(super) first_copies_sent: Option<oneshot::Receiver<()>>,
+    pub(super) first_copies_receiver: Option<oneshot::Receiver<()>>,
     /// By the number of the node.
     attempts: Vec<Attempt>,
-    /// A call that acquires the lock holds this mutex.
-    call_mutex: Arc<tokio::sync::Mutex<()>>,
+    /// A call that acquires the lock holds this mutex. A client repeats a call that is overdue, and without the mutex one of the two
+    /// calls could give up the other's votes.
+    pub(super) call_mutex: Arc<tokio::sync::Mutex<()>>,
     /// It was released or has ended: what nodes still have of it is to be released.
     pub(super) is_over: bool,
     /// This process made it, and has not sent it to any node yet.
@@ -112,7 +116,7 @@ pub(crate) struct Request {
 impl Request {
     fn new(id: RequestId) -> Self {
         Self {
-            id,
+            first_id: id,
             acquire: None,
             fence: 0,
             held_until: Moment(0),
@@ -120,9 +124,9 @@ impl Request {
             lost_rounds: 0,
             has_deferred: false,
             notified_fence: Arc::default(),
-            watchers: Vec::new(),
+            watches: Vec::new(),
             is_lease: false,
-            first_copies_sent: None,
+            first_copies_receiver: None,
             attempts: Vec::new(),
             call_mutex: Arc::default(),
             is_over: false,
@@ -131,10 +135,8 @@ impl Request {
         }
     }
 
-    /// Records that this process asks for the lock, also if the request had ended. Returns the mutex that the call must hold.
-    ///
-    /// A client repeats a call that is overdue. Without the mutex, one of the two calls could give up the other's votes.
-    pub(super) fn begin_call(&mut self, op: &Acquire) -> Arc<tokio::sync::Mutex<()>> {
+    /// Records that this process asks for the lock, also if the request had ended.
+    pub(super) fn record_call(&mut self, op: &Acquire) {
         self.is_over = false;
         let is_new = self.acquire.is_none() && self.attempts.is_empty();
         if is_new {
@@ -145,7 +147,6 @@ impl Request {
         if !self.is_granted() {
             self.acquire = Some(op.clone());
         }
-        self.call_mutex.clone()
     }
 
     /// Whether this process knows that a majority has granted it.
@@ -155,12 +156,12 @@ impl Request {
 
     /// Its present id at that node.
     pub(super) fn id_at(&self, node: usize) -> RequestId {
-        self.id.attempt(self.attempts.get(node).map_or(0, |attempt| attempt.number))
+        self.first_id.attempt(self.attempts.get(node).map_or(0, |attempt| attempt.number))
     }
 
     /// Whether an earlier attempt was made at that node.
     pub(super) fn has_given_up_at(&self, node: usize) -> bool {
-        self.id_at(node) != self.id
+        self.id_at(node) != self.first_id
     }
 
     pub(super) fn state(&self, node: usize) -> State {
@@ -228,7 +229,8 @@ impl Request {
     /// Makes the attempt with that `id`, which a node has shown in that `state`, the present one at that node. Another process may
     /// have made it. Nothing changes if this process has a later attempt there.
     pub(super) fn take_over(&mut self, node: usize, id: RequestId, state: State) {
-        let number = id.attempts_after(self.id);
+        // The number of an attempt is the distance of its id from the first one.
+        let number = id.attempts_after(self.first_id);
         let own = self.attempt_mut(node);
         // The node may still show an attempt that this process has given up. If that replaced a later attempt here, nobody would
         // release the later one.
@@ -321,7 +323,7 @@ impl Requests {
     pub(super) fn permits_of(&mut self, id: RequestId) -> u32 {
         match self.get(id) {
             Some(Request { acquire: Some(acquire), .. }) => acquire.permits.limit(),
-            _ => Permits::ALL,
+            _ => PERMITS_OF_MUTEX,
         }
     }
 

@@ -8,7 +8,7 @@
 //! fence. Some fences are set aside, so that a reader which is often outbid can *draw* one that no other request gets.
 //!
 //! The *trust* in a node grows with the time since it last lost its data: first it has no vote, then it knows all holds
-//! (`Trust::Holds`), and at last it also knows each lock's last fence (`Trust::Full`). Only then is it *reliable*.
+//! (`Trust::KnowsHolds`), and at last it also knows each lock's last fence (`Trust::Full`). Only then is it *reliable*.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use super::ask::{Pending, SLOW};
+use super::ask::{Pending, SLOW_AFTER};
 use super::requests::State;
 use super::votes::{BUSY_FOR_A_MOMENT, Ballot, Decision, Round, Vote, is_at_owner_limit};
 use crate::base::error::{Error, Result};
@@ -73,10 +73,13 @@ impl Inner {
                 // A few nodes were enough for the grant. The others get a copy in the background, so that the hold survives failures.
                 self.record_and_copy_hold(ballot.key, ballot.op.id, *grant, ballot.nodes.clone(), pending);
             }
-            // The request was refused because it defers. Its caller has to come back when the deferral ends, at the latest.
-            Decision::Refused(Reply { outcome: Outcome::Busy { retry_in, .. }, .. }) if round.defers() => {
-                *retry_in = DEFERRAL.min(*retry_in);
-                self.requests.lock().mark_deferred(ballot.op.id);
+            Decision::Refused(reply) if round.defers_to_holder_at_home() => {
+                // The request lets a holder go first whom only the home knows, but for no longer than `DEFERRAL`. So we change the
+                // reply, to make the caller come back by then.
+                if let Outcome::Busy { retry_in, .. } = &mut reply.outcome {
+                    *retry_in = DEFERRAL.min(*retry_in);
+                    self.requests.lock().mark_deferred(ballot.op.id);
+                }
             }
             _ => {}
         }
@@ -94,7 +97,7 @@ impl Inner {
     ) -> Decision {
         let ballot = round.ballot;
         let mut asked_twice = Vec::new();
-        let slow_at = self.env.now() + SLOW;
+        let slow_at = self.env.now() + SLOW_AFTER;
         loop {
             round.is_slow = self.env.now() >= slow_at;
             if let Some(decision) = round.decide() {
@@ -113,14 +116,15 @@ impl Inner {
                 () = self.env.sleep_until(slow_at), if !round.is_slow => continue,
             };
             let Some((node, reply)) = answer else {
-                // All nodes have answered. With `None`, the fence has been confirmed, and the next turn of the loop counts again.
+                // All nodes have answered.
                 match self.decide_after_all_answers(round, errors).await {
                     Some(decision) => return decision,
+                    // The fence is confirmed now, so more votes count. The loop counts them again.
                     None => continue,
                 }
             };
-            // A node that has closed the connection may grant the lock on a new one. A request that does not wait has no later call,
-            // and without that vote a busy minority would refuse it. So it asks such a node a second time.
+            // A node that has closed the connection may grant the lock on a new one. A request that waits will ask again anyway. A
+            // request that does not wait could be refused for lack of this one vote, so we ask the node a second time.
             let has_hung_up = reply.as_ref().is_err_and(Error::is_hang_up);
             let deserves_second_try = has_hung_up && !ballot.may_wait();
             if deserves_second_try && !asked_twice.contains(&node) {
@@ -144,7 +148,11 @@ impl Inner {
             // The votes were counted again after the confirmation, and still gave no grant.
             return Some(round.decide_without_agreement());
         }
-        let Some(grant) = round.agreed_grant(Trust::Holds) else { return Some(round.decide_without_agreement()) };
+        // Now also count the nodes that know all holds, but may have forgotten the last fence.
+        let least_trust = Trust::KnowsHolds;
+        let Some(grant) = round.agreed_grant(least_trust) else {
+            return Some(round.decide_without_agreement());
+        };
         let Some(latest_fence) = self.latest_other_fence(round, grant.fence).await else {
             errors.push(unavailable("too few nodes remember the lock's last fence, because others restarted lately"));
             return Some(Decision::TooFew);
@@ -195,7 +203,8 @@ impl Inner {
     /// Returns the operation for each of those nodes, and records in the request that they may have it from now on.
     fn proposals(&self, ballot: &Ballot<'_>, nodes: &[usize], fence: u64, bid: Bid) -> Vec<(usize, Op)> {
         let mut requests = self.requests.lock();
-        let request = requests.get_or_add(ballot.op.id, self.env.now(), ballot.op.ttl);
+        let remember_for = ballot.op.ttl;
+        let request = requests.get_or_add(ballot.op.id, self.env.now(), remember_for);
         let mut ops = Vec::with_capacity(nodes.len());
         for &node in nodes {
             let op = if bid == Bid::Drawn && request.state(node) == State::Holder {
@@ -235,17 +244,23 @@ impl Inner {
         let remembers =
             |node: usize| has_reliably_granted(node) || answers.get(&node).is_some_and(|answer| answer.is_reliable);
         let remembers_or_is_silent = |node: usize| remembers(node) || !answers.contains_key(&node);
-        // Another client may have got a later fence from fewer nodes than this client's option `votes` asks for. So these voters
-        // ignore that option, unlike those of the ballot.
-        let voters = self.voters(&self.view(), ballot.key, ballot.op.permits.limit());
+        let reliable_answers = answers.values().filter(|answer| answer.is_reliable);
+        let latest_known = reliable_answers.map(|answer| answer.last_fence).max().unwrap_or(0);
+
+        // This client may be set up to need more votes than usual, and `ballot.voters` then has that higher number. But another client
+        // may have got a later fence with the usual number.
+        let usual_voters = self.voters(&self.view(), ballot.key, ballot.op.permits.limit());
         // The nodes that remember are enough if one of them is in every set of nodes that could have granted a later fence.
-        let enough_remember = voters.overlap_with(remembers);
-        let silent_nodes_could_help = voters.overlap_with(remembers_or_is_silent);
-        if !enough_remember && silent_nodes_could_help {
+        let enough_remember = usual_voters.overlap_with(remembers);
+        if enough_remember {
+            return Some(latest_known);
+        }
+        let silent_nodes_could_help = usual_voters.overlap_with(remembers_or_is_silent);
+        if silent_nodes_could_help {
             return None;
         }
-        let reliable_answers = answers.values().filter(|answer| answer.is_reliable);
-        Some(reliable_answers.map(|answer| answer.last_fence).max().unwrap_or(0))
+        // So many nodes have lost their data that waiting for the silent ones would not help. We have to rely on the clock.
+        Some(latest_known)
     }
 
     /// Reads the lock's last fence at a node; `None` if the node does not answer.

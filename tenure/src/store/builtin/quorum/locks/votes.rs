@@ -5,7 +5,7 @@
 //! with the same *owner* do not exclude each other, and the *owner's limit* says how many of them there may be.
 //!
 //! `voters.agree(condition)` says whether the condition is true of enough nodes, usually a majority. The *trust* in a node grows
-//! with the time since it last lost its data: first it has no vote, then it knows all holds (`Trust::Holds`), and at last it also
+//! with the time since it last lost its data: first it has no vote, then it knows all holds (`Trust::KnowsHolds`), and at last it also
 //! knows each lock's last fence (`Trust::Full`).
 
 use std::time::Duration;
@@ -87,6 +87,18 @@ impl Vote {
         Self::Yes { grant, trust: trust_at(reply.now) }
     }
 
+    /// The answer of a node to a release.
+    pub(super) fn of_release(reply: &Result<Reply>) -> Self {
+        // The trust in a node only matters for a grant, and no node answers a release with a grant.
+        let unused_trust = Trust::Full;
+        Self::of(reply, |_| unused_trust)
+    }
+
+    /// For the answer to a release: whether the node has said that it no longer holds the lock for the request.
+    pub(super) fn confirms_release(&self) -> bool {
+        matches!(self, Self::No(_))
+    }
+
     /// The fence under which the node holds the lock for the request.
     pub(crate) fn fence(&self) -> Option<u64> {
         match self {
@@ -103,10 +115,10 @@ impl Vote {
         }
     }
 
-    /// The node's grant, if there is one and `counts` accepts its fence and the trust in the node.
-    fn grant_if(&self, counts: impl Fn(u64, Trust) -> bool) -> Option<Grant> {
+    /// The node's grant, if there is one and `is_counted` accepts its fence and the trust in the node.
+    fn grant_if(&self, is_counted: impl Fn(u64, Trust) -> bool) -> Option<Grant> {
         match *self {
-            Self::Yes { grant, trust } if counts(grant.fence, trust) => Some(grant),
+            Self::Yes { grant, trust } if is_counted(grant.fence, trust) => Some(grant),
             _ => None,
         }
     }
@@ -184,17 +196,18 @@ impl Round<'_> {
         if self.is_home_pending() && !self.is_slow {
             return None;
         }
-        // Waiters at the home go first. A holder at the home does not stop the request in the same way, because the home may have
-        // missed its release. The request only defers to that holder in its first round.
         let has_waiters_at_home = self.home_vote().is_some_and(|vote| vote.has_waiters());
-        let others_go_first = has_waiters_at_home || self.defers();
-        // A node with `Trust::Holds` may have forgotten the lock's last fence. Its vote only counts once other nodes have confirmed
+        // Waiters at the home always go first. A holder at the home only goes first in our first round, because the home may have
+        // missed that holder's release.
+        let others_go_first = has_waiters_at_home || self.defers_to_holder_at_home();
+        // A node with `Trust::KnowsHolds` may have forgotten the lock's last fence. Its vote only counts once other nodes have confirmed
         // that they know no later fence.
-        let least_trust = if self.is_fence_confirmed { Trust::Holds } else { Trust::Full };
+        let least_trust = if self.is_fence_confirmed { Trust::KnowsHolds } else { Trust::Full };
         if !others_go_first && let Some(grant) = self.agreed_grant(least_trust) {
             return Some(Decision::Granted(grant));
         }
-        if self.is_outbid() {
+        if self.is_split_between_fences() {
+            // The request is outbid, or it is refused if a rival has to go first.
             return Some(self.decide_without_agreement());
         }
         let has_lost = others_go_first || !self.may_get_enough_grants();
@@ -205,7 +218,7 @@ impl Round<'_> {
     }
 
     /// Whether enough nodes hold the lock, but further answers cannot make them agree on a fence.
-    fn is_outbid(&self) -> bool {
+    fn is_split_between_fences(&self) -> bool {
         let mut granted_fences = self.votes.iter().filter_map(Vote::fence);
         let may_agree = self.may_agree_on(self.fence) || granted_fences.any(|fence| self.may_agree_on(fence));
         self.is_held_under_any_fence() && !may_agree
@@ -244,7 +257,7 @@ impl Round<'_> {
 
     /// Whether the request lets a holder go first whom only the home knows. That is usually the last waiter, who is
     /// about to vote.
-    pub(super) fn defers(&self) -> bool {
+    pub(super) fn defers_to_holder_at_home(&self) -> bool {
         let is_held_at_home = self.home_vote().is_some_and(|vote| vote.is_busy() && !vote.has_waiters());
         let is_granted_elsewhere = self.votes.iter().any(|vote| vote.fence().is_some());
         self.may_defer && is_held_at_home && is_granted_elsewhere
@@ -254,15 +267,15 @@ impl Round<'_> {
     pub(crate) fn agreed_grant(&self, least_trust: Trust) -> Option<Grant> {
         let mut candidates = self.ballot.nodes.iter().filter_map(|node| self.votes[*node].fence());
         candidates.find_map(|candidate| {
-            let counts = |fence, trust| fence == candidate && trust >= least_trust;
-            common_grant(&self.ballot.voters, &self.votes, candidate, counts)
+            let is_counted = |fence, trust| fence == candidate && trust >= least_trust;
+            common_grant(&self.ballot.voters, &self.votes, candidate, is_counted)
         })
     }
 
     /// The decision if the nodes do not agree on a fence: the request is outbid, it is refused, or too few nodes have answered.
     pub(super) fn decide_without_agreement(&self) -> Decision {
-        // Waiters at any node go first. An exclusive request also gives way to a holder at any node. Readers do not, because they
-        // outbid each other all the time.
+        // Waiters at any node go first. An exclusive request also gives way to a holder at any node. A shared request does not: it is
+        // normal that the nodes give shared requests different fences, so it just proposes a later fence.
         let is_exclusive = self.ballot.op.permits.is_exclusive();
         let has_rival_to_go_first = |vote: &Vote| vote.has_waiters() || (is_exclusive && vote.is_busy());
         let others_go_first = self.votes.iter().any(has_rival_to_go_first);
@@ -278,22 +291,24 @@ impl Round<'_> {
 
     /// The reply for a request that has lost; `None` if no node has said no.
     fn common_refusal(&self) -> Option<Reply> {
-        let is_owner_allowed = self.is_owner_allowed();
+        let enough_nodes_allow_owner = self.enough_nodes_allow_owner();
         let refusal_of = |node: usize| {
             let mut reply = self.votes[node].refusal()?;
-            // This node says that the owner is at its limit, but enough other nodes do not. So this node has perhaps missed the
-            // release of the owner's last hold, and its refusal is not final.
-            if is_owner_allowed && is_at_owner_limit(&reply) {
+            // If only a few nodes say that the owner is at its limit, they have perhaps missed the release of the owner's last hold.
+            // Such a refusal does not last.
+            if enough_nodes_allow_owner && is_at_owner_limit(&reply) {
                 reply.outcome = BUSY_FOR_A_MOMENT;
             }
             Some(reply)
         };
         let refusals = || self.ballot.nodes.iter().filter_map(|node| refusal_of(*node));
 
-        // A refusal that waiting cannot change counts most, then the reply of the home, and then any other.
-        let final_refusal = refusals().find(|reply| matches!(reply.outcome, Outcome::Refused(_)));
+        // Without any refusal, there is no reply.
+        let any_refusal = refusals().next()?;
+        let lasting_refusal = refusals().find(|reply| matches!(reply.outcome, Outcome::Refused(_)));
         let refusal_of_home = self.ballot.home.and_then(refusal_of);
-        let mut reply = final_refusal.or(refusal_of_home).or(refusals().next())?;
+        // A refusal that waiting cannot change counts most, and then the reply of the home.
+        let mut reply = lasting_refusal.or(refusal_of_home).unwrap_or(any_refusal);
 
         // The lock may be free as soon as one of the nodes has it free, so the shortest wait counts.
         if let Outcome::Busy { retry_in, .. } = &mut reply.outcome {
@@ -307,7 +322,7 @@ impl Round<'_> {
     }
 
     /// Whether enough nodes are left without those that say that the owner has too many requests.
-    fn is_owner_allowed(&self) -> bool {
+    fn enough_nodes_allow_owner(&self) -> bool {
         let refuses_owner = |node: usize| self.votes[node].refusal().is_some_and(|reply| is_at_owner_limit(&reply));
         self.ballot.voters.agree(|node| !refuses_owner(node))
     }
@@ -321,9 +336,9 @@ impl Round<'_> {
     /// than the proposed one, which a node grants in no other case. If the nodes differ, the most frequent fence counts, and among
     /// equally frequent ones the latest.
     ///
-    /// It is safe to propose this fence to the other nodes. While a node has held the lock for the owner, it has granted it to nobody
-    /// whom the owner excludes. And a node takes the fence only if it is later than its last one. For that check the nodes must still
-    /// remember later fences, so a fence that is too old does not count.
+    /// Proposing the owner's fence to the other nodes is safe. A node that holds the lock for the owner has granted the lock to no rival
+    /// meanwhile. Any other node accepts the fence only if that node knows no later fence. For this check the nodes must still remember
+    /// later fences, so a fence that is too old does not count.
     fn owner_fence(&self) -> Option<u64> {
         if !self.ballot.has_owner() {
             return None;
@@ -356,16 +371,18 @@ impl Round<'_> {
     /// Whether a request with an owner has to ask the remaining nodes now.
     ///
     /// The owner may hold the lock already, so a slow node that knows the owner's fence is worth waiting for. The remaining nodes are
-    /// asked once that fence is known. They are also asked once the round is slow, and the nodes that may still know such a fence
-    /// are no more than a grant needs.
+    /// asked once that fence is known, or once they can tell as much as the slow nodes.
     fn owner_needs_others(&self) -> bool {
         if self.owner_fence().is_some() {
             return true;
         }
+        // An owner that holds the lock has it at `votes_needed` nodes or more. If no more nodes than that may know the owner's fence,
+        // then all of them know it, or the owner has no hold. Either way, we need not wait for a slow one.
         let few_may_know_fence = |group: &Group| {
+            let votes_needed = group.votes;
             // A node that has granted the proposed fence has no earlier hold of the owner.
-            let may_know_fence = group.count(|node| self.votes[node].fence() != Some(self.fence));
-            may_know_fence <= group.votes
+            let nodes_that_may_know = group.count(|node| self.votes[node].fence() != Some(self.fence));
+            nodes_that_may_know <= votes_needed
         };
         self.is_slow && self.ballot.voters.groups().iter().all(few_may_know_fence)
     }
@@ -393,23 +410,28 @@ pub(super) fn is_remembered(fence: u64, retention: Duration, now: Micros) -> boo
     fence.saturating_add(micros(retention)) >= now
 }
 
-/// For how long enough nodes hold the lock; `None` if too few hold it. `counts` gets the fence of a node's grant and the trust in
+/// For how long enough nodes hold the lock; `None` if too few hold it. `is_counted` gets the fence of a node's grant and the trust in
 /// the node, and says whether that vote counts.
-pub(super) fn common_time_left(voters: &Voters, votes: &[Vote], counts: impl Fn(u64, Trust) -> bool) -> Option<Micros> {
-    let left_at = |node: usize| votes[node].grant_if(&counts).map(|grant| grant.left);
+pub(super) fn common_time_left(
+    voters: &Voters,
+    votes: &[Vote],
+    is_counted: impl Fn(u64, Trust) -> bool,
+) -> Option<Micros> {
+    let left_at = |node: usize| votes[node].grant_if(&is_counted).map(|grant| grant.left);
     // The times differ, because a node that got the hold later keeps it for longer.
     voters.agreed_value(left_at)
 }
 
-/// The grant under `fence` that the nodes give together, if enough of their votes count. `counts` is as for [`common_time_left`].
+/// The grant under `fence` that the nodes give together, if enough of their votes count. `is_counted` is as for [`common_time_left`].
 pub(super) fn common_grant(
     voters: &Voters,
     votes: &[Vote],
     fence: u64,
-    counts: impl Fn(u64, Trust) -> bool,
+    is_counted: impl Fn(u64, Trust) -> bool,
 ) -> Option<Grant> {
-    let left = common_time_left(voters, votes, &counts)?;
-    let grants = || votes.iter().filter_map(|vote| vote.grant_if(&counts));
+    // This is also the check for enough votes: if too few count, there is no common time, and so no grant.
+    let left = common_time_left(voters, votes, &is_counted)?;
+    let grants = || votes.iter().filter_map(|vote| vote.grant_if(&is_counted));
     // The time left counts from the answer, so the clock of any one node will do.
     let answered_at = grants().next()?.answered_at;
     // Waiters are queued at one node, so the largest number counts.

@@ -28,9 +28,9 @@ use futures_util::future::{BoxFuture, join_all};
 use serde::Serialize;
 
 use super::View;
-use super::stored::{Membership, change_key, members_key, op_to_remove_entry};
+use super::stored::{Membership, change_lock_key, members_key, op_to_remove_entry};
 use crate::base::error::{Error, Result, invalid};
-use crate::record::{Acquire, Op, Outcome, Permits, RequestId};
+use crate::record::{Acquire, Op, Outcome, Permits, Release, RequestId};
 use crate::store::builtin::quorum::node::error_with_reasons;
 use crate::store::builtin::quorum::voters::Voters;
 use crate::store::builtin::quorum::{Inner, Quorum, unavailable};
@@ -106,7 +106,7 @@ impl Quorum {
     /// Nothing is left behind.
     pub async fn members(&self) -> Result<Members> {
         let view = self.0.read_members().await?;
-        view.options.check()?;
+        view.options_agreement.fail_if_refused()?;
         let mut groups = view.membership.groups.iter().cloned();
         let members = groups.next().unwrap_or_default();
         let becoming = groups.next();
@@ -141,24 +141,16 @@ impl Quorum {
             return Err(invalid("a member is named twice. It must not vote twice"));
         }
         let inner = &self.0;
-        // Take the quorum's own lock on changes, under a random id. The remaining fields are as for an entry with the members: no
-        // owner, and no waiting in the queue.
-        let lock = Acquire {
-            id: RequestId::new(inner.env.bits()),
-            permits: Permits::EXCLUSIVE,
-            ttl: CHANGE_LOCK_TTL.min(inner.longest_ttl),
-            meta: Bytes::new(),
-            // Zero leaves the choice of the fence to the quorum.
-            fence: 0,
-            ..inner.view().membership.to_acquire()
-        };
-        let reply = inner.acquire(&change_key(), &lock).await?;
+        // Take the quorum's own lock on changes. The request does not wait if the lock is busy.
+        let random_id = RequestId::new(inner.env.bits());
+        let lock = Acquire::new(random_id, Permits::EXCLUSIVE, CHANGE_LOCK_TTL.min(inner.longest_ttl));
+        let reply = inner.acquire(&change_lock_key(), &lock).await?;
         if !matches!(reply.outcome, Outcome::Held { .. }) {
             return Err(unavailable("another change of members is under way. Wait until it ends"));
         }
         let begun = inner.begin_change(names).await;
         // The lock is released also if the change could not begin.
-        let _ = inner.release(&change_key(), &op_to_remove_entry(lock.id)).await;
+        let _ = inner.release(&change_lock_key(), &Release::new(lock.id)).await;
         match begun? {
             Some(change) => inner.end_change(change, progress).await,
             None => Ok(()),
@@ -198,7 +190,7 @@ impl Inner {
 
             let written_at = self.env.now();
             self.write_entry(Write {
-                entry: &both.membership.to_acquire(),
+                entry: &both.membership.op_to_store(),
                 replaces: Some(&before.membership),
                 send_to: &both,
                 needed: &both.majority(),
@@ -206,6 +198,8 @@ impl Inner {
             .await?;
             // This client has just written these members, so they are as fresh as if it had read them then.
             self.adopt_view(View { read_at: Some(written_at), ..both.clone() });
+            // The nodes store the options that all clients must share, such as `longest_ttl`. The new members lack them, so write them
+            // now. If this fails, the change stays under way, and the user has to finish or undo it.
             self.check_or_store_options(&both).await?;
             Ok(Some(Change { both, new_members }))
         })
@@ -219,11 +213,11 @@ impl Inner {
         for snapshot in join_all(reads).await.into_iter().filter_map(Result::ok) {
             latest = latest.max(snapshot.record.fence);
         }
-        // Go two steps ahead, so that a whole step stays free after the rounding below. A node that refuses a write stores it under
-        // its next fence, and that must not use up the epoch. Like any fence, the epoch also keeps up with the clock.
-        let earliest = (latest + 2 * EPOCH_STEP).max(self.fence_clock());
+        // A node stores even a write that it refuses, under its last fence plus one. Such fences must not reach our epoch, so a whole
+        // step stays free. We add two steps, because the rounding may take one away. Like any fence, the epoch keeps up with the clock.
+        let unrounded = (latest + 2 * EPOCH_STEP).max(self.fence_clock());
         // Round down to a multiple of the step.
-        earliest - earliest % EPOCH_STEP
+        unrounded - unrounded % EPOCH_STEP
     }
 
     /// Makes the nodes promise to take no earlier epoch than that of `both`. The promise is an empty entry with a fence just below
@@ -235,7 +229,7 @@ impl Inner {
             ttl: Duration::from_secs(1),
             meta: Bytes::new(),
             fence: both.membership.epoch - HALF_STEP,
-            ..both.membership.to_acquire()
+            ..both.membership.op_to_store()
         };
         self.write_entry(Write { entry: &promise, replaces: None, send_to: both, needed: &both.majority() }).await
     }
@@ -243,7 +237,8 @@ impl Inner {
     /// Waits until nothing depends on the old members alone, copies the notes, and writes the new members.
     async fn end_change(self: &Arc<Self>, change: Change, progress: impl Fn(ChangeStep) + Send + Sync) -> Result<()> {
         let Change { both, new_members } = change;
-        // The drain time covers the three waits that the top of this file lists.
+        // After the drain time, no client uses the old members alone, the holds of such clients have expired, and nobody needs their
+        // fences. `node_timeout` allows for a last request that is still on its way to a node.
         let wait = self.options(&both).drain_time() + self.node_timeout;
         progress(ChangeStep::Joint { wait_ms: wait.as_millis() as u64 });
         self.env.sleep(wait).await;
@@ -259,7 +254,7 @@ impl Inner {
 
         let written_at = self.env.now();
         self.write_entry(Write {
-            entry: &after.membership.to_acquire(),
+            entry: &after.membership.op_to_store(),
             replaces: Some(&both.membership),
             // Former members get the entry as well, for the clients that still ask them.
             send_to: &both,
@@ -277,8 +272,8 @@ impl Inner {
     async fn check_staying_members(&self, both: &View) -> Result<()> {
         let old = &both.groups[0];
         let new = &both.groups[1];
-        let quorum_does_not_shrink = !self.is_ring && new.len() >= old.len();
-        if quorum_does_not_shrink {
+        let needs_check = self.is_ring || new.len() < old.len();
+        if !needs_check {
             return Ok(());
         }
         let checks = old.iter().copied().map(|node| async move { (node, self.check_can_vote(node).await) });
@@ -304,7 +299,7 @@ impl Inner {
     /// Fails unless the node answers and has a vote.
     async fn check_can_vote(&self, node: usize) -> Result<()> {
         let snapshot = self.read_record_at(node, &members_key()).await?;
-        if self.has_vote(node, snapshot.now) { Ok(()) } else { Err(self.no_vote_error(node)) }
+        if self.has_vote_at(node, snapshot.now) { Ok(()) } else { Err(self.no_vote_error(node)) }
     }
 
     /// Prepares a node that joins: deletes its old notes, and lets it vote at once. It had no holds, so it cannot have forgotten one.
@@ -312,7 +307,7 @@ impl Inner {
         self.clear_notes(node).await?;
         let is_certainly_new = true;
         self.query(node, |store| async move { store.mark(is_certainly_new).await }).await?;
-        if self.has_vote(node, self.env.wall()) { Ok(()) } else { Err(self.unknown_uptime_error()) }
+        if self.has_vote_at(node, self.env.wall()) { Ok(()) } else { Err(self.unknown_uptime_error()) }
     }
 
     /// Writes an entry to the nodes' records of the members, and fails unless the needed nodes take it.
@@ -331,6 +326,7 @@ impl Inner {
             match reply.map(|reply| reply.outcome) {
                 Ok(Outcome::Held { fence, .. }) if fence == entry.fence => taken_by.push(node),
                 Ok(_) => {
+                    // The node has refused the entry, but may have stored it under another fence. So the entry has to be removed.
                     removals.push((node, op_to_remove_entry(entry.id)));
                     errors.push(self.node(node).objection("somebody else changes the members"));
                 }

@@ -30,12 +30,12 @@ use tracing::Level;
 
 use self::stored::{Membership, is_reserved, members_key, needs_extension, op_to_remove_entry, options_key};
 use super::node::{Node, no_opener_error};
-use super::voters::{Group, Voters, votes_needed};
+use super::voters::{Group, Voters, majority_of};
 use super::{Inner, Quorum, unavailable, write_lock};
 use crate::base::env::{self, Moment};
 use crate::base::error::{Error, ErrorKind, Result, invalid};
 use crate::base::key::Key;
-use crate::record::{Acquire, Entry, Micros, Op, Permits, micros};
+use crate::record::{Acquire, Entry, Micros, Op, micros};
 use crate::store::shared::{Snapshot, Store};
 
 pub(super) mod change;
@@ -63,7 +63,7 @@ pub(super) struct View {
     /// Why this client takes no new locks, if a node votes for other members.
     pub(super) conflict: Option<Error>,
     /// Whether the nodes have the options of this client.
-    pub(super) options: Agreement,
+    pub(super) options_agreement: Agreement,
 }
 
 /// Whether the nodes have the options of this client.
@@ -82,7 +82,7 @@ impl Agreement {
     }
 
     /// Fails if the nodes refuse the options of this client.
-    pub(super) fn check(&self) -> Result<()> {
+    pub(super) fn fail_if_refused(&self) -> Result<()> {
         if let Self::Refused(error) = self { Err(error.clone()) } else { Ok(()) }
     }
 }
@@ -120,7 +120,7 @@ impl View {
             without_vote: Vec::new(),
             with_clock_ahead: Vec::new(),
             conflict: None,
-            options: Agreement::NotStored,
+            options_agreement: Agreement::NotStored,
         }
     }
 
@@ -147,7 +147,7 @@ impl View {
 
     /// Voters that need a majority of each group.
     pub(super) fn majority(&self) -> Voters {
-        self.voters(|members| votes_needed(members, Permits::ALL))
+        self.voters(majority_of)
     }
 
     /// Voters that need every member.
@@ -179,12 +179,12 @@ impl Quorum {
     pub async fn init(&self) -> Result<()> {
         let inner = &self.0;
         let view = inner.read_members().await?;
-        // A node belongs to another quorum.
         if let Some(conflict) = &view.conflict {
+            // One of the nodes belongs to another quorum.
             return Err(conflict.clone());
         }
         let all = view.all_members();
-        view.options.check()?;
+        view.options_agreement.fail_if_refused()?;
         let is_ready = !view.is_new && view.enough_can_vote(&all);
         if is_ready {
             return inner.check_or_store_options(&view).await;
@@ -199,7 +199,8 @@ impl Quorum {
             }
         }
         let view = inner.register(Registration::Init).await?;
-        // The nodes are now marked as new. So a node only lacks a vote if it does not say how long it has been running.
+        // `register` has marked the nodes as never used, which gives them a vote at once. But a node must also say how long it has been
+        // running, because a restart may have lost data. So a node that still has no vote does not say that.
         if !view.enough_can_vote(&all) {
             return Err(inner.unknown_uptime_error());
         }
@@ -213,7 +214,7 @@ impl Inner {
     /// This reads the members again if they are old. If the quorum is new, it writes the members and the options to the nodes.
     pub(super) async fn checked_voters(self: &Arc<Self>, key: &Key, permits: u32) -> Result<Voters> {
         let mut view = self.fresh_view().await?;
-        view.options.check()?;
+        view.options_agreement.fail_if_refused()?;
         if view.is_new {
             view = self.register(Registration::FirstUse).await?;
         }
@@ -309,7 +310,7 @@ impl Inner {
     fn read_members_in_this_task(self: &Arc<Self>, max_age: Duration) -> BoxFuture<'_, Result<Arc<View>>> {
         Box::pin(async move {
             let called_at = self.env.now();
-            let _only_update = self.view_update.lock().await;
+            let _view_update_guard = self.view_update.lock().await;
             let view = self.view();
             if let Some(read_at) = view.read_at {
                 let age = self.env.now() - read_at;
@@ -359,8 +360,8 @@ impl Inner {
             if !is_new {
                 self.spread_members(&view.membership, &members_records).await;
             }
-            let options = self.compare_and_spread_options(&view, &options_records).await;
-            let confirmed = View { read_at: Some(asked_at), is_new, options, ..View::clone(&view) };
+            let options_agreement = self.compare_and_spread_options(&view, &options_records).await;
+            let confirmed = View { read_at: Some(asked_at), is_new, options_agreement, ..View::clone(&view) };
             return self.complete_and_adopt_view(confirmed, &members_records).await;
         }
     }
@@ -374,13 +375,14 @@ impl Inner {
     async fn spread_members(&self, membership: &Membership, snapshots: &[(usize, Snapshot)]) {
         let mut writes = Vec::new();
         for (node, snapshot) in snapshots {
-            // An `Acquire` with a new id adds the entry. With the id of an existing entry, it extends that entry's ttl.
+            // A node stores the members as an entry among the holders of a lock record, so the write is an `Acquire`. With a new id, it
+            // adds the entry. With the id of an existing entry, it extends that entry's ttl.
             let id = match entry_of(membership, snapshot) {
                 None => membership.id(),
                 Some(entry) if needs_extension(entry, snapshot.now) => entry.id,
                 Some(_) => continue,
             };
-            let op = Op::Acquire(Acquire { id, ..membership.to_acquire() });
+            let op = Op::Acquire(Acquire { id, ..membership.op_to_store() });
             writes.push(async move { self.apply_at(*node, &members_key(), &op).await });
         }
         // Errors are ignored, because the next reading of the members tries again.
@@ -449,7 +451,7 @@ impl Inner {
     /// All members have to store the list. Otherwise another client could name only a node that lacks it, and found a second quorum
     /// there. At the first use of a ring a majority is enough, because one dead store must not stop the others.
     async fn register(&self, reason: Registration) -> Result<Arc<View>> {
-        let _only_update = self.view_update.lock().await;
+        let _view_update_guard = self.view_update.lock().await;
         let view = self.view();
         if reason == Registration::FirstUse && !view.is_new {
             // Another task has found or written the members while this one waited for the mutex.
@@ -460,14 +462,15 @@ impl Inner {
             _ => view.all_members(),
         };
         // First write each node's marker. After `init`, the marker says that the node has never granted a lock, so it votes at once.
-        // This step also shows that all nodes answer before any of them stores the members. Otherwise a failed attempt would leave
-        // members behind, and a client that names fewer nodes would be refused.
+        //
+        // This step also finds a dead node before any node stores the members. The user may then try again with a URL that lacks the
+        // dead node. Nodes that had stored the first list would refuse that shorter one.
         let is_certainly_new = reason == Registration::Init;
         let mark = |store: Arc<dyn Store>| async move { store.mark(is_certainly_new).await };
         self.ask_all(&needed, mark).await.map_err(registration_error)?;
 
         let key = &members_key();
-        let add_members = &Op::Acquire(view.membership.to_acquire());
+        let add_members = &Op::Acquire(view.membership.op_to_store());
         let write_and_read = |store: Arc<dyn Store>| async move {
             store.apply(key, add_members).await?;
             store.read(key).await
@@ -481,11 +484,11 @@ impl Inner {
     async fn complete_and_adopt_view(&self, mut view: View, snapshots: &[(usize, Snapshot)]) -> Result<Arc<View>> {
         self.settle_conflicts(&mut view, snapshots).await?;
 
-        let without_vote = snapshots.iter().filter(|(node, snapshot)| !self.has_vote(*node, snapshot.now));
+        let without_vote = snapshots.iter().filter(|(node, snapshot)| !self.has_vote_at(*node, snapshot.now));
         view.without_vote = without_vote.map(|(node, _)| *node).collect();
 
         let agreed_time = self.agreed_clock(snapshots.iter().map(|(_, snapshot)| snapshot.now));
-        // A clock may be ahead by the retention. The answers may also be `node_timeout` apart, which adds to the difference.
+        // We tolerate a clock that is ahead by up to the retention. We add `node_timeout`, because the nodes do not answer at the same time.
         let latest_allowed = agreed_time + micros(self.retention + self.node_timeout);
         let ahead = snapshots.iter().filter(|(_, snapshot)| snapshot.now > latest_allowed);
         view.with_clock_ahead = ahead.map(|(node, _)| *node).collect();
@@ -515,7 +518,7 @@ impl Inner {
             if self.may_overwrite(&dissenter, ours) {
                 // The id of an entry comes from its epoch, so the dissenter's entry has the same id as ours, and has to be removed
                 // first. Errors are ignored, because the next reading of the members tries again.
-                for op in [Op::Release(op_to_remove_entry(ours.id())), Op::Acquire(ours.to_acquire())] {
+                for op in [Op::Release(op_to_remove_entry(ours.id())), Op::Acquire(ours.op_to_store())] {
                     let _ = self.apply_at(dissenter.node, &members_key(), &op).await;
                 }
             } else {
@@ -531,19 +534,19 @@ impl Inner {
     /// Whether this client may write its members over those of the dissenter. That is safe if the dissenter's quorum cannot grant a
     /// lock, which takes two things:
     ///
-    /// 1. The dissenter has no vote for as long as a client may still use the members that it has read there.
+    /// 1. The dissenter gets no vote before all clients have stopped using the dissenter's list of members.
     /// 2. That quorum has no majority without nodes that are also ours.
     fn may_overwrite(&self, dissenter: &Dissenter, ours: &Membership) -> bool {
+        // A client may read the dissenter's list until our write arrives, which takes up to `node_timeout`. That client then uses the
+        // list for `members_ttl`.
         let members_used_until = dissenter.now + micros(self.members_ttl + self.node_timeout);
-        if self.has_vote(dissenter.node, members_used_until) {
+        if self.has_vote_at(dissenter.node, members_used_until) {
             return false;
         }
         let is_ours = |name: &String| ours.groups.iter().any(|group| group.contains(name));
         let needs_our_nodes = |group: &Vec<String>| {
             let foreign_nodes = group.iter().filter(|name| !is_ours(name)).count();
-            // A mutex, whose number of permits is `Permits::ALL`, needs a majority.
-            let majority = votes_needed(group.len(), Permits::ALL);
-            foreign_nodes < majority
+            foreign_nodes < majority_of(group.len())
         };
         dissenter.membership.groups.iter().any(needs_our_nodes)
     }
@@ -554,6 +557,7 @@ impl Inner {
 async fn read_and_mark(store: Arc<dyn Store>) -> Result<OwnRecords> {
     let (members, options) = try_join(store.read(&members_key()), store.read(&options_key())).await?;
     let is_certainly_new = false;
+    // `mark` only writes the marker if the node has none.
     match store.mark(is_certainly_new).await {
         Ok(()) => {}
         // A client that may only read leaves the marker to others.

@@ -14,7 +14,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
-use super::stored::{needs_extension, op_to_add_entry, op_to_remove_entry, options_key};
+use super::stored::{needs_extension, op_to_add_entry, op_to_remove_entry, options_key, shared_hold_without_value};
 use super::{Agreement, View};
 use crate::base::error::{Result, invalid};
 use crate::record::{Acquire, Entry, Op, RequestId};
@@ -112,28 +112,29 @@ impl Quorum {
         let ours = inner.options(&view);
         let snapshots = inner.read_options_at_all(&view).await?;
         let stored = snapshots.iter().filter_map(|(_, snapshot)| Options::read(snapshot));
-        let different = stored.filter(|stored| !stored.differences(&ours).is_empty());
-        // The drain time is how long the holds and fences that were granted under the stored options can still matter.
-        let Some(drain_time) = different.map(|stored| stored.drain_time()).max() else {
+        let different: Vec<Options> = stored.filter(|stored| !stored.differences(&ours).is_empty()).collect();
+        if different.is_empty() {
             // No node has other options, so no client has to be paused.
             return inner.check_or_store_options(&view).await;
-        };
+        }
+        // The drain time is how long the holds and fences that were granted under the stored options can still matter.
+        let drain_time = different.iter().map(Options::drain_time).max().unwrap_or_default();
         let wait = drain_time + inner.node_timeout;
 
-        // Pause all clients, and wait until nothing is left of what they were granted. Any further entry in the record pauses
-        // them, so this one has a random id and no value.
+        // Pause all clients, and wait until nothing is left of what they were granted. Any entry beside the options pauses them,
+        // whatever its id is.
         let pause_id = RequestId::new(inner.env.bits());
         let paused_at = inner.env.now();
-        let pause = Acquire { ttl: wait + SPARE, ..op_to_add_entry(pause_id, &()) };
+        let pause = Acquire { ttl: wait + SPARE, ..shared_hold_without_value(pause_id) };
         inner.write_options_at_all(&view, &[Op::Acquire(pause)]).await?;
         progress(ChangeStep::Paused { wait_ms: wait.as_millis() as u64 });
         inner.env.sleep(wait).await;
         // A quorum that becomes a ring, or the reverse, needs its notes (the stored state of jobs) at other nodes. The members do
         // not change, so the same view stands for the members before and after.
         inner.copy_notes(&view, &view).await?;
-        // The options must be replaced while the pause lasts, so at least half of its spare time has to be left.
-        let pause_expires_soon = inner.env.now() - paused_at > wait + SPARE / 2;
-        if pause_expires_soon {
+        // The options must be replaced while the pause lasts. So we go on only during the first half of the pause's spare time.
+        let latest_start = paused_at + (wait + SPARE / 2);
+        if inner.env.now() > latest_start {
             return Err(unavailable("the options were not changed, because this process was held up. Try again"));
         }
 
@@ -142,7 +143,7 @@ impl Quorum {
         inner.write_options_at_all(&view, &replacement).await?;
         inner.write_options_at_all(&view, &[Op::Release(op_to_remove_entry(pause_id))]).await?;
         // Read the options back, and fail if the nodes still refuse those of this client.
-        inner.read_members().await?.options.check()
+        inner.read_members().await?.options_agreement.fail_if_refused()
     }
 }
 
@@ -220,20 +221,23 @@ impl Inner {
     /// Fails unless the nodes have the options of this client. If they have no options yet, this writes them first, and updates
     /// the view of this client.
     pub(crate) async fn check_or_store_options(&self, view: &View) -> Result<()> {
-        if view.options.is_stored() {
-            return view.options.check();
+        if view.options_agreement.is_stored() {
+            return view.options_agreement.fail_if_refused();
         }
-        let _only_update = self.view_update.lock().await;
+        let _view_update_guard = self.view_update.lock().await;
         // Another task may have stored them while this one waited for the mutex.
         let latest_view = self.view();
-        if latest_view.options.is_stored() {
-            return latest_view.options.check();
+        if latest_view.options_agreement.is_stored() {
+            return latest_view.options_agreement.fail_if_refused();
         }
         // A node that has got options from another client meanwhile keeps those. So the records are read back and compared.
         let ops = &[Op::Acquire(op_to_add_entry(OPTIONS, &self.options(&latest_view)))];
-        let snapshots = Box::pin(self.ask_all(&latest_view.majority(), |store| apply_and_read(store, ops))).await?;
+        let must_answer = latest_view.majority();
+        // Each acquisition and renewal awaits this function, but few get here. The box keeps their futures small.
+        let write_and_read_back = Box::pin(self.ask_all(&must_answer, |store| apply_and_read(store, ops)));
+        let snapshots = write_and_read_back.await?;
         let agreement = self.compare_options(&latest_view, &snapshots);
-        self.adopt_view(View { options: agreement.clone(), ..View::clone(&latest_view) });
+        self.adopt_view(View { options_agreement: agreement.clone(), ..View::clone(&latest_view) });
         match agreement {
             Agreement::Same => Ok(()),
             Agreement::Refused(error) => Err(error),

@@ -17,6 +17,10 @@ use crate::store::builtin::quorum::voters::preference;
 /// How long a node remembers an entry that nobody reads. Each reader extends it.
 const REMEMBERED: Duration = Duration::from_secs(60 * 86_400);
 
+/// How long a node remembers the last fence of a record after the record's last entry has gone. It rarely matters, because the entries
+/// themselves stay for so long.
+const RETENTION_OF_EMPTY_RECORD: Duration = Duration::from_secs(60);
+
 /// What the stored names of a ring with weights begin with. A client that knows no weights would look for locks at the wrong
 /// nodes. It cannot use these names, and stops.
 const WEIGHTED: &str = "weighted: ";
@@ -35,7 +39,7 @@ pub(crate) fn members_key() -> Key {
 }
 
 /// The name of the lock that a client holds while it changes the members.
-pub(super) fn change_key() -> Key {
+pub(super) fn change_lock_key() -> Key {
     Key::new(format!("{RESERVED}change")).expect("it is short")
 }
 
@@ -63,11 +67,17 @@ pub(crate) fn op_to_add_entry(id: RequestId, value: &impl Serialize) -> Acquire 
         queue_ttl: Duration::ZERO,
         owner: None,
         owner_limit: 1,
-        retention: Duration::from_secs(60),
+        retention: RETENTION_OF_EMPTY_RECORD,
         meta: Bytes::from(serde_json::to_vec(value).expect("names and numbers can be written as JSON")),
         // This is the lowest fence. With zero, the node would choose a fence by its clock.
         fence: 1,
     }
+}
+
+/// Like [`op_to_add_entry`], for an entry that carries nothing.
+pub(crate) fn shared_hold_without_value(id: RequestId) -> Acquire {
+    let no_value = &();
+    op_to_add_entry(id, no_value)
 }
 
 /// The release that removes an entry from the record.
@@ -125,14 +135,16 @@ impl Membership {
                 *name = name.strip_prefix(WEIGHTED)?.to_owned();
             }
         }
-        // A node accepts an epoch by storing the entry under that fence, and refuses an outdated one by choosing a later fence. The
-        // first epoch is zero, which is no fence, so it counts under any fence.
+        // A client proposes the epoch as the entry's fence. A node that accepts the epoch keeps that fence. A node that knows a later
+        // epoch stores the entry under a later fence. The first epoch is zero, which is no fence, so it counts under any fence.
         let is_accepted = membership.epoch == Self::FIRST_EPOCH || membership.epoch == entry.fence;
-        if is_accepted && membership.id() == entry.id { Some(membership) } else { None }
+        // Clients remove an outdated membership by the id of its epoch. They would miss an entry with another id, so that does not count.
+        let has_id_of_its_epoch = membership.id() == entry.id;
+        if is_accepted && has_id_of_its_epoch { Some(membership) } else { None }
     }
 
     /// The operation that adds it to the record of a node.
-    pub(crate) fn to_acquire(&self) -> Acquire {
+    pub(crate) fn op_to_store(&self) -> Acquire {
         let mut stored = self.clone();
         if !self.weights.is_empty() {
             for name in stored.groups.iter_mut().flatten() {
