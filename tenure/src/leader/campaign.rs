@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use super::work::{Denials, LONGEST_PAUSE, exclusive_lock, pause_after, sleep_unless_closed};
+use super::work::{Denials, LONGEST_PAUSE, Severity, exclusive_lock, pause_after, sleep_unless_closed};
 use super::{Election, observe};
 use crate::base::error::{ErrorKind, Result};
 use crate::client::guard::Guard;
@@ -62,16 +62,17 @@ impl<'a> Campaign<'a> {
     /// The candidate leaves the queue in the background.
     pub async fn win(&self) -> Result<Guard> {
         let Election { client, ttl, .. } = self.election;
-        let env = &client.core.store.env;
+        let env = self.election.env();
         let mut pause = self.pause;
         let mut denials = Denials::default();
         loop {
             sleep_unless_closed(client, pause).await;
             let asked_at = env.now();
             let locked = self.lock.lock().await;
-            // We give up if the store keeps denying us access. The store denies a request within `op_timeout`, so a longer wait shows
-            // that it has accepted us in between.
-            if env.now() - asked_at > client.options.op_timeout {
+            // A denial of access comes within `op_timeout`. If we have waited longer, the store had accepted our request. Earlier denials
+            // then no longer count towards giving up.
+            let was_accepted = env.now() - asked_at > client.options.op_timeout;
+            if was_accepted {
                 denials.end_series();
             }
             match locked {
@@ -88,8 +89,8 @@ impl<'a> Campaign<'a> {
                 }
                 Err(error) => {
                     // Of all other errors, we only wait through a short series of denials, as when a password is being replaced.
-                    let is_temporary = denials.count_and_tolerate(client, &error);
-                    if !is_temporary {
+                    let severity = denials.record_error(client, &error);
+                    if severity == Severity::Lasting {
                         return Err(error);
                     }
                     pause = PAUSE_AFTER_ERROR;
@@ -106,7 +107,7 @@ impl<'a> Campaign<'a> {
             TermEnd::Failed if lasted > LONGEST_PAUSE => 1,
             TermEnd::Failed => self.failures.saturating_add(1),
         };
-        let env = &self.election.client.core.store.env;
+        let env = self.election.env();
         // Work that has ended by itself might do so again at once, so the candidate pauses. A candidate that was stopped does not.
         self.pause = if end == TermEnd::Stopped { Duration::ZERO } else { env.jitter(pause_after(self.failures)) };
         self.pause

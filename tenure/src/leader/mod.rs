@@ -29,6 +29,7 @@ pub use self::started::Started;
 use self::work::log_end;
 pub use self::work::{IntoWorkError, WorkError};
 use crate::base::duration::check_range;
+use crate::base::env::Env;
 use crate::base::error::Result;
 use crate::client::client::Client;
 use crate::client::guard::Guard;
@@ -140,7 +141,7 @@ impl Election {
     }
 
     fn start_boxed(&self, mut work: BoxedWork<Term>) -> Result<Started> {
-        // We build the campaign here only to return the error for a wrong option. The task builds its own.
+        // We call `build` here only to return the error for a wrong option. The task calls it again.
         self.build()?;
         let election = self.clone();
         // The handle learns of each term, so that it can say whether this candidate leads.
@@ -149,8 +150,9 @@ impl Election {
             term_sender.send_replace(Some(term.clone()));
             work(term)
         };
-        let campaign = move |stop| async move { election.campaign(stop, announce_and_work).await };
-        let mut started = Started::spawn(&self.client, "candidate", &self.name, campaign)?;
+        // `spawn` calls this closure to get the task's future. It passes `shutdown`, a future that completes at `Started::stop`.
+        let campaign_until = move |shutdown| async move { election.campaign(shutdown, announce_and_work).await };
+        let mut started = Started::spawn(&self.client, "candidate", &self.name, campaign_until)?;
         started.term = Some(latest_term);
         Ok(started)
     }
@@ -199,6 +201,10 @@ impl Election {
         result
     }
 
+    fn env(&self) -> &Env {
+        &self.client.core.store.env
+    }
+
     /// Checks the options, and returns the candidate and its grace.
     fn build(&self) -> Result<(Campaign<'_>, Duration)> {
         let no_details = [];
@@ -218,7 +224,7 @@ impl Election {
         let mut shutdown = pin!(shutdown.map(drop).fuse());
         let op_timeout = self.client.options.op_timeout;
         let closing = &self.client.core.closing;
-        // `wait_for` returns a guard. `Client::close` waits until that guard is dropped, but for no longer than the given time.
+        // We do not wait here. `Client::close` waits until `_delays_close` is dropped, but for no longer than `op_timeout`.
         let _delays_close = closing.wait_for(op_timeout);
         while !shutdown.is_terminated() {
             let guard = tokio::select! {
@@ -226,6 +232,7 @@ impl Election {
                 () = &mut shutdown => break,
                 guard = campaign.win() => Arc::new(guard?),
             };
+            // During a term, `Client::close` must also allow for the work's grace. Of the two limits, the longer one counts.
             let _term_delays_close = closing.wait_for(grace + op_timeout);
             let end = self.lead(&guard, grace, shutdown.as_mut(), &mut work).await;
             // This chooses the pause with which the next `win` begins.
@@ -251,7 +258,7 @@ impl Election {
     where
         F: Future<Output = Result<(), WorkError>>,
     {
-        let env = &self.client.core.store.env;
+        let env = self.env();
         // The work learns that it has to end when the sender is dropped.
         let (ending_sender, ending) = watch::channel(());
         let term = Term { fence: guard.fence(), guard: Arc::downgrade(guard), ending };
@@ -273,10 +280,10 @@ impl Election {
         };
         drop(ending_sender);
         if let Some(result) = ended_by_itself {
-            return self.end_of_work(result, TermEnd::Returned);
+            return self.end_after_error(result).unwrap_or(TermEnd::Returned);
         }
         match env.timeout(grace, protected_work).await {
-            Some(result) => self.end_of_work(result, TermEnd::Stopped),
+            Some(result) => self.end_after_error(result).unwrap_or(TermEnd::Stopped),
             None => {
                 let name: &str = &self.name;
                 tracing::warn!(lock = name, "the leader's work did not end within {grace:?}, so it was dropped");
@@ -285,19 +292,19 @@ impl Election {
         }
     }
 
-    /// Why a term has ended, by the result of [`Guard::protect`] for its work. If the work has succeeded, that is `after_success`. It logs
-    /// an error of the work.
-    fn end_of_work(&self, protected: Result<Result<(), WorkError>>, after_success: TermEnd) -> TermEnd {
+    /// The end of a term whose work has failed or has lost the lock. `None` if the work has succeeded. `protected` is the result of
+    /// [`Guard::protect`] for the work. This logs an error of the work.
+    fn end_after_error(&self, protected: Result<Result<(), WorkError>>) -> Option<TermEnd> {
         let Ok(result_of_work) = protected else {
             // The lock was lost. The client reports that.
-            return TermEnd::Stopped;
+            return Some(TermEnd::Stopped);
         };
         match result_of_work {
-            Ok(()) => after_success,
+            Ok(()) => None,
             Err(error) => {
                 let name: &str = &self.name;
                 tracing::warn!(lock = name, %error, "the leader's work failed, so it steps down");
-                TermEnd::Failed
+                Some(TermEnd::Failed)
             }
         }
     }

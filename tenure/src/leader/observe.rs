@@ -119,7 +119,7 @@ struct Observer {
 impl Observer {
     /// Reads the leader again and again, until the result differs from the last one that this has returned.
     async fn next_change(&mut self) -> Leadership {
-        let env = &self.election.client.core.store.env;
+        let env = self.election.env();
         loop {
             // The first read comes at once.
             if self.last.is_some() {

@@ -25,21 +25,21 @@ where
         // The `Clone` of a captured value is the program's code, so it may panic too.
         let work = match catch_unwind(AssertUnwindSafe(|| work.clone())) {
             Ok(clone) => clone,
-            Err(panic) => return ready(Err(as_error(panic.as_ref()))).boxed(),
+            Err(panic) => return ready(Err(panic_as_error(panic.as_ref()))).boxed(),
         };
-        // We turn the error into text inside the future, where panics are caught, because the error's `Display` may panic too.
-        let future = Box::pin(async move { work(argument).await.map_err(as_text) });
+        // `WorkCall` catches the panics of this future. The error's `Display` may panic too, so we format the error inside the future.
+        let future = Box::pin(async move { work(argument).await.map_err(to_formatted_error) });
         WorkCall { future }.into_future_without_panics()
     })
 }
 
 /// An error that only has the message of this one and of its sources.
-fn as_text(error: impl Into<WorkError>) -> WorkError {
+fn to_formatted_error(error: impl Into<WorkError>) -> WorkError {
     let error: WorkError = error.into();
     WorkError::from(with_causes(error.as_ref()))
 }
 
-fn as_error(panic: &(dyn Any + Send)) -> WorkError {
+fn panic_as_error(panic: &(dyn Any + Send)) -> WorkError {
     WorkError::from(panicked("the work", panic))
 }
 
@@ -54,7 +54,7 @@ impl WorkCall {
         Box::pin(async move {
             match AssertUnwindSafe(&mut self.future).catch_unwind().await {
                 Ok(result) => result,
-                Err(panic) => Err(as_error(panic.as_ref())),
+                Err(panic) => Err(panic_as_error(panic.as_ref())),
             }
         })
     }

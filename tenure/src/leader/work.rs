@@ -121,6 +121,15 @@ pub(crate) async fn sleep_unless_closed(client: &Client, pause: Duration) {
 /// certificate first, and a file may be missing for a moment.
 const ROTATION_TIME: Duration = Duration::from_secs(60);
 
+/// Whether waiting can help with an error.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Severity {
+    /// The caller should wait, and try again.
+    Temporary,
+    /// The caller should give up.
+    Lasting,
+}
+
 /// The present series of [denials](Error::is_denial), if there is one. A denial is an error in which a login, a right or a certificate
 /// has failed.
 #[derive(Debug, Default)]
@@ -141,18 +150,18 @@ impl Denials {
         self.series = None;
     }
 
-    /// Adds the error to the series if it is a denial. Returns `true` if the caller should wait and try again: the error is a denial, the
-    /// store has accepted this client before, and the series has lasted for less than [`ROTATION_TIME`].
-    pub(crate) fn count_and_tolerate(&mut self, client: &Client, error: &Error) -> bool {
+    /// Adds the error to the series if it is a denial. The error is only temporary if it is a denial, the store has accepted this client
+    /// before, and the series has lasted for less than [`ROTATION_TIME`].
+    pub(crate) fn record_error(&mut self, client: &Client, error: &Error) -> Severity {
         let store = &client.core.store;
         let now = store.env.now();
         if !error.is_denial() {
-            return false;
+            return Severity::Lasting;
         }
         // The store has no usual round-trip time until it has answered this client once.
         let was_ever_accepted = store.health.longest_usual_answer().is_some();
         if !was_ever_accepted {
-            return false;
+            return Severity::Lasting;
         }
         // Callers try again within about a minute. So if the last denial is twice as old as that, this one begins a new series.
         let first = match self.series {
@@ -160,6 +169,6 @@ impl Denials {
             _ => now,
         };
         self.series = Some(Series { first, last: now });
-        now - first < ROTATION_TIME
+        if now - first < ROTATION_TIME { Severity::Temporary } else { Severity::Lasting }
     }
 }
