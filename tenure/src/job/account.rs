@@ -51,7 +51,7 @@ struct Slots<'a> {
     /// The slot after `present`.
     next: Micros,
     /// The slot before that of the visit, by this machine's schedule.
-    our_previous: Micros,
+    our_previous_slot: Micros,
 }
 
 impl Slots<'_> {
@@ -61,15 +61,15 @@ impl Slots<'_> {
     }
 
     /// Whether the state still expects a slot that is not after our previous one.
-    fn is_our_previous_left_out(&self) -> bool {
-        self.expected <= self.our_previous
+    fn is_our_previous_slot_left_out(&self) -> bool {
+        self.expected <= self.our_previous_slot
     }
 }
 
 /// What a visit adds to the gaps.
 struct Findings {
     /// The slots from the expected one up to this time did not run. The time itself is not included.
-    end: Micros,
+    left_out_until: Micros,
     causes: Vec<Entry>,
     /// Why this machine cannot start the present slot, while that slot is not missed yet.
     present_cause: Option<Entry>,
@@ -91,13 +91,16 @@ impl Visit<'_> {
         let slots = self.slots(other_schedule.as_ref().unwrap_or(&self.plan.schedule))?;
         let findings = self.findings(&slots).await?;
 
-        let gaps_before = alerts.gaps.get();
+        // This machine has a local copy of the stored gaps. `alerts` keeps that copy, because the gaps are a source of alerts.
+        let gaps_before = alerts.gaps.local_copy();
         let add_findings = |gaps: &mut Gaps| self.add_to(gaps, &slots, &findings);
-        let change_gaps = || alerts.gaps.change(client, key, Part::Gaps, add_findings);
-        let written = try_write_history(client, key, change_gaps).await;
-        // Our own copy of the gaps has the change even if the write has failed. So we ask for the check before we return the error.
-        let has_left_out_slots = slots.expected < findings.end;
-        if has_left_out_slots && alerts.gaps.get() != gaps_before {
+        // `change` reads the stored gaps, applies `add_findings`, and writes the result to the local copy and to the store.
+        let write_gaps = || alerts.gaps.change(client, key, Part::Gaps, add_findings);
+        // The gaps are a part of the job's history. `try_write_history` calls `write_gaps`, and only fails if the whole store is down.
+        let written = try_write_history(client, key, write_gaps).await;
+        // The local copy has the change even if the write has failed. So we ask for the check before we return the error.
+        let has_left_out_slots = slots.expected < findings.left_out_until;
+        if has_left_out_slots && alerts.gaps.local_copy() != gaps_before {
             alerts.look_again();
         }
         written?;
@@ -112,8 +115,8 @@ impl Visit<'_> {
         // `self.at` is a slot of our own schedule. In another schedule, the clock has to choose the present slot.
         let present_time = if is_other_schedule { now } else { self.at };
         let (present, next) = schedule.around(present_time)?;
-        let our_previous = self.plan.schedule.slot_before(self.at)?;
-        Ok(Slots { schedule, is_other_schedule, now, expected, present, next, our_previous })
+        let our_previous_slot = self.plan.schedule.slot_before(self.at)?;
+        Ok(Slots { schedule, is_other_schedule, now, expected, present, next, our_previous_slot })
     }
 
     /// Collects the causes in the order of their priority, and decides up to which slot the job did not run.
@@ -124,8 +127,8 @@ impl Visit<'_> {
         }
         // The present slot will not run if we skip it, or if it belongs to a schedule that ours replaces.
         let is_present_left_out = slots.is_other_schedule || self.skip_reason.is_some();
-        let end = if is_present_left_out { slots.next } else { slots.present };
-        let mut findings = Findings { end, causes, present_cause: None };
+        let left_out_until = if is_present_left_out { slots.next } else { slots.present };
+        let mut findings = Findings { left_out_until, causes, present_cause: None };
         if let Some(obstacle) = self.obstacle {
             self.add_obstacle(&mut findings, obstacle, slots)?;
         }
@@ -142,11 +145,12 @@ impl Visit<'_> {
         {
             causes.push(Entry::cause_without_detail(slots.present..slots.next, reason));
         }
-        // Nobody knows when the schedule was edited, so the edit excuses the old schedule's slots after our previous slot. It excuses
-        // none if an obstacle has kept us from running that previous slot too.
-        let was_kept_from_running = slots.is_our_previous_left_out() && self.obstacle.is_some();
+        // Nobody knows when the schedule was edited. We assume that the edit came right after our previous slot, so the old schedule's
+        // slots from then on count as skipped.
+        // But if an obstacle has kept us from running our previous slot, the job is stuck. The edit must not hide that.
+        let was_kept_from_running = slots.is_our_previous_slot_left_out() && self.obstacle.is_some();
         if slots.is_other_schedule && !was_kept_from_running {
-            let after_our_previous = slots.our_previous + 1;
+            let after_our_previous = slots.our_previous_slot + 1;
             causes.push(Entry::cause_without_detail(after_our_previous..slots.next, GapReason::ScheduleChanged));
         }
         causes
@@ -155,7 +159,9 @@ impl Visit<'_> {
     /// The latest run as the cause for the slots that it has blocked. `None` if there is no run, or nothing needs a cause.
     async fn latest_run_as_cause(&self, slots: &Slots<'_>) -> Result<Option<Entry>> {
         let Some(run) = &self.state.run else { return Ok(None) };
-        let needs_cause = slots.expected < slots.present || self.is_late() || self.obstacle.is_some();
+        let has_left_out_slots = slots.expected < slots.present;
+        let may_miss_present_slot = self.is_late() || self.obstacle.is_some();
+        let needs_cause = has_left_out_slots || may_miss_present_slot;
         if !needs_cause {
             return Ok(None);
         }
@@ -164,7 +170,7 @@ impl Visit<'_> {
         // The run has blocked the slots before the one in which it ended. That last slot could still have started after the run.
         let mut blocked_until = slots.containing(ended)?;
         if let Some(late) = self.plan.late {
-            // But the run has blocked that slot too if the option `late` no longer allowed it by then.
+            // When the run ended, each slot before `oldest_allowed` was too late to start. So the run has blocked all of those slots.
             let oldest_allowed = ended.saturating_sub(late.as_micros() as Micros);
             blocked_until = blocked_until.max(oldest_allowed);
         }
@@ -178,28 +184,30 @@ impl Visit<'_> {
     /// Adds the obstacle as a cause. If it is still there, it also decides whether the present slot is missed already.
     fn add_obstacle(&self, findings: &mut Findings, obstacle: &Obstacle, slots: &Slots<'_>) -> Result<()> {
         let run = self.state.run.as_ref();
-        let since = self.clock.time_of(obstacle.time.start);
-        // An obstacle that is still there has its end in the future, for which `time_of` returns the present time.
-        let until = self.clock.time_of(obstacle.time.end);
+        let since = self.clock.wall_time_of(obstacle.span.start);
+        // An obstacle that is still there ends in the future. `wall_time_of` returns the present time for a moment in the future.
+        let until = self.clock.wall_time_of(obstacle.span.end);
+        let is_over = until < slots.now;
         let first_blocked = slots.containing(since)?;
         let just_after_obstacle = until + 1;
         findings.causes.push(obstacle.cause(first_blocked..just_after_obstacle, run, self.clock));
-        let is_over = until < slots.now;
         if is_over {
             return Ok(());
         }
 
-        // A daily job must not wait a day for its alert, so the present slot is missed once we have tried it for long enough.
-        // An outage is the exception: we have reached the store again, so the slot is about to start.
+        // A daily job must not wait a day for its alert, so we may count the present slot as missed before the next one is due.
         let tried_for = self.clock.since(since.max(slots.present));
+        // The job must also be overdue. We ask the pause, because a job is not overdue during a pause or shortly after it.
         let is_stuck = tried_for >= MISSED_AFTER && self.pause.is_job_overdue(self.state, slots.now);
-        if is_stuck && obstacle.reason != GapReason::StoreFailed {
-            findings.end = slots.next;
+        // If the obstacle is an outage, we have just reached the store again, so the slot is about to start.
+        let is_present_missed = is_stuck && obstacle.reason != GapReason::StoreFailed;
+        if is_present_missed {
+            findings.left_out_until = slots.next;
         }
 
         // If the present slot may still run, we store our obstacle for it, because we may be gone by the time that it is missed.
         let is_present_expected = slots.expected <= slots.present;
-        let is_present_left_out = findings.end > slots.present;
+        let is_present_left_out = findings.left_out_until > slots.present;
         if is_present_expected && !is_present_left_out {
             findings.present_cause = Some(obstacle.cause(slots.present..slots.next, run, self.clock));
         }
@@ -215,12 +223,15 @@ impl Visit<'_> {
         let horizon = slots.next.max(slots.now).saturating_add(MAX_SKEW.as_micros() as Micros);
         gaps.drop_after(horizon);
 
-        // We first add the slots before the present one, because the fallback for the present slot depends on their reason. The second
-        // `add` passes over those slots. We ignore the errors: `add` only fails for a time that the schedule's calendar does not reach,
-        // and the calendar has answered for both ends of the range.
-        let _ = gaps.add(slots.schedule, slots.expected..slots.present, run, &findings.causes, Fallback::UNKNOWN);
+        // We ignore the errors of `add`. It only fails for a time that the schedule's calendar does not reach, and the calendar has
+        // already answered for these times.
+        let before_present = slots.expected..slots.present;
+        let _ = gaps.add(slots.schedule, before_present, run, &findings.causes, Fallback::UNKNOWN);
+        // The present slot needs a second `add`, because its fallback depends on the gaps that we have just added.
         let fallback = self.fallback_for_present(gaps, slots);
-        let _ = gaps.add(slots.schedule, slots.expected..findings.end, run, &findings.causes, fallback);
+        // `add` skips the slots that are in a gap already. So of this range, it adds at most the present slot.
+        let all_left_out = slots.expected..findings.left_out_until;
+        let _ = gaps.add(slots.schedule, all_left_out, run, &findings.causes, fallback);
 
         if let Some(cause) = &findings.present_cause {
             gaps.keep_cause(cause.clone());
@@ -233,7 +244,7 @@ impl Visit<'_> {
             return Fallback::UNKNOWN;
         }
         let excused = Fallback { reason: GapReason::TooLate, detail: None };
-        if !slots.is_our_previous_left_out() {
+        if !slots.is_our_previous_slot_left_out() {
             return excused;
         }
         // The slot before this one did not run either. The option `late` only excuses this slot if the job was paused then. Otherwise a
@@ -241,7 +252,7 @@ impl Visit<'_> {
         match gaps.latest_reason() {
             Some(GapReason::Paused) => excused,
             // The cause of the slot before is unknown, and this slot joins that gap.
-            Some(GapReason::NotStarted) => Fallback::UNKNOWN,
+            Some(reason) if reason == Fallback::UNKNOWN.reason => Fallback::UNKNOWN,
             _ => Fallback { reason: GapReason::CannotStart, detail: Some(LATE_AGAIN) },
         }
     }

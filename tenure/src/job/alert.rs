@@ -43,6 +43,8 @@ impl Alert {
     /// `attempts` is how many attempts the job allows for a slot. `future_run` is the latest run if its slot is in the future, which
     /// blocks the job.
     pub(super) fn all(key: &Key, attempts: u32, history: &History, future_run: Option<&RunInfo>) -> Vec<Self> {
+        // The last failure may be too old to be in `history.runs`. If it is in both, its alert is listed twice. That does no harm,
+        // because both copies have the same id, and each id is reported once.
         let runs = history.runs.iter().chain(&history.last_failure);
         let mut all: Vec<Self> = runs.filter_map(|run| Self::of_attempt(key, run)).collect();
         for gap in &history.gaps {

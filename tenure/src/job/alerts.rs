@@ -17,7 +17,7 @@ use tokio::sync::Notify;
 
 use super::alert::Alert;
 use super::clock::{Clock, MAX_SKEW};
-use super::companion::{Companion, Part, Purpose, unless_its_server_is_down};
+use super::companion::{Companion, Part, ReadFor, unless_its_server_is_down};
 use super::gaps::Gaps;
 use super::history::{History, Pages, read_failure};
 use super::info::{RunInfo, observe};
@@ -36,7 +36,7 @@ const PAUSE_AFTER_ERROR: Duration = Duration::from_secs(10);
 /// After an outage, a run that has lost its lock gets this time to record its end.
 const WAIT_FOR_LATE_END: Duration = Duration::from_millis(2_500);
 /// A claim adds a random time to the marks, so that two machines never write the same marks. That time is less than one second.
-const SALT_LIMIT: Micros = 1_000_000;
+const RANDOM_DELAY_LIMIT: Micros = 1_000_000;
 /// The value of `Alerts::due_at` while no alert is open.
 const NOTHING_DUE: u64 = 0;
 
@@ -188,7 +188,7 @@ impl Alerts {
     pub(super) async fn ensure_marks(&self, state: &State) -> Marks {
         // If the store fails, we go on with our own copy.
         let _ = self.marks.sync(&self.client, &self.key, self.part_of_marks()).await;
-        if let Some(marks) = self.marks.get() {
+        if let Some(marks) = self.marks.local_copy() {
             return marks;
         }
         let first = self.first_marks(state).await;
@@ -199,25 +199,28 @@ impl Alerts {
             }
         };
         self.change_marks(create).await;
-        self.marks.get().unwrap_or(first)
+        self.marks.local_copy().unwrap_or(first)
     }
 
     /// Marks by which everything that has ended in this state counts as reported, so that a new hook gets no old alerts.
     async fn first_marks(&self, state: &State) -> Marks {
         let run = state.run.clone().unwrap_or_default();
-        // A machine with version 0.1.3 may have reported alerts already. That version has no marks, but stores a list of two claims: for
-        // an overdue slot, and for an interrupted run. Each has the fence of the run that was the latest one at the time of its alert.
-        let claims = match Companion::<Value>::read(&self.client, &self.key, Part::Claims, Purpose::Show).await {
+        // A machine with version 0.1.3 may have reported alerts already. That version has no marks, but stores a list such as
+        // `[{"fence": 7}, {"fence": 9}]`. The first item is for the last alert about an overdue slot, and the second item is for the last
+        // alert about an interrupted run. The fence names the run that was the job's latest run when the alert was reported.
+        let old_reports = match Companion::<Value>::read(&self.client, &self.key, Part::Claims, ReadFor::Display).await
+        {
             Ok(stored) => stored.data,
             Err(_) => Value::Null,
         };
-        let overdue_claim = &claims[0];
-        let interrupted_claim = &claims[1];
+        let overdue_report = &old_reports[0];
+        let interruption_report = &old_reports[1];
 
         // Each run has a higher fence than the one before, so the marks name runs by their fences.
-        let is_run_reported = run.ended.is_some() || interrupted_claim["fence"] == run.fence;
+        let is_run_reported = run.ended.is_some() || interruption_report["fence"] == run.fence;
         let first_unreported_fence = if is_run_reported { run.fence.saturating_add(1) } else { run.fence };
-        let is_next_slot_reported = overdue_claim["fence"] == run.fence;
+        // If the job was reported as overdue while `run` was its latest run, that alert was about the slot after `run`.
+        let is_next_slot_reported = overdue_report["fence"] == run.fence;
         let last_reported_slot = if is_next_slot_reported { state.timetable.next } else { run.slot() };
         Marks::new(first_unreported_fence, last_reported_slot)
     }
@@ -225,8 +228,9 @@ impl Alerts {
     /// Reads the history, and begins a try if an alert is due.
     async fn claim(&self) -> Result<Claim> {
         let Some(mut reading) = self.read().await? else { return Ok(Claim::Nothing) };
+        let store_health = &self.client.core.store.health;
         // After an outage, a run that seems to be interrupted may be about to record its end. So we wait, and read again.
-        if let Some(recovered_at) = self.client.core.store.health.recovered_at()
+        if let Some(recovered_at) = store_health.recovered_at()
             && reading.has_new_interruption()
         {
             self.env().sleep_until(recovered_at + WAIT_FOR_LATE_END).await;
@@ -235,28 +239,31 @@ impl Alerts {
         }
 
         let reporter = Reporter { host: host_name(), has_failed: self.has_failed.load(Relaxed) };
-        let salt = (self.env().bits() as Micros) % SALT_LIMIT;
+        let random_number = self.env().bits() as Micros;
+        let random_delay = random_number % RANDOM_DELAY_LIMIT;
         let claim_in = |marks: &mut Marks| {
             reading.update_marks(marks);
-            marks.claim(&reading.alerts, &reporter, reading.now, salt)
+            marks.claim(&reading.alerts, &reporter, reading.now, random_delay)
         };
 
         // We first claim in a copy of the marks. If that changes nothing, we have nothing to write.
         let mut copy = reading.marks.clone();
-        let mut claim = claim_in(&mut copy);
+        let result_in_copy = claim_in(&mut copy);
         if copy == reading.marks {
-            return Ok(claim);
+            return Ok(result_in_copy);
         }
-        // Another machine may have changed the marks since we read them. So we claim again in the stored marks, and that result counts.
+        // Another machine may have changed the marks since we read them. So we claim again, in the stored marks.
+        // `change_marks` calls the closure at least once, and the closure leaves its result in this variable.
+        let mut result_in_store = Claim::Nothing;
         let claim_in_store = |stored: &mut Option<Marks>| {
-            claim = match stored {
+            result_in_store = match stored {
                 Some(marks) => claim_in(marks),
                 // The marks are gone, as after an operator has deleted the job.
                 None => Claim::Nothing,
             };
         };
         self.change_marks(claim_in_store).await;
-        Ok(claim)
+        Ok(result_in_store)
     }
 
     /// Reads the marks, and then the history. `None` if the store does not know the job.
@@ -276,11 +283,13 @@ impl Alerts {
         let gaps_synced = self.gaps.sync(client, key, Part::Gaps).await;
         // A gap that is far in the future was recorded with a wrong clock, so we leave it out.
         let horizon = now + MAX_SKEW.as_micros() as Micros;
-        let mut gaps = self.gaps.get();
-        gaps.drop_after(horizon);
-        let has_all_gaps = gaps_synced.is_ok() && gaps == self.gaps.get();
+        let mut gaps_to_horizon = self.gaps.local_copy();
+        gaps_to_horizon.drop_after(horizon);
+        let has_dropped_gaps = gaps_to_horizon != self.gaps.local_copy();
+        let has_all_gaps = gaps_synced.is_ok() && !has_dropped_gaps;
 
-        let mut alerts = self.alerts_of(&History::of(observed, gaps, pages, latest_failure), has_future_run);
+        let history = History::of(observed, gaps_to_horizon, pages, latest_failure);
+        let mut alerts = self.alerts_of(&history, has_future_run);
         // We add the store's error to the alerts about missed slots. It may be their real cause, as when a run cannot release the lock.
         if let Err(error) = gaps_synced {
             for alert in &mut alerts {
@@ -298,7 +307,7 @@ impl Alerts {
         let latest_failure = read_failure(&self.client, &self.key).await?;
         let needs_pages = latest_failure.as_ref().is_some_and(|run| marks.may_lack_report(run));
         let pages =
-            if needs_pages { Pages::read(&self.client, &self.key, Purpose::Show).await? } else { Pages::default() };
+            if needs_pages { Pages::read(&self.client, &self.key, ReadFor::Display).await? } else { Pages::default() };
         Ok((pages, latest_failure))
     }
 
@@ -327,7 +336,7 @@ impl Alerts {
         let own = Clock::own(&self.client);
         let clock = match Clock::recent(&self.client) {
             Some(recent) => recent,
-            None => Clock::of_store(&self.client, &self.key, own.clone()).await.unwrap_or(own),
+            None => Clock::of_store_or(&self.client, &self.key, own.clone()).await.unwrap_or(own),
         };
         clock.now()
     }

@@ -7,8 +7,6 @@
 
 use std::time::{Duration, SystemTime};
 
-use futures_util::TryFutureExt;
-
 use super::clock::Clock;
 use super::history::Pages;
 use super::info::RunInfo;
@@ -87,8 +85,9 @@ impl Attempt<'_> {
         let error = error.map(|error| shorten(error, MAX_TEXT));
         let run = Record { ended: Some(clock.now()), exit_code, error, ..run };
 
-        let write = || write_end(client, key, &run, &state).map_err(denial_as_outage);
-        match repeat_in_outage(client, KEEP_WRITING_END_FOR, write).await? {
+        let try_write = || async { write_end(client, key, &run, &state).await.map_err(denial_as_outage) };
+        let found_job = repeat_in_outage(client, KEEP_WRITING_END_FOR, try_write).await?;
+        match found_job {
             FoundJob::Same => {}
             // We drop the pages that we read before the run, because writing them would restore the history that was forgotten.
             FoundJob::New => history = Pages::default(),
@@ -129,15 +128,16 @@ async fn write_end(client: &Client, key: &Key, run: &Record, begun: &State) -> R
     let is_new_job = stored.version() < begun.version();
     let mut state = if is_new_job { begun.clone() } else { stored };
     state.run = Some(run.clone());
-    // The state only keeps the failure of the attempt before ours while ours runs.
+    // `previous_failure` is only shown while an attempt runs, and our attempt has ended.
     state.previous_failure = None;
     if run.has_succeeded() {
         state.success = run.ended;
         // After a success, an operator's pending request for one more attempt is dropped.
         state.retry = false;
     }
-    // The store only takes a higher version. The end of the attempt raises the version, and the revision only orders the changes after
-    // that end. We write the lowest revision, so that repeating this write after a lost reply cannot overwrite an operator's change.
+    // The store only takes a higher version. Versions are ordered by the attempt, then by whether it has ended, and last by the revision.
+    // So our write wins with any revision. We choose 0, because we may repeat this write after a lost reply. The repeated write then
+    // cannot overwrite a change that an operator has made after the end.
     state.revision = 0;
     state.write_if_newer(client, key).await?;
     Ok(if is_new_job { FoundJob::New } else { FoundJob::Same })

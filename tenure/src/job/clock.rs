@@ -35,12 +35,17 @@ impl Clock {
         Self::at(env, env.wall())
     }
 
+    /// Reads the store's clock. For a store without a wall clock, this returns the clock of this machine.
+    pub(super) fn of_store(client: &Client, key: &Key) -> impl Future<Output = Result<Self>> {
+        Self::of_store_or(client, key, Self::own(client))
+    }
+
     /// Reads the store's clock. The reading ages on its way here, so it is never ahead of the real clock there. For a store without a
-    /// wall clock, this returns `own`.
-    pub(super) async fn of_store(client: &Client, key: &Key, own: Self) -> Result<Self> {
+    /// wall clock, this returns `fallback`.
+    pub(super) async fn of_store_or(client: &Client, key: &Key, fallback: Self) -> Result<Self> {
         let store = &client.core.store;
         if store.properties.wall_clock == WallClock::None {
-            return Ok(own);
+            return Ok(fallback);
         }
         // We read the job's lock only because the reply has the store's time.
         let snapshot = ask::for_job(store, key, client.options.op_timeout, |store, key| store.read(key)).await?;
@@ -52,7 +57,7 @@ impl Clock {
         Ok(clock)
     }
 
-    /// The same without a request, if the client has read it for some job in the last half minute.
+    /// The store's clock without a request, if the client has read that clock for some job in the last half minute.
     pub(super) fn recent(client: &Client) -> Option<Self> {
         let store = &client.core.store;
         let latest_reading = *store.wall_clock.borrow();
@@ -65,8 +70,8 @@ impl Clock {
         self.time + (self.env.now() - self.read_at).as_micros() as Micros
     }
 
-    /// Its time at an earlier moment, or now if the moment is still to come.
-    pub(super) fn time_of(&self, moment: Moment) -> Micros {
+    /// The time that this clock showed at an earlier moment, or its present time if the moment is still to come.
+    pub(super) fn wall_time_of(&self, moment: Moment) -> Micros {
         self.now().saturating_sub((self.env.now() - moment).as_micros() as Micros)
     }
 
@@ -78,6 +83,11 @@ impl Clock {
     /// Zero if that time is still to come.
     pub(super) fn since(&self, time: Micros) -> Duration {
         Duration::from_micros(self.now().saturating_sub(time))
+    }
+
+    /// How far this clock is ahead of the other one. Zero if this clock is behind.
+    pub(super) fn lead_over(&self, other: &Self) -> Duration {
+        self.since(other.now())
     }
 }
 

@@ -106,9 +106,11 @@ where
             Err(error) if !error.is_transient() => return Err(error),
             Err(_) => {}
         }
-        // We ask the job's own server. If that fails too, the whole store is down, and we return the error.
-        State::peek(client, job).await?;
+        // We read the job's state only to see whether the job's own server answers. If this read fails too, the whole store is down,
+        // and we return the error of this read.
+        let _state = State::peek(client, job).await?;
     }
+    // Each time, the companion's server has failed while the job's server has answered.
     Ok(None)
 }
 
@@ -120,7 +122,9 @@ where
 {
     let error = match unless_its_server_is_down(client, job, write).await {
         Ok(Some(written)) => return Ok(Some(written)),
+        // A transient error only gets here if the job's own server is down too. The job cannot go on then.
         Err(outage) if outage.is_transient() => return Err(outage),
+        // In the two remaining cases, only the history is affected.
         Ok(None) => "its server is down".to_owned(),
         Err(error) => error.to_string(),
     };
@@ -128,11 +132,13 @@ where
     Ok(None)
 }
 
-/// Whether a read decides something, or is only shown. The second kind needs no right to write.
+/// What the caller does with the value that it reads.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Purpose {
-    Decide,
-    Show,
+pub(super) enum ReadFor {
+    /// The caller acts on the value.
+    Decision,
+    /// The caller only shows the value. Such a read needs no right to write.
+    Display,
 }
 
 /// A companion as it was read.
@@ -200,12 +206,12 @@ pub(super) fn data_of<T: DeserializeOwned>(note: &Note) -> Option<T> {
 }
 
 impl<T: Default + Serialize + DeserializeOwned> Companion<T> {
-    pub(super) async fn read(client: &Client, job: &Key, part: Part, purpose: Purpose) -> Result<Self> {
+    pub(super) async fn read(client: &Client, job: &Key, part: Part, purpose: ReadFor) -> Result<Self> {
         let key = part.key(job);
         // In a quorum, `get` may have to complete a write that was cut short. `peek` never writes.
         let note = match purpose {
-            Purpose::Decide => with_notes(client, &key, |notes, key| notes.get(key)).await?,
-            Purpose::Show => with_notes(client, &key, |notes, key| notes.peek(key)).await?,
+            ReadFor::Decision => with_notes(client, &key, |notes, key| notes.get(key)).await?,
+            ReadFor::Display => with_notes(client, &key, |notes, key| notes.peek(key)).await?,
         };
         let mut companion = Self { key, version: 0, data: T::default(), is_damaged: false };
         if let Some(note) = &note {
@@ -230,7 +236,7 @@ impl<T: Default + Serialize + DeserializeOwned> Companion<T> {
         self.data = data.unwrap_or_default();
     }
 
-    /// The note that [`replace`](Self::replace) has written.
+    /// The note that [`write_and_reload`](Self::write_and_reload) has written.
     pub(super) fn note(&self) -> Result<Note> {
         Note::new(self.version, encode(self.version as u32, &self.data))
     }
@@ -247,7 +253,7 @@ impl<T: Default + Serialize + DeserializeOwned> Companion<T> {
             if should_stay(&self.data) {
                 return Ok(());
             }
-            let is_written = self.replace(client, data).await?;
+            let is_written = self.write_and_reload(client, data).await?;
             if is_written {
                 return Ok(());
             }
@@ -256,7 +262,7 @@ impl<T: Default + Serialize + DeserializeOwned> Companion<T> {
     }
 
     /// Writes the data, and returns `false` if another write came first. Afterwards `self` has what is stored.
-    pub(super) async fn replace(&mut self, client: &Client, data: &T) -> Result<bool> {
+    pub(super) async fn write_and_reload(&mut self, client: &Client, data: &T) -> Result<bool> {
         let revision = if self.version < u128::from(u32::MAX) {
             self.version as u32 + 1
         } else {

@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use futures_util::TryFutureExt;
-
 use super::state::{Record, State};
 use super::{companion, holder};
 use crate::base::error::Result;
@@ -15,9 +13,10 @@ const LAST_WRITES: Duration = Duration::from_secs(2);
 
 /// Deletes the job from the store. If a run is just ending, this deletes the job a second time after that run has written.
 pub(super) async fn forget(client: &Client, key: &Key) -> Result<()> {
-    if readable_state(client, key).await.is_some() {
-        // A machine may be about to record an attempt, which would write the job again after we have deleted it.
-        holder::until_free_or_recorded(client, key).await;
+    let job_exists = readable_state(client, key).await.is_some();
+    if job_exists {
+        // A machine may hold the job's lock, and be about to record an attempt. That would write the job again after we have deleted it.
+        holder::until_lock_free_or_attempt_recorded(client, key).await;
     }
     let unfinished = unfinished_run(client, key).await;
     remove(client, key).await?;
@@ -25,15 +24,15 @@ pub(super) async fn forget(client: &Client, key: &Key) -> Result<()> {
 
     // A run that ends from now on sees that the job is gone, and writes nothing. But a run that has seen the job just before we deleted
     // it writes the job again. So we wait until the run has released the lock, and delete what it has left.
-    let has_released = || holder::holds_lock(client, key, &unfinished).map_ok(|holds| !holds);
-    holder::poll_until(client, LAST_WRITES, has_released).await;
-    let may_be_left_by_run = match State::read(client, key).await? {
-        // A state without that run is from a machine that has scheduled the job again, so it stays.
+    holder::until_released(client, key, &unfinished, LAST_WRITES).await;
+    let run_may_have_written = match State::read(client, key).await? {
+        // The run has written this state if the state names the run. Any other state is from a machine that has scheduled the job
+        // again, and has to stay.
         Some(state) => state.run.is_some_and(|run| run.id() == unfinished.id()),
         // The run may have written only its history.
         None => true,
     };
-    if may_be_left_by_run {
+    if run_may_have_written {
         remove(client, key).await?;
     }
     Ok(())

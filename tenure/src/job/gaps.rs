@@ -144,7 +144,7 @@ impl Fallback {
 
 /// A gap as it is stored, with short names.
 ///
-/// It also serves as a *cause*, which gives its reason to all slots from `first` to `last`. These two times need not be slots then.
+/// It also serves as a *cause*, which gives its reason to all slots from `first` to `last`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct Entry {
     #[serde(rename = "f")]
@@ -158,6 +158,9 @@ pub(super) struct Entry {
     #[serde(rename = "d", default, skip_serializing_if = "Option::is_none")]
     detail: Option<String>,
 }
+
+/// An [`Entry`] in the role of a cause. Its `first` and `last` are times, which need not be slots.
+type Cause = Entry;
 
 impl Entry {
     /// The cause for all slots in that time.
@@ -178,19 +181,21 @@ impl Entry {
 
     /// The gap that begins with the first slot of the range. Its reason is that of the first cause that covers this slot, or else that
     /// of `fallback`. It ends when the range ends, when its cause ends, or before another cause begins.
-    fn first_gap(schedule: &Schedule, slots: Range<Micros>, causes: &[&Self], fallback: &Self) -> Result<Self> {
-        let first = slots.start;
-        let cause = causes.iter().copied().find(|cause| cause.covers(first)).unwrap_or(fallback);
+    fn first_gap(schedule: &Schedule, slots: Range<Micros>, causes: &[&Cause], fallback: &Cause) -> Result<Self> {
+        let first_slot = slots.start;
+        let cause = causes.iter().copied().find(|cause| cause.covers(first_slot)).unwrap_or(fallback);
         let last_time_of_range = slots.end - 1;
         let mut last_time = cause.last.min(last_time_of_range);
-        for other in causes {
-            if other.first > first {
-                last_time = last_time.min(other.first - 1);
+        for other_cause in causes {
+            let begins_later = other_cause.first > first_slot;
+            if begins_later {
+                last_time = last_time.min(other_cause.first - 1);
             }
         }
         // We round down to a slot, but the gap always has its first slot.
-        let last = schedule.slot_at(last_time)?.max(first);
-        Ok(Self { first, last, slots: schedule.count(first, last), ..cause.clone() })
+        let last_slot = schedule.slot_at(last_time)?.max(first_slot);
+        let slot_count = schedule.count(first_slot, last_slot);
+        Ok(Self { first: first_slot, last: last_slot, slots: slot_count, ..cause.clone() })
     }
 
     fn covers(&self, time: Micros) -> bool {
@@ -232,11 +237,12 @@ struct Unrecorded {
 pub(super) struct Gaps {
     /// The oldest first.
     entries: Vec<Entry>,
-    /// The slot before the latest one of the newest gap. With it, a reader needs no calendar.
-    before_last: Micros,
+    /// The slot before the last slot of the newest gap. With this field, a reader needs no calendar.
+    #[serde(rename = "before_last")]
+    second_last_slot: Micros,
     /// Why a machine could not start the present slot. That machine may be gone by the time that the slot is missed.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    tried: Option<Entry>,
+    #[serde(rename = "tried", default, skip_serializing_if = "Option::is_none")]
+    stored_cause: Option<Cause>,
 }
 
 impl Gaps {
@@ -247,9 +253,12 @@ impl Gaps {
         let entry = &mut self.entries[index];
         if entry.first == entry.last {
             self.entries.remove(index);
-        } else if self.before_last < entry.last {
-            // The gap now ends one slot earlier. We only know that slot for the newest gap: for an older one, `before_last` is too late.
-            entry.last = self.before_last;
+            return;
+        }
+        // The gap has to end one slot earlier. We only know that slot for the newest gap, so an older gap stays as it is.
+        let is_newest_gap = self.second_last_slot < entry.last;
+        if is_newest_gap {
+            entry.last = self.second_last_slot;
             entry.slots = entry.slots.map(|slots| slots.saturating_sub(1));
         }
     }
@@ -269,9 +278,9 @@ impl Gaps {
         causes: &[Entry],
         fallback: Fallback,
     ) -> Result<()> {
-        // `tried` is the cause that a machine has stored when it could not start a slot. The caller's causes come before it.
-        let stored_cause = self.tried.clone();
-        let causes: Vec<&Entry> = causes.iter().chain(&stored_cause).collect();
+        // A machine that could not start a slot may have stored its cause. The caller's causes have priority over the stored one.
+        let stored_cause = self.stored_cause.clone();
+        let causes: Vec<&Cause> = causes.iter().chain(&stored_cause).collect();
         let fallback = Entry::cause(slots.clone(), fallback.reason, fallback.detail);
         // Each round adds the slots in a row that have the same cause.
         loop {
@@ -280,10 +289,11 @@ impl Gaps {
                 return Ok(());
             }
             let gap = Entry::first_gap(schedule, unrecorded.slot..slots.end, &causes, &fallback)?;
-            self.before_last = schedule.slot_before(gap.last)?;
+            // This gap becomes the newest one. If its last slot runs after all, `remove_slot_of` needs the slot before that one.
+            self.second_last_slot = schedule.slot_before(gap.last)?;
             // The stored cause has served its purpose once its slot is in a gap.
-            if self.tried.as_ref().is_some_and(|tried| tried.first <= gap.last) {
-                self.tried = None;
+            if self.stored_cause.as_ref().is_some_and(|stored| stored.first <= gap.last) {
+                self.stored_cause = None;
             }
             match self.entries.last_mut() {
                 Some(newest) if unrecorded.follows_newest_gap && newest.reason == gap.reason => newest.extend(&gap),
@@ -298,13 +308,15 @@ impl Gaps {
         let Some(newest) = self.entries.last() else {
             return Ok(Unrecorded { slot: start, follows_newest_gap: false });
         };
-        // These are slots of `schedule`. The first differs from `newest.last` if the gap was recorded under another schedule.
-        let (last_of_gap, after_gap) = schedule.around(newest.last)?;
-        let slot = start.max(after_gap);
+        // `around` returns the latest slot up to a time, and the slot after that one.
+        let (slot_up_to_gap_end, first_slot_after_gap) = schedule.around(newest.last)?;
+        let slot = start.max(first_slot_after_gap);
 
-        let is_adjacent = last_of_gap == newest.last && after_gap == slot;
-        // The gap may end with a slot of another schedule, while the machines change from one to the other. `start` has not run, so if
-        // the gap reaches `start`, no slot has run since the gap.
+        // A gap that was recorded under another schedule may end between two slots of `schedule`.
+        let gap_ends_on_slot = slot_up_to_gap_end == newest.last;
+        let is_adjacent = gap_ends_on_slot && slot == first_slot_after_gap;
+        // So after a change of the schedule, `is_adjacent` may be false although nothing has run since the gap. But no slot has run from
+        // `start` on. If the gap reaches `start`, no slot can have run between the gap and `slot`.
         let reaches_start = newest.last >= start;
         // An operator's retry or trigger, which `retries` counts, starts a run without using up a slot. Such a run still ends the gap,
         // so that the next missed slot raises a new alert.
@@ -316,9 +328,9 @@ impl Gaps {
     /// Keeps the cause of the present slot. The cause of the first machine stays, because machines with different causes would
     /// otherwise keep overwriting each other.
     pub(super) fn keep_cause(&mut self, cause: Entry) {
-        let has_cause = self.tried.as_ref().is_some_and(|tried| tried.first == cause.first);
+        let has_cause = self.stored_cause.as_ref().is_some_and(|stored| stored.first == cause.first);
         if !has_cause {
-            self.tried = Some(cause);
+            self.stored_cause = Some(cause);
             self.shrink_to_fit_note();
         }
     }
@@ -330,6 +342,7 @@ impl Gaps {
                 entry.detail = None;
                 continue;
             }
+            // With fewer than two gaps, nothing is left to join, so we give up.
             let [oldest, second, ..] = &mut self.entries[..] else { return };
             oldest.extend(second);
             if oldest.reason != second.reason {
@@ -342,7 +355,7 @@ impl Gaps {
     /// The oldest entry with a detail that may be dropped.
     fn next_to_lose_detail(&mut self) -> Option<&mut Entry> {
         if self.entries.len() <= FEW_GAPS {
-            return self.entries.iter_mut().chain(&mut self.tried).find(|entry| entry.detail.is_some());
+            return self.entries.iter_mut().chain(&mut self.stored_cause).find(|entry| entry.detail.is_some());
         }
         let (_newest, earlier) = self.entries.split_last_mut()?;
         earlier.iter_mut().find(|entry| entry.detail.is_some())
@@ -378,7 +391,11 @@ mod tests {
         ];
         for (reason, name) in names {
             let stored = format!(r#"{{"entries":[{{"f":1,"l":2,"n":null,"r":"{name}","d":"why"}}],"before_last":4}}"#);
-            let gaps = Gaps { entries: vec![Entry::cause(1..3, reason, Some("why"))], before_last: 4, tried: None };
+            let gaps = Gaps {
+                entries: vec![Entry::cause(1..3, reason, Some("why"))],
+                second_last_slot: 4,
+                stored_cause: None,
+            };
             assert_eq!(serde_json::to_string(&gaps).unwrap(), stored);
             assert_eq!(serde_json::from_str::<Gaps>(&stored).unwrap().latest_reason(), Some(reason));
         }

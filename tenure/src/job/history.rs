@@ -11,7 +11,7 @@ use std::cmp::Reverse;
 use serde::{Deserialize, Serialize};
 
 use super::companion::{
-    Companion, PAGES, Part, Purpose, fits, fits_with_spare, shorten_to_fit, shorten_to_fit_with_spare,
+    Companion, PAGES, Part, ReadFor, fits, fits_with_spare, shorten_to_fit, shorten_to_fit_with_spare,
     try_write_history,
 };
 use super::gaps::{Gap, Gaps};
@@ -44,8 +44,8 @@ pub struct History {
 impl History {
     pub(super) async fn read(client: &Client, key: &Key) -> Result<Option<Self>> {
         let Some(observed) = observe(client, key).await? else { return Ok(None) };
-        let gaps = Companion::<Gaps>::read(client, key, Part::Gaps, Purpose::Show).await?.data;
-        let pages = Pages::read(client, key, Purpose::Show).await?;
+        let gaps = Companion::<Gaps>::read(client, key, Part::Gaps, ReadFor::Display).await?.data;
+        let pages = Pages::read(client, key, ReadFor::Display).await?;
         let failure = read_failure(client, key).await?;
         Ok(Some(Self::of(observed, gaps, pages, failure)))
     }
@@ -69,12 +69,14 @@ impl History {
                 unlisted_failure = Some(failure);
             }
         }
-        // The sort is stable, and `dedup_by_key` keeps the first copy of each attempt. A copy that knows the end comes first.
+        // One thing matters more than long texts: a copy that knows the attempt's end goes before a copy that does not. The sort is
+        // stable, so the copies keep their order otherwise.
         runs.sort_by_key(|run| {
             let newest_first = Reverse(run.id());
             let lacks_end = run.duration.is_none();
             (newest_first, lacks_end)
         });
+        // This keeps the first copy of each attempt.
         runs.dedup_by_key(|run| run.id());
 
         // Only an attempt that has failed or was interrupted has a cause.
@@ -174,7 +176,7 @@ pub(super) struct Pages {
 impl Pages {
     /// Reads the pages up to the first one that is missing, because pages are created in order. It reads one at a time, because each
     /// parallel request would cost the process of a run another connection to Postgres.
-    pub(super) async fn read(client: &Client, key: &Key, purpose: Purpose) -> Result<Self> {
+    pub(super) async fn read(client: &Client, key: &Key, purpose: ReadFor) -> Result<Self> {
         let mut pages = Vec::new();
         for number in 0..PAGES {
             let page = Companion::<Vec<Entry>>::read(client, key, Part::Page(number), purpose).await?;
@@ -216,22 +218,24 @@ impl Pages {
     pub(super) async fn add(&mut self, client: &Client, key: &Key, run: &Record, output: Option<&str>) -> Result<()> {
         // A read leaves at least one page, so no pages means that we have not read them yet.
         if self.pages.is_empty() {
-            *self = Self::read(client, key, Purpose::Decide).await?;
+            *self = Self::read(client, key, ReadFor::Decision).await?;
         }
-        // We write the failure's note before the page. So if a page has the attempt, that note has it too, and can only lack the output.
-        let has_news = !self.has(run) || output.is_some();
-        if !run.has_succeeded() && has_news {
+        // Every writer stores a failure in the failure's note before it writes a page. So if a page has the attempt already, the
+        // failure's note only needs a write if we have output to add.
+        let failure_note_may_be_outdated = !self.has(run) || output.is_some();
+        if !run.has_succeeded() && failure_note_may_be_outdated {
             store_failure(client, key, run, output).await?;
         }
-        // `replace` only writes if nobody has changed the page since we read it. After our write, the next round finds the attempt.
         for _ in 0..MAX_ROUNDS {
             if self.has(run) {
                 return Ok(());
             }
             let (page, entries) = self.choose_page_for(run);
-            let is_written = self.pages[page].replace(client, &entries).await?;
+            // The write only succeeds if nobody has changed the page since we read it. After a success, our copy of the page has the
+            // attempt, so the next round returns.
+            let is_written = self.pages[page].write_and_reload(client, &entries).await?;
             if !is_written {
-                *self = Self::read(client, key, Purpose::Decide).await?;
+                *self = Self::read(client, key, ReadFor::Decision).await?;
             }
         }
         Err(contended(key))
@@ -315,16 +319,16 @@ impl From<Failure> for StoredFailure {
 async fn store_failure(client: &Client, key: &Key, run: &Record, output: Option<&str>) -> Result<()> {
     let entry = shorten_to_fit_with_spare(|max_chars| Entry::of(run, max_chars), SPARE);
     let output = output.and_then(|output| end_that_fits(&entry, output));
-    let has_output = output.is_some();
+    let we_have_output = output.is_some();
     let ours = Some(Failure { entry, output });
 
     let should_stay = |stored: &Option<Failure>| {
         let Some(stored) = stored else { return false };
         let is_later = stored.entry.id() > run.id();
-        let is_same_and_complete = stored.entry.covers(run) && !has_output;
-        is_later || is_same_and_complete
+        let we_add_nothing = stored.entry.covers(run) && !we_have_output;
+        is_later || we_add_nothing
     };
-    let mut stored = Companion::<Option<Failure>>::read(client, key, Part::Failure, Purpose::Decide).await?;
+    let mut stored = Companion::<Option<Failure>>::read(client, key, Part::Failure, ReadFor::Decision).await?;
     stored.write_unless(client, key, &ours, should_stay).await
 }
 
@@ -340,7 +344,7 @@ fn end_that_fits(entry: &Entry, output: &str) -> Option<String> {
 
 /// The latest failure. It is written before its page, so no page has a later one.
 pub(super) async fn read_failure(client: &Client, key: &Key) -> Result<Option<RunInfo>> {
-    let stored = Companion::<Option<Failure>>::read(client, key, Part::Failure, Purpose::Show).await?;
+    let stored = Companion::<Option<Failure>>::read(client, key, Part::Failure, ReadFor::Display).await?;
     let Some(Failure { entry, output }) = stored.data else { return Ok(None) };
     Ok(Some(RunInfo { output, ..RunInfo::of_past(entry.record()) }))
 }

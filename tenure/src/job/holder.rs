@@ -31,8 +31,17 @@ pub(super) async fn holds_lock(client: &Client, key: &Key, run: &Record) -> Resu
     Ok(holders.iter().any(|holder| Some(holder.id.without_attempt()) == run.holder()))
 }
 
+/// Waits until the attempt no longer holds the job's lock, but for no longer than `limit`.
+pub(super) async fn until_released(client: &Client, key: &Key, run: &Record, limit: Duration) {
+    let check_released = || async {
+        let is_holder = holds_lock(client, key, run).await?;
+        Ok(!is_holder)
+    };
+    poll_until(client, limit, check_released).await;
+}
+
 /// Waits until the lock is free, or its holder has recorded an attempt. Returns `false` if that took too long.
-pub(super) async fn until_free_or_recorded(client: &Client, key: &Key) -> bool {
+pub(super) async fn until_lock_free_or_attempt_recorded(client: &Client, key: &Key) -> bool {
     poll_until(client, WAIT_FOR_HOLDER, || is_free_or_recorded(client, key)).await
 }
 
@@ -45,7 +54,7 @@ async fn is_free_or_recorded(client: &Client, key: &Key) -> Result<bool> {
 
 /// Calls `ask` with growing pauses until the answer is `true`. Returns `false` after the `limit`, and after an error that is not
 /// transient.
-pub(super) async fn poll_until<F>(client: &Client, limit: Duration, ask: impl Fn() -> F) -> bool
+async fn poll_until<F>(client: &Client, limit: Duration, ask: impl Fn() -> F) -> bool
 where
     F: Future<Output = Result<bool>>,
 {
@@ -56,7 +65,10 @@ where
             match ask().await {
                 Ok(true) => return true,
                 Err(error) if !error.is_transient() => return false,
-                Ok(false) | Err(_) => env.sleep(backoff.next_jittered_delay(env)).await,
+                Ok(false) | Err(_) => {
+                    let pause = backoff.next_jittered_delay(env);
+                    env.sleep(pause).await;
+                }
             }
         }
     };

@@ -11,7 +11,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use tenure_fence::Fence;
 
 use super::clock::Clock;
-use super::companion::{Part, Purpose, is_companion};
+use super::companion::{Part, ReadFor, is_companion};
 use super::holder;
 use super::pause::{Pause, PauseInfo};
 use super::source::Source;
@@ -200,13 +200,14 @@ impl JobInfo {
     ) -> Result<Option<Self>> {
         let Some(Observed { state, is_interrupted }) = observe(client, key).await? else { return Ok(None) };
         let pause = if companions.may_have(key, Part::Pause) {
-            Pause::read(client, key, &state, Purpose::Show).await?
+            Pause::read(client, key, &state, ReadFor::Display).await?
         } else {
             Pause::default()
         };
         let blocked = state.has_future_run(now);
         let overdue = pause.is_job_overdue(&state, now);
-        // The failure before the latest attempt is only shown while that attempt runs.
+        // `previous_failure` is only shown while the latest attempt runs. An attempt clears the field when it records its end. An
+        // interrupted attempt could not do that, so we hide the field here.
         let previous_failure = if is_interrupted { None } else { state.previous_failure };
         Ok(Some(Self {
             name: key.as_str().to_owned(),
@@ -246,7 +247,7 @@ impl JobInfo {
 
 /// The store's clock, or our own if the job's lock is unreadable.
 async fn clock_of(client: &Client, key: &Key) -> Result<Clock> {
-    match Clock::of_store(client, key, Clock::own(client)).await {
+    match Clock::of_store(client, key).await {
         Err(error) if is_unreadable(&error) => Ok(Clock::own(client)),
         clock => clock,
     }
@@ -284,8 +285,9 @@ pub(super) async fn observe_run(client: &Client, key: &Key, state: State) -> Res
     }
     // The attempt may have ended and released the lock after we read the state, so we read the state again.
     let Some(again) = State::peek(client, key).await? else { return Ok(None) };
-    let is_interrupted = again.run == state.run;
-    Ok(Some(Observed { state: again, is_interrupted }))
+    // If the attempt's record is unchanged, the attempt has lost its lock without recording an end.
+    let is_unchanged = again.run == state.run;
+    Ok(Some(Observed { state: again, is_interrupted: is_unchanged }))
 }
 
 /// Whether the attempt has no end, and holds the job's lock.
@@ -316,7 +318,8 @@ impl RunInfo {
             Some(_) if run.has_succeeded() => RunResult::Succeeded,
             Some(_) => RunResult::Failed,
         };
-        // A triggered run is stored under the slot and the number of the attempt before it. Users see numbers of its own.
+        // The record of a triggered run has the slot and the attempt number of the run before it. `shown_numbers` gives a triggered run
+        // its own slot and attempt number.
         let shown = run.shown_numbers();
         Self {
             slot: to_system_time(shown.slot),

@@ -5,7 +5,7 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::companion::{Companion, Part, Purpose};
+use super::companion::{Companion, Part, ReadFor};
 use super::state::{MAX_ROUNDS, contended};
 use crate::base::error::Result;
 use crate::base::key::Key;
@@ -29,7 +29,7 @@ struct Local<T> {
 
 impl<T: Clone + Default + PartialEq + Serialize + DeserializeOwned> Kept<T> {
     /// Our copy. It does not ask the store.
-    pub(super) fn get(&self) -> T {
+    pub(super) fn local_copy(&self) -> T {
         self.local.lock().data.clone()
     }
 
@@ -48,7 +48,7 @@ impl<T: Clone + Default + PartialEq + Serialize + DeserializeOwned> Kept<T> {
         part: Part,
         mut change: impl FnMut(&mut T),
     ) -> Result<()> {
-        let mut stored = match Companion::<T>::read(client, job, part, Purpose::Decide).await {
+        let mut stored = match Companion::<T>::read(client, job, part, ReadFor::Decision).await {
             Ok(stored) => stored,
             Err(error) => {
                 // We cannot read the note, so we only change our copy. A later call writes it.
@@ -65,9 +65,10 @@ impl<T: Clone + Default + PartialEq + Serialize + DeserializeOwned> Kept<T> {
             // We keep the change before the write, because the write may fail.
             *self.local.lock() = Local { version: stored.version(), data: new.clone(), is_unwritten: true };
             if new != stored.data {
-                let is_written = stored.replace(client, &new).await?;
+                // Afterwards `stored` is the store's latest note with its new version, whether or not our write has won.
+                let is_written = stored.write_and_reload(client, &new).await?;
                 if !is_written {
-                    // Another write came first, and `stored` has it now.
+                    // Another write came first.
                     continue;
                 }
             }

@@ -77,7 +77,7 @@ impl Marks {
     pub(super) fn open_new(&mut self, alerts: &[Alert]) {
         for alert in alerts {
             let Id { kind, position } = alert.id;
-            let latest_seen = self.seen.of_kind(kind);
+            let latest_seen = self.seen.of_kind_mut(kind);
             if position <= *latest_seen {
                 continue;
             }
@@ -94,27 +94,33 @@ impl Marks {
 
     /// Begins a try. Of the open alerts that are due, it chooses the one that has had the fewest tries.
     ///
-    /// `alerts` are those of the history. `salt` is a random number of microseconds, so that two machines never write the same note.
-    pub(super) fn claim(&mut self, alerts: &[Alert], reporter: &Reporter, now: Micros, salt: Micros) -> Claim {
+    /// `alerts` are those of the history. `random_delay` is added to the stored time, so that two machines never write the same note.
+    pub(super) fn claim(&mut self, alerts: &[Alert], reporter: &Reporter, now: Micros, random_delay: Micros) -> Claim {
         // An alert stays open while it has tries left, or while its last try may still run.
         self.open.retain(|open| open.tries_begun < MAX_TRIES || open.next_try_at > now);
 
-        let due_at = |open: &Open| match open.find_in(alerts) {
-            Some(alert) => reporter.may_try_at(open, alert),
+        let due_at = |entry: &Open| match entry.find_in(alerts) {
+            Some(alert) => reporter.may_try_at(entry, alert),
             // The history that we have read lacks this alert, so we look again later.
             None => now + LONGEST_TRY,
         };
-        let Some(soonest) = self.open.iter().map(due_at).min() else { return Claim::Nothing };
-        let chosen = self.open.iter_mut().filter(|open| due_at(open) <= now).min_by_key(|open| open.tries_begun);
-        if let Some(open) = chosen
-            && let Some(alert) = open.find_in(alerts)
+        let due_entries = self.open.iter_mut().filter(|entry| due_at(entry) <= now);
+        let least_tried = due_entries.min_by_key(|entry| entry.tries_begun);
+        if let Some(entry) = least_tried
+            && let Some(alert) = entry.find_in(alerts)
         {
-            open.tries_begun += 1;
+            entry.tries_begun += 1;
             // This keeps other machines off the alert while our try runs. `settle` sets the real time if the try fails.
-            open.next_try_at = now + LONGEST_TRY + salt;
+            entry.next_try_at = now + LONGEST_TRY + random_delay;
             return Claim::Due(Box::new(alert.clone()));
         }
-        Claim::DueIn(Duration::from_micros(soonest.saturating_sub(now)))
+
+        // No alert is due now.
+        let soonest = self.open.iter().map(due_at).min();
+        match soonest {
+            Some(time) => Claim::DueIn(Duration::from_micros(time.saturating_sub(now))),
+            None => Claim::Nothing,
+        }
     }
 
     /// Ends a try. The alert stays open only if the try has failed, and was not the last one.
@@ -143,7 +149,7 @@ struct Seen {
 }
 
 impl Seen {
-    fn of_kind(&mut self, kind: Kind) -> &mut Position {
+    fn of_kind_mut(&mut self, kind: Kind) -> &mut Position {
         match kind {
             Kind::Attempt => &mut self.attempt,
             Kind::Gap => &mut self.gap,
@@ -281,9 +287,9 @@ mod tests {
 
         let reporter = Reporter { host: String::new(), has_failed: false };
         let now = 1_000;
-        let salt = 9;
+        let random_delay = 9;
         marks.open_new(&alerts());
-        marks.claim(&alerts(), &reporter, now, salt);
+        marks.claim(&alerts(), &reporter, now, random_delay);
         let stored = concat!(
             r#"{"seen":[[10,2],[20,0],[30,4]],"#,
             r#""open":[[[0,[10,2]],1,75001009],[[1,[20,0]],0,0],[[2,[30,4]],0,0]]}"#

@@ -71,7 +71,7 @@ use crate::client::lock::Lock;
 use crate::leader::panics::{BoxedWork, catch_panics};
 pub use crate::leader::started::Started;
 pub use crate::leader::work::{IntoWorkError, WorkError};
-use crate::leader::work::{exclusive_lock, log_end};
+use crate::leader::work::{Severity, exclusive_lock, log_end};
 
 /// For the command, which holds the lock and runs the work itself. Any version may change it.
 #[cfg(feature = "internals")]
@@ -332,7 +332,7 @@ impl Job {
         let mut shutdown = pin!(shutdown.map(drop).fuse());
         let mut scheduler = Scheduler::new(&plan);
         let closing = &self.client.core.closing;
-        // `wait_for` returns a guard. `Client::close` waits until that guard is dropped, but for no longer than the given time.
+        // We do not wait here. `Client::close` waits until `_delays_close` is dropped, but for no longer than `op_timeout`.
         let _delays_close = closing.wait_for(self.client.options.op_timeout);
         // This future never ends. Both `select!`s below poll it, so alerts are logged between runs and during them.
         let mut log_alerts: BoxFuture<'_, Infallible> = Box::pin(async {
@@ -348,20 +348,26 @@ impl Job {
                 due = next_run(&mut scheduler, &lock) => due?,
                 never = &mut log_alerts => match never {},
             };
+            // During a run, `Client::close` also waits for the run, for up to one ttl.
             let _run_delays_close = closing.wait_for(self.ttl);
 
-            // A shutdown lets the run finish. But `record_timeout` completes some time after the shutdown, and the attempt then no
-            // longer waits for the store to record its end.
+            // A shutdown lets the run finish. But the attempt must not wait for long to record its end if the store is down.
             let shutdown_seen = Notify::new();
-            let record_timeout = shutdown_seen.notified().then(|()| plan.env().sleep(RECORD_AFTER_SHUTDOWN));
+            let give_up_recording = async {
+                shutdown_seen.notified().await;
+                plan.env().sleep(RECORD_AFTER_SHUTDOWN).await;
+            };
             let log = |notice| log_notice(&lock, notice);
-            // This future runs beside the attempt. It records the slots that the run blocks as gaps, and logs alerts. It stops both at
-            // the shutdown, because an operator may delete the job or change its schedule afterwards.
+            // This future runs beside the attempt. It stops its work at the shutdown, because an operator may delete the job or change its
+            // schedule afterwards.
             let beside_attempt = async {
+                let time_to_next_slot = slot.until_next();
+                // If further slots become due during the run, this future records them as gaps.
+                let record_gaps = scheduler.watch(time_to_next_slot, GapReason::Busy, log);
                 tokio::select! {
                     biased;
                     () = &mut shutdown => shutdown_seen.notify_one(),
-                    never = scheduler.watch(slot.until_next(), GapReason::Busy, log) => match never {},
+                    never = record_gaps => match never {},
                     never = &mut log_alerts => match never {},
                 }
                 // Only the attempt may end the `select!` below.
@@ -369,7 +375,7 @@ impl Job {
             };
             let outcome = tokio::select! {
                 biased;
-                outcome = make_attempt(&slot, guard, self.max_hold, &mut work, record_timeout) => outcome,
+                outcome = make_attempt(&slot, guard, self.max_hold, &mut work, give_up_recording) => outcome,
                 never = beside_attempt => never,
             };
             report_outcome(&mut scheduler, &slot, outcome, log)?;
@@ -398,9 +404,10 @@ impl Job {
         let now = to_system_time(env.wall());
         let period = plan.schedule.period_at(now)?;
         let longest_wait = self.timeout.unwrap_or(period);
-        // The time at which the caller was started chooses the slot. For us, that is the time of this call.
-        let started = now;
-        let mut slot = Slot::of_caller(&plan, started, now, longest_wait).await?;
+        // `of_caller` chooses the slot by `started_at`, and waits if that slot is a few seconds ahead. The command passes the start of its
+        // process there. In a program, this call is the start.
+        let started_at = now;
+        let mut slot = Slot::of_caller(&plan, started_at, now, longest_wait).await?;
         let give_up_at = env.now() + longest_wait;
 
         // The check stores our schedule, and returns a reason if the slot is not to be run.
@@ -418,18 +425,23 @@ impl Job {
         let guard = match lock.try_lock().await {
             Ok(Some(guard)) => guard,
             // The lock is busy, or the store has failed. In both cases we keep asking until the time is up.
-            Ok(None) | Err(_) => tokio::select! {
-                biased;
-                guard = lock.lock().timeout(give_up_at - env.now()) => guard?,
-                // `wait_for_lock` takes no lock, and never ends. It records who keeps us waiting.
-                never = slot.wait_for_lock() => match never {},
-            },
+            Ok(None) | Err(_) => {
+                // This future takes no lock, and never ends. It records who keeps us waiting, in case slots are missed.
+                let record_holders = slot.wait_for_lock();
+                tokio::select! {
+                    biased;
+                    guard = lock.lock().timeout(give_up_at - env.now()) => guard?,
+                    never = record_holders => match never {},
+                }
+            }
         };
+        // `Client::close` waits for the run, for up to one ttl.
         let _run_delays_close = self.client.core.closing.wait_for(self.ttl);
         // If a later slot has become due while we waited, we run that slot instead.
         slot.catch_up(to_system_time(env.wall()))?;
-        let never_give_up = pending();
-        make_attempt(&slot, guard, self.max_hold, work, never_give_up).await
+        // There is no shutdown here that could cut short the recording of the attempt's end.
+        let never_give_up_recording = pending();
+        make_attempt(&slot, guard, self.max_hold, work, never_give_up_recording).await
     }
 
     /// The job's state; `None` if the store does not know the job. It needs no schedule.
@@ -582,9 +594,10 @@ async fn next_run<'a>(scheduler: &mut Scheduler<'a>, lock: &Lock) -> Result<(Slo
         let asked_at = env.now();
         // The wait is limited, so that the scheduler reads the job again when the slot is over, and at least once a minute.
         let locked = lock.lock().timeout(slot.time_left().min(LONGEST_SLEEP)).await;
-        // The scheduler gives up if the store keeps denying us access. The store denies a request within `op_timeout`, so a longer
-        // wait shows that it has accepted us in between.
-        if env.now() - asked_at > slot.plan.client.options.op_timeout {
+        // A denial of access comes within `op_timeout`. If we have waited longer, the store had accepted our request. Earlier denials then
+        // no longer count towards giving up.
+        let was_accepted = env.now() - asked_at > slot.plan.client.options.op_timeout;
+        if was_accepted {
             scheduler.denials.end_series();
         }
         match locked {
@@ -611,11 +624,11 @@ fn report_outcome(
     match outcome {
         Ok(Outcome::Succeeded) => scheduler.finish_slot(slot, Skip::Done),
         Ok(Outcome::Skipped(skip)) => scheduler.finish_slot(slot, skip),
-        // The slot may get a further attempt after a pause.
+        // The slot is not finished, because it may get a further attempt. `ended` sets the sleep before that attempt.
         Ok(Outcome::Failed(_)) => scheduler.ended(slot),
         Err(error) => {
-            let is_temporary = scheduler.count_and_tolerate(&error);
-            if !is_temporary {
+            let severity = scheduler.record_error(&error);
+            if severity == Severity::Lasting {
                 return Err(error);
             }
             // A lost lock counts like a failed attempt. With any other error, the attempt could not begin.

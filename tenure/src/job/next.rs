@@ -63,9 +63,10 @@ impl NextAttempt {
         match latest {
             Some(run) => Self { slot: run.slot(), retries: run.retries + 1, attempt: run.attempt, attempts: TRIGGERED },
             None => {
-                // The job has never run, so we make up an earlier slot. Each retry or trigger adds a microsecond to the stored slot. We
-                // go back far enough that the sum stays before the present slot, so that the present slot can still begin.
-                let slot = present_slot.saturating_sub(MAX_RETRIES + 1);
+                // The job has never run, so we make up an earlier slot. An attempt is stored under the time `slot + retries`, in
+                // microseconds. That time must stay before the present slot, or the present slot would count as begun.
+                let room_for_retries: Micros = MAX_RETRIES + 1;
+                let slot = present_slot.saturating_sub(room_for_retries);
                 Self { slot, retries: 1, attempt: 0, attempts: TRIGGERED }
             }
         }
@@ -86,12 +87,13 @@ impl Next {
         let is_late = !state.retry && plan.late.is_some_and(|late| clock.since(slot) > late);
         let begin_unless_late = |next: NextAttempt| if is_late { Self::Skip(Skip::TooLate) } else { Self::Begin(next) };
 
-        let run = match &state.run {
-            // This slot or a later one has had an attempt. A machine with other data of the time zone may have stored an earlier time.
-            Some(run) if run.slot() >= slot || zone_data::has_begun(plan, state, slot) => run,
-            // The slot gets its first attempt.
-            _ => return Ok(begin_unless_late(NextAttempt { slot, retries: 0, attempt: 1, attempts: plan.attempts })),
-        };
+        let first_attempt = NextAttempt { slot, retries: 0, attempt: 1, attempts: plan.attempts };
+        let Some(run) = &state.run else { return Ok(begin_unless_late(first_attempt)) };
+        // A machine with other data of the time zone may have stored this same slot under an earlier time. `has_begun` detects that.
+        let has_run_this_slot_or_later = run.slot() >= slot || zone_data::has_begun(plan, state, slot);
+        if !has_run_this_slot_or_later {
+            return Ok(begin_unless_late(first_attempt));
+        }
         // A machine with a wrong clock has run a slot in the future. Without an error, the job would be skipped silently until then.
         if state.has_future_run(clock.now()) {
             return Err(blocked_by(plan, run, clock));
@@ -106,9 +108,10 @@ impl Next {
                 attempts: plan.attempts,
             }));
         };
-        // Only a retry can start the job now. It repeats the slot of the latest run, unless that is our next slot or a later one. After
-        // a change of the schedule, the slot of that run may lie between two of ours.
-        if state.retry && run.slot() < period.end {
+        // Only an operator's retry can start the job now. A retry repeats the latest run, but only a run of the present period.
+        // We do not test `run.slot() == slot`: after a change of the schedule, the run's slot may lie inside the period.
+        let is_before_next_slot = run.slot() < period.end;
+        if state.retry && is_before_next_slot {
             return Ok(Self::Begin(NextAttempt::retry_of(run)));
         }
         Ok(Self::Skip(skip))

@@ -22,7 +22,7 @@ const LONGEST_RELEASE: Duration = Duration::from_secs(2);
 #[derive(Clone, Debug)]
 pub(super) struct Obstacle {
     /// The time for which it explains why the job does not start.
-    pub(super) time: Range<Moment>,
+    pub(super) span: Range<Moment>,
     pub(super) reason: GapReason,
     pub(super) detail: Option<String>,
     holder: Option<SeenHolder>,
@@ -39,7 +39,7 @@ impl Obstacle {
     /// An obstacle that began at `since`, and is still there.
     pub(super) fn new(plan: &Plan, since: Moment, reason: GapReason, detail: Option<String>) -> Self {
         let until = plan.env().now() + NEXT_TRY;
-        Self { time: since..until, reason, detail, holder: None }
+        Self { span: since..until, reason, detail, holder: None }
     }
 
     /// Reads the job's lock, and returns its holder as an obstacle that began at `since`. `None` if the lock is free.
@@ -59,7 +59,7 @@ impl Obstacle {
 
     /// Whether it has the same reason as an earlier obstacle, and began before that one ended.
     pub(super) fn continues(&self, earlier: &Self) -> bool {
-        self.reason == earlier.reason && self.time.start <= earlier.time.end
+        self.reason == earlier.reason && self.span.start <= earlier.span.end
     }
 
     /// This obstacle as the cause for the slots of that time. `run` is the latest attempt. If the obstacle is a lock which that attempt
@@ -79,6 +79,6 @@ impl Obstacle {
         let Some(holder) = self.holder else { return false };
         let Some(ended) = run.ended else { return false };
         let released_by = ended.saturating_add(LONGEST_RELEASE.as_micros() as Micros);
-        run.holder() == Some(holder.request) && clock.time_of(holder.seen_at) > released_by
+        run.holder() == Some(holder.request) && clock.wall_time_of(holder.seen_at) > released_by
     }
 }

@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 use serde::{Deserialize, Serialize};
 
 use super::clock::{Clock, MAX_SKEW};
-use super::companion::{Companion, Part, Purpose, fits, unless_its_server_is_down};
+use super::companion::{Companion, Part, ReadFor, fits, unless_its_server_is_down};
 use super::gaps::{Entry, Fallback, GapReason, Gaps};
 use super::kept::Kept;
 use super::schedule::Schedule;
@@ -55,7 +55,7 @@ pub(super) struct Pause {
 }
 
 impl Pause {
-    pub(super) async fn read(client: &Client, key: &Key, state: &State, purpose: Purpose) -> Result<Self> {
+    pub(super) async fn read(client: &Client, key: &Key, state: &State, purpose: ReadFor) -> Result<Self> {
         match unless_its_server_is_down(client, key, || Companion::read(client, key, Part::Pause, purpose)).await? {
             Some(stored) if stored.is_damaged => Err(unreadable(key)),
             Some(stored) => Ok(stored.data),
@@ -104,11 +104,10 @@ impl Pause {
             // There was no pause, or it ended before the expected slot. That excuses nothing.
             _ => return overdue,
         };
-        // If the pause covers the expected slot, the first slot after the pause counts instead. `around` returns the slots on both sides
-        // of a time, and we give it the last microsecond of the pause.
+        // If the pause covers the expected slot, the first slot after the pause counts instead.
         if self.span().contains(&timetable.next)
             && let Some(schedule) = Schedule::of_text(&timetable.schedule)
-            && let Ok((_, first_after_pause)) = schedule.around(end - 1)
+            && let Ok(first_after_pause) = schedule.slot_at_or_after(end)
         {
             let excused = first_after_pause.saturating_sub(timetable.next);
             overdue = overdue.saturating_add(excused);
@@ -143,7 +142,7 @@ pub(super) async fn pause(client: &Client, key: &Key, reason: &str, duration: Op
             "the pause is too short or too long: give more than 0s and at most 36500d, or no duration",
         ));
     }
-    let since = Clock::of_store(client, key, Clock::own(client)).await?.now();
+    let since = Clock::of_store(client, key).await?.now();
     let until = duration.map(|duration| since + duration.as_micros() as Micros);
     let pause = Pause { reason: reason.to_owned(), host: host_name(), since, until, is_active: true };
     // The stored value is also limited in bytes, and a character may need several of them.
@@ -151,56 +150,67 @@ pub(super) async fn pause(client: &Client, key: &Key, reason: &str, duration: Op
         return Err(invalid(format!("the reason for the pause is too long: give at most {MAX_TEXT} plain characters")));
     }
     record_gaps_of_last_pause(client, key, since).await?;
-    let paused_until = Some(until.unwrap_or(UNTIL_RESUMED));
-    replace_pause(client, key, paused_until, |_stored| Some(pause.clone())).await?;
+    let always_replace = |_stored: &Companion<Pause>| Some(pause.clone());
+    // The job's state gets a copy of the pause's end, for readers that cannot reach the server of the pause.
+    let end_for_state = Some(until.unwrap_or(UNTIL_RESUMED));
+    replace_pause(client, key, end_for_state, always_replace).await?;
     if until.is_some() {
         // We wake the job's schedulers, because they may be sleeping until the end of a longer pause that this one replaces.
         wake::announce(client, key).await;
     }
-    // A machine may have decided on an attempt before the pause. We wait until the caller can see that attempt.
-    holder::until_free_or_recorded(client, key).await;
+    // A machine may hold the job's lock, and have decided on an attempt before the pause. We wait until that machine has recorded the
+    // attempt, so that our caller can see it.
+    holder::until_lock_free_or_attempt_recorded(client, key).await;
     Ok(())
 }
 
 /// Records the slots of the last pause as gaps, because a new pause is about to replace it. If no machine has come since the last
-/// pause began, nothing else would say why its slots did not run.
+/// pause began, nothing else would say why its slots did not run. This also moves the timetable on to the slot after those gaps.
 async fn record_gaps_of_last_pause(client: &Client, key: &Key, now: Micros) -> Result<()> {
     let state = State::read_existing(client, key).await?;
-    let pause_span = Companion::<Pause>::read(client, key, Part::Pause, Purpose::Decide).await?.data.span();
+    let last_pause = Companion::<Pause>::read(client, key, Part::Pause, ReadFor::Decision).await?;
+    let pause_span = last_pause.data.span();
     let Some(schedule) = Schedule::of_text(&state.timetable.schedule) else { return Ok(()) };
 
-    // These slots were due before the pause ended, and have not begun.
-    let slots = state.timetable.next..pause_span.end.min(now);
-    if slots.is_empty() {
+    // The slots in this range of time were due before the pause ended, and have not begun.
+    let left_out = state.timetable.next..pause_span.end.min(now);
+    if left_out.is_empty() {
         return Ok(());
     }
-    // The range does not include its end, so these are the last slot in it and the slot after that.
-    let Ok((last_slot, next)) = schedule.around(slots.end - 1) else { return Ok(()) };
+    let Ok(last_slot) = schedule.slot_before(left_out.end) else { return Ok(()) };
+    let Ok(next_slot) = schedule.slot_at_or_after(left_out.end) else { return Ok(()) };
     let are_all_before_pause = last_slot < pause_span.start;
     if are_all_before_pause {
         return Ok(());
     }
 
     let causes = [Entry::cause_without_detail(pause_span, GapReason::Paused)];
-    let add = |gaps: &mut Gaps| {
+    let add_slots = |gaps: &mut Gaps| {
+        let latest_run = state.run.as_ref();
         // The slot of the latest run may have been recorded in a gap before it ran.
-        gaps.remove_slot_of(state.run.as_ref());
-        let _ = gaps.add(&schedule, slots.clone(), state.run.as_ref(), &causes, Fallback::UNKNOWN);
+        gaps.remove_slot_of(latest_run);
+        // We do not know why the slots before the pause did not run.
+        let reason_before_pause = Fallback::UNKNOWN;
+        let _calendar_error = gaps.add(&schedule, left_out.clone(), latest_run, &causes, reason_before_pause);
     };
-    // `Kept::change` reads the stored gaps, applies `add`, and writes them. We go on after errors, because the new pause matters more
-    // than the history.
-    let _ = Kept::default().change(client, key, Part::Gaps, add).await;
+    // `Kept` is a local copy of a stored value. We need no copy here, but only its `change`, which reads the stored gaps, applies
+    // `add_slots`, and writes the gaps back.
+    let unused_copy = Kept::<Gaps>::default();
+    // We go on after errors, because the new pause matters more than the history.
+    let _ = unused_copy.change(client, key, Part::Gaps, add_slots).await;
 
-    // The state then expects the slot after these, and becomes overdue that much later.
-    let overdue = state.timetable.overdue.saturating_add(next - slots.start);
-    let timetable = Timetable { next, overdue, ..state.timetable };
-    let _ = State { timetable, ..state }.write_revision(client, key).await;
+    // The state now expects the slot after the gaps, and the job becomes overdue that much later.
+    let postponed_by = next_slot - state.timetable.next;
+    let overdue = state.timetable.overdue.saturating_add(postponed_by);
+    let timetable = Timetable { next: next_slot, overdue, ..state.timetable };
+    let new_state = State { timetable, ..state };
+    let _ = new_state.write_revision(client, key).await;
     Ok(())
 }
 
 /// Ends the pause now, and wakes the job's schedulers. Returns whether the job was paused.
 pub(super) async fn resume(client: &Client, key: &Key) -> Result<bool> {
-    let now = Clock::of_store(client, key, Clock::own(client)).await?.now();
+    let now = Clock::of_store(client, key).await?.now();
     let end_pause = |stored: &Companion<Pause>| {
         // A stored pause that cannot be parsed stops the job too, so we replace it.
         let is_paused = stored.is_damaged || stored.data.lasts_at(now);
@@ -208,8 +218,9 @@ pub(super) async fn resume(client: &Client, key: &Key) -> Result<bool> {
         let ended = Pause { since: stored.data.since, until: Some(now), is_active: false, ..Pause::default() };
         is_paused.then_some(ended)
     };
-    let paused_until = None;
-    let was_paused = replace_pause(client, key, paused_until, end_pause).await?;
+    // This removes the copy of the pause's end from the job's state.
+    let end_for_state = None;
+    let was_paused = replace_pause(client, key, end_for_state, end_pause).await?;
     wake::announce(client, key).await;
     Ok(was_paused)
 }
@@ -223,21 +234,30 @@ async fn replace_pause(
     replacement: impl Fn(&Companion<Pause>) -> Option<Pause>,
 ) -> Result<bool> {
     let state = State::read_existing(client, key).await?;
-    let mut stored = Companion::read(client, key, Part::Pause, Purpose::Decide).await?;
+    let is_replaced = write_pause(client, key, replacement).await?;
+    // We correct the copy even if the pause has stayed as it was, because an earlier write of the copy may have failed.
+    if state.paused_until != paused_until {
+        let new_state = State { paused_until, ..state };
+        // An error does not matter: the pause itself is stored, and does not depend on this copy.
+        let _ = new_state.write_revision(client, key).await;
+    }
+    Ok(is_replaced)
+}
+
+/// Writes the pause that `replacement` makes of the stored one. Returns `false` if `replacement` made none.
+async fn write_pause(
+    client: &Client,
+    key: &Key,
+    replacement: impl Fn(&Companion<Pause>) -> Option<Pause>,
+) -> Result<bool> {
+    let mut stored = Companion::<Pause>::read(client, key, Part::Pause, ReadFor::Decision).await?;
     for _ in 0..MAX_ROUNDS {
-        let new_pause = replacement(&stored);
-        if let Some(new_pause) = &new_pause {
-            let is_written = stored.replace(client, new_pause).await?;
-            if !is_written {
-                // Another write came first, and `stored` has it now.
-                continue;
-            }
+        let Some(new_pause) = replacement(&stored) else { return Ok(false) };
+        // If another write comes first, `stored` has that write for the next round.
+        let is_written = stored.write_and_reload(client, &new_pause).await?;
+        if is_written {
+            return Ok(true);
         }
-        if state.paused_until != paused_until {
-            // An error does not matter: the pause itself is stored, and does not depend on this copy.
-            let _ = State { paused_until, ..state }.write_revision(client, key).await;
-        }
-        return Ok(new_pause.is_some());
     }
     Err(contended(key))
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::alerts::Alerts;
 use super::companion::is_companion;
 use super::schedule::Schedule;
-use super::state::{MAX_ATTEMPTS, State, notes};
+use super::state::{MAX_ATTEMPTS, State, check_has_notes};
 use crate::base::backoff::Backoff;
 use crate::base::env::Env;
 use crate::base::error::{Result, invalid};
@@ -36,6 +36,7 @@ impl Plan {
             return Err(invalid(format!("{attempts} attempts are out of range: give 1 to {MAX_ATTEMPTS}")));
         }
         if late.is_some_and(|late| late.is_zero()) {
+            // The machines' clocks differ a little, so `late` has to be longer than that difference.
             return Err(invalid("with `late` of 0s, every run would be too late: give more than the clocks differ"));
         }
         let key = Key::new(name)?;
@@ -43,8 +44,8 @@ impl Plan {
         if is_companion(&key) {
             return Err(invalid(format!("the name {key:?} is reserved for the data of another job: use another name")));
         }
-        // A job needs notes, which are small values that outlast its lock. This call fails if the store cannot keep them.
-        notes(client)?;
+        // A job needs notes, which are small values that outlast its lock.
+        check_has_notes(client)?;
         let alerts = Alerts::new(client.clone(), key.clone(), attempts);
         Ok(Self { client: client.clone(), key, schedule, attempts, late, alerts })
     }

@@ -15,25 +15,29 @@ use crate::client::client::Client;
 /// How long the flag is written again while the store fails.
 const LONGEST_WRITE: Duration = Duration::from_secs(10);
 
-/// Allows one attempt after the latest one, and wakes the job's schedulers. With `after`, it does nothing unless the latest attempt
-/// has that fence.
-pub(super) async fn retry(client: &Client, key: &Key, after: Option<Fence>) -> Result<()> {
+/// Allows one attempt after the latest one, and wakes the job's schedulers. With `required_fence`, it does nothing unless the latest
+/// attempt has that fence.
+pub(super) async fn retry(client: &Client, key: &Key, required_fence: Option<Fence>) -> Result<()> {
     let mut stored = State::read_existing(client, key).await?;
     let latest_id = stored.run.as_ref().map(Record::id);
-    if let Some(fence) = after
-        && latest_id.map(|id| id.fence) != Some(fence.get())
-    {
-        return Ok(());
+    if let Some(required_fence) = required_fence {
+        let has_required_fence = latest_id.is_some_and(|id| id.fence == required_fence.get());
+        if !has_required_fence {
+            // Another attempt has begun since the caller looked, so the caller's attempt needs no retry any more.
+            return Ok(());
+        }
     }
     check_idle(client, key, &stored, "retry").await?;
-    if stored.run.as_ref().is_some_and(|run| run.is_triggered() && !run.has_succeeded()) {
-        let why = "was triggered, and a retry would repeat the slot before it: trigger the job again";
-        return Err(invalid(format!("the failed run of the job {key:?} {why}")));
+    // A triggered run is one that an operator has asked for outside the schedule. It has no slot of its own that a retry could repeat.
+    let is_failed_triggered_run = stored.run.as_ref().is_some_and(|run| run.is_triggered() && !run.has_succeeded());
+    if is_failed_triggered_run {
+        return Err(invalid(format!(
+            "the failed run of the job {key:?} was triggered, and a retry would repeat the slot before it: trigger the job again"
+        )));
     }
-    // Each write returns the state that is stored afterwards. The next round checks it, and writes again if another write came first.
+    // Usually the first round writes the flag, and the second round finds the flag in the state that the write has returned.
     for _ in 0..MAX_ROUNDS {
-        // If another attempt has begun meanwhile, we are done too. The reply to our write may have been lost, and that attempt may have
-        // cleared our flag already.
+        // If the reply to our write was lost, a new attempt may have used up our flag already. We must not set the flag again then.
         let has_another_begun = stored.run.as_ref().map(Record::id) != latest_id;
         if stored.retry || has_another_begun {
             wake::announce(client, key).await;

@@ -17,13 +17,13 @@ use crate::client::guard::Guard;
 use crate::leader::panics::panicked;
 use crate::leader::work::{WorkError, with_causes};
 
-/// Makes the slot's next attempt, records its end unless `give_up` completes first, and releases the lock.
+/// Makes the slot's next attempt, records its end unless `give_up_recording` completes first, and releases the lock.
 pub(super) async fn make_attempt<F>(
     slot: &Slot<'_>,
     guard: Guard,
     max_hold: Option<Duration>,
     work: impl FnOnce(Run) -> F,
-    give_up: impl Future<Output = ()>,
+    give_up_recording: impl Future<Output = ()>,
 ) -> Result<Outcome>
 where
     F: Future<Output = Result<(), WorkError>>,
@@ -61,7 +61,7 @@ where
     let recorded = tokio::select! {
         biased;
         recorded = attempt.end_work(error.as_deref()) => recorded.map_err(|error| error.to_string()),
-        () = give_up => Err("the store did not answer before the shutdown".to_owned()),
+        () = give_up_recording => Err("the store did not answer before the shutdown".to_owned()),
     };
     if let Err(error) = recorded {
         tracing::warn!(lock = guard.name(), %error, "the job's result was not recorded, so it counts as interrupted");

@@ -146,7 +146,7 @@ impl Schedule {
     /// Whether a word could be a weekday or a year of a cron expression. A crontab needs this to see where its command begins.
     #[cfg(all(feature = "calendar", feature = "internals"))]
     pub fn is_last_field(word: &str) -> bool {
-        fields::is_weekday_or_year(&word.to_lowercase())
+        fields::may_be_last_field(&word.to_lowercase())
     }
 
     /// The real name of this machine's time zone: that of the variable `TZ`, or else that of `/etc/localtime`.
@@ -193,16 +193,26 @@ impl Schedule {
         self.slot_at(time.saturating_sub(1))
     }
 
+    /// The first slot that is not before `time`.
+    pub(super) fn slot_at_or_after(&self, time: Micros) -> Result<Micros> {
+        let (_slot_before, slot) = self.around(time.saturating_sub(1))?;
+        Ok(slot)
+    }
+
     /// The slot that is nearest to `time`, and the later one of two.
     pub(super) fn nearest(&self, time: Micros) -> Result<Micros> {
         let (slot, next) = self.around(time)?;
         Ok(if time.abs_diff(slot) < time.abs_diff(next) { slot } else { next })
     }
 
-    /// The number of slots from `first` to `last`, both included; `None` if they are too many to count.
+    /// The number of slots from `first` to `last`, both included. `None` if a calendar has too many of them to count.
     pub(super) fn count(&self, first: Micros, last: Micros) -> Option<u64> {
         match &self.slots {
-            Slots::Every(period) => Some(last.checked_sub(first)? / period + 1),
+            Slots::Every(period) => {
+                // If `last` is before `first`, there is no count either.
+                let span = last.checked_sub(first)?;
+                Some(span / period + 1)
+            }
             #[cfg(feature = "calendar")]
             Slots::Calendar(calendar) => {
                 let mut slot = first;

@@ -26,7 +26,7 @@ use crate::base::backoff::Backoff;
 use crate::base::env::Moment;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::client::info::to_system_time;
-use crate::leader::work::{Denials, pause_after};
+use crate::leader::work::{Denials, Severity, pause_after};
 use crate::record::Micros;
 
 /// How often the store is read between two slots. Its clock may be set, a run may be interrupted, and we may miss an operator's change.
@@ -145,8 +145,8 @@ impl<'a> Scheduler<'a> {
             self.sleeper.sleep(&self.plan.client, &self.plan.key, sleep_for, on_failure).await;
             self.asked_at = self.plan.env().now();
             let found = Box::pin(self.find_due_slot(&mut notify)).await;
-            // During an outage we have an obstacle, which `find_due_slot` clears once the job is idle or a run has begun. So if we
-            // have none, any outage is over.
+            // An outage always leaves us with an obstacle. `find_due_slot` removes the obstacle if it finds the job idle, or finds that a
+            // run has begun. In both cases the store works again.
             if self.obstacle.is_none() {
                 self.end_outage(&mut notify);
             }
@@ -203,23 +203,23 @@ impl<'a> Scheduler<'a> {
         self.end_error_series();
         let Some(holder) = holder else { return Ok(true) };
         self.note_obstacle(holder, notify);
-        self.busy(slot);
+        self.set_sleep_for_busy_lock(slot);
         Ok(false)
     }
 
-    /// Keeps recording the slots as gaps while the caller can start none of them for that `reason`. It first sleeps for `after`, and
+    /// Keeps recording the slots as gaps while the caller can start none of them for that `reason`. It first sleeps for `delay`, and
     /// never returns.
     ///
     /// # Cancel safety
     ///
     /// As [`due`](Self::due).
-    pub async fn watch(&mut self, after: Duration, reason: GapReason, mut notify: impl FnMut(Notice)) -> Infallible {
+    pub async fn watch(&mut self, delay: Duration, reason: GapReason, mut notify: impl FnMut(Notice)) -> Infallible {
         let plan = self.plan;
         let since = plan.env().now();
         // If the lock is busy, we read its holder from the store as the obstacle. Any other reason is itself the obstacle.
         let is_lock_busy = reason == GapReason::Busy;
-        // During an outage we do not wait for `after`. We have to see the outage end, or we would take the next one for a part of it.
-        let mut pause = if self.is_in_outage { Duration::ZERO } else { after };
+        // During an outage we leave out the delay. Otherwise we could miss the end of this outage, and count a later outage as the same one.
+        let mut pause = if self.is_in_outage { Duration::ZERO } else { delay };
         loop {
             plan.env().sleep(pause.max(SHORTEST_WATCH_PAUSE)).await;
             if !is_lock_busy {
@@ -234,7 +234,7 @@ impl<'a> Scheduler<'a> {
                 continue;
             };
             if is_lock_busy {
-                // We only need the holder that this notes as the obstacle.
+                // `check_lock` records the lock's holder as our obstacle. Its result does not matter here.
                 let _ = self.check_lock(&slot, plan.env().now(), &mut notify).await;
             }
             pause = slot.time_left().min(LONGEST_WATCH_PAUSE);
@@ -244,7 +244,8 @@ impl<'a> Scheduler<'a> {
     /// Reads the job once, and returns the present slot if it or a trigger is to be run. Otherwise it sets the next sleep.
     async fn find_due_slot(&mut self, notify: &mut impl FnMut(Notice)) -> Result<Option<Slot<'a>>> {
         let (mut slot, state) = self.read_job(notify).await?;
-        let mut sleep_for = slot.until_next().min(until_next_read(&slot));
+        let time_to_next_slot = slot.until_next();
+        let mut sleep_for = time_to_next_slot.min(time_to_regular_read(&slot));
 
         let is_done = self.done_up_to.is_some_and(|done| slot.at <= done);
         // An operator's retry allows an attempt even at a slot that is done.
@@ -291,12 +292,12 @@ impl<'a> Scheduler<'a> {
         }
 
         let is_new_job = stored.is_none();
-        // The first read always requests a check for alerts, at the end of this function.
+        // `request_alert_check` below sets `last_alert_check` in the first read. So the field is only `None` until then.
         let is_first_read = self.last_alert_check.is_none();
         let state = self.store_job(&slot, stored).await?;
         if is_new_job || is_first_read {
-            // The marks are the stored record of which alerts have been reported. New marks count everything that has ended as reported,
-            // so we create them before the next attempt can fail.
+            // The *marks* are the stored record of which alerts have been reported. When they are created, all earlier failures count as
+            // reported. So we create them now, or a failure of the next attempt could get no alert.
             alerts.ensure_marks(&state).await;
         }
         self.request_alert_check(&state);
@@ -306,7 +307,7 @@ impl<'a> Scheduler<'a> {
     /// Whether some machine has begun an attempt since our obstacle began. That obstacle then explains no further slot.
     fn has_run_since_obstacle(&self, state: Option<&State>, clock: &Clock) -> bool {
         let Some(obstacle) = &self.obstacle else { return false };
-        let obstacle_began = clock.time_of(obstacle.time.start);
+        let obstacle_began = clock.wall_time_of(obstacle.span.start);
         let latest_run = state.and_then(|state| state.run.as_ref());
         latest_run.is_some_and(|run| run.started > obstacle_began)
     }
@@ -323,7 +324,7 @@ impl<'a> Scheduler<'a> {
         {
             return Ok(slot);
         }
-        let clock = Clock::of_store(client, key, Clock::own(client)).await?;
+        let clock = Clock::of_store(client, key).await?;
         Slot::containing(self.plan, clock.now(), clock)
     }
 
@@ -359,14 +360,14 @@ impl<'a> Scheduler<'a> {
         let Plan { client, key, .. } = self.plan;
         let is_new_job = stored.is_none();
         let done_up_to = self.new_done_up_to(slot, stored.as_ref());
-        // The stored schedule begins with the first slot after `since`. If an operator has deleted the job, an old `done_up_to` would
-        // make the job overdue at once. So a new job expects no slot before the present one.
         let just_before_slot = slot.at.saturating_sub(1);
+        // The stored schedule begins with the first slot after `since`. A job that an operator has deleted looks new, but we may still
+        // remember an old `done_up_to`. That would make the job overdue at once. So a new job expects no slot before the present one.
         let since = if is_new_job { done_up_to.max(just_before_slot) } else { done_up_to };
         // A scheduler starts each slot on time.
         let lag = Duration::ZERO;
         // We check the schedule at each read, because a machine with another schedule may have overwritten ours, and be gone by now.
-        let state = slot.store_schedule(stored, since, lag).await?;
+        let state = slot.ensure_schedule_stored(stored, since, lag).await?;
         self.done_up_to = Some(done_up_to);
 
         if let Some(own) = &mut self.source
@@ -385,12 +386,16 @@ impl<'a> Scheduler<'a> {
         // We keep our earlier value, unless it is far in the future. We got such a value from a clock that was wrong.
         let remembered = self.done_up_to.filter(|done| slot.clock.until(*done) <= MAX_SKEW);
         match stored {
-            // The store has our schedule, which begins with the first slot after `since`. So we run the present slot if it is after that.
             Some(state) if self.plan.has_same_schedule(state) => {
-                let done = remembered.unwrap_or(state.timetable.since.min(slot.at));
-                // If our data of the time zone differs from that of the machine which has stored `since`, the schedule may begin later here.
-                match zone_data::since(self.plan, state) {
-                    Some(since) => done.max(since.min(slot.at)),
+                // The stored schedule begins with the first slot after `since`. A clock that is ahead may have stored that time. So we cap
+                // the time at the present slot, and no later slot counts as done.
+                let stored_start = state.timetable.since.min(slot.at);
+                // A value that we remember wins, because it also covers the slots that we have finished.
+                let done = remembered.unwrap_or(stored_start);
+                // Our data of the time zone may differ from that of the machine which has stored `since`. The schedule may then begin
+                // later for us.
+                match zone_data::our_start_of_schedule(self.plan, state) {
+                    Some(our_start) => done.max(our_start.min(slot.at)),
                     None => done,
                 }
             }
@@ -434,13 +439,17 @@ impl<'a> Scheduler<'a> {
         if let Some(earlier) = earlier
             && new.continues(&earlier)
         {
-            new.time.start = earlier.time.start;
+            new.span.start = earlier.span.start;
         }
         let env = self.plan.env();
-        let lasted = env.now() - new.time.start;
+        let lasted = env.now() - new.span.start;
         match new.reason {
+            // We have reported this outage already.
+            GapReason::StoreFailed if self.is_in_outage => {}
             GapReason::StoreFailed => {
-                if !self.is_in_outage && lasted >= longest_outage(&self.plan.schedule, to_system_time(env.wall())) {
+                let wall_time = to_system_time(env.wall());
+                let report_after = longest_outage(&self.plan.schedule, wall_time);
+                if lasted >= report_after {
                     self.is_in_outage = true;
                     notify(Notice::Outage(new.detail.clone().unwrap_or_default()));
                 }
@@ -461,9 +470,14 @@ impl<'a> Scheduler<'a> {
     }
 
     /// Reports that another machine has the job's lock, or has taken the attempt.
+    #[cfg(feature = "internals")]
     pub fn busy(&mut self, slot: &Slot<'_>) {
-        self.next_sleep = slot.until_next().min(lock_poll_interval(slot));
+        self.set_sleep_for_busy_lock(slot);
         self.end_error_series();
+    }
+
+    fn set_sleep_for_busy_lock(&mut self, slot: &Slot<'_>) {
+        self.next_sleep = slot.until_next().min(lock_poll_interval(slot));
     }
 
     /// Leaves the slot alone from now on, even if the store forgets it. The slot of a paused job is caught up after the pause.
@@ -486,8 +500,8 @@ impl<'a> Scheduler<'a> {
     /// Handles the error of a request that began at `since`. It returns the error if waiting cannot help. Otherwise it notes the error
     /// as an obstacle, and sets the next sleep. It does not sleep itself.
     pub(super) fn back_off(&mut self, error: Error, since: Moment, mut notify: impl FnMut(Notice)) -> Result<()> {
-        let is_temporary = self.count_and_tolerate(&error);
-        if !is_temporary {
+        let severity = self.record_error(&error);
+        if severity == Severity::Lasting {
             return Err(error);
         }
         if error.kind() == ErrorKind::Mismatch {
@@ -504,17 +518,19 @@ impl<'a> Scheduler<'a> {
         if is_first_of_series {
             notify(Notice::Waits(error));
         }
+        // This call also adds one to `backoff.failures()`.
         self.next_sleep = self.backoff.next_jittered_delay(self.plan.env());
         Ok(())
     }
 
-    /// Returns whether the schedule goes on after this error. A denial is counted, because only a short series of them may pass.
-    pub(super) fn count_and_tolerate(&mut self, error: &Error) -> bool {
+    /// Returns whether the error is temporary, so that the schedule goes on. A denial is recorded, because only a short series of
+    /// denials counts as temporary.
+    pub(super) fn record_error(&mut self, error: &Error) -> Severity {
         if error.is_transient() || matches!(error.kind(), ErrorKind::Lost | ErrorKind::Overloaded | ErrorKind::Mismatch)
         {
-            return true;
+            return Severity::Temporary;
         }
-        self.denials.count_and_tolerate(&self.plan.client, error)
+        self.denials.record_error(&self.plan.client, error)
     }
 }
 
@@ -529,8 +545,9 @@ fn lock_poll_interval(slot: &Slot<'_>) -> Duration {
     (busy_for / 10).clamp(Duration::from_millis(500), Duration::from_secs(4))
 }
 
-/// Each job is read at its own moment of the minute. The reads of a large crontab would otherwise come together, and delay a slot.
-fn until_next_read(slot: &Slot<'_>) -> Duration {
+/// The time until the regular read of the job, which comes once a minute. Each job is read at its own moment of the minute. The reads
+/// of a large crontab would otherwise come together, and delay a slot.
+fn time_to_regular_read(slot: &Slot<'_>) -> Duration {
     // Half of the hash leaves room to add the time without an overflow.
     let offset = hash(&slot.plan.key) / 2;
     let since_last_read = (offset + u128::from(slot.clock.now())) % LONGEST_SLEEP.as_micros();

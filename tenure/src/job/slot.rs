@@ -16,7 +16,7 @@ use std::time::{Duration, SystemTime};
 use super::account::Visit;
 use super::attempt::Attempt;
 use super::clock::{Clock, MAX_SKEW, micros};
-use super::companion::Purpose;
+use super::companion::ReadFor;
 use super::gaps::GapReason;
 use super::history::Pages;
 use super::holder::SLOW_START;
@@ -24,7 +24,7 @@ use super::next::{Next, NextAttempt, Skip};
 use super::obstacle::Obstacle;
 use super::pause::{Pause, PauseInfo, UNTIL_RESUMED};
 use super::plan::{Plan, repeat_in_outage};
-use super::state::{Record, State, Timetable};
+use super::state::{Record, SLOT_HAS_BEGUN, START_UNKNOWN, State, Timetable};
 use super::{retry, zone_data};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::system::host_name;
@@ -100,11 +100,13 @@ impl<'a> Slot<'a> {
     /// It only reads.
     pub async fn of_caller(plan: &'a Plan, started: SystemTime, now: SystemTime, retry_for: Duration) -> Result<Self> {
         let callers_clock = Clock::at(plan.env(), micros(now));
-        let read_clock = || Clock::of_store(&plan.client, &plan.key, callers_clock.clone());
+        // If the store has no clock, the caller's clock stands in for it.
+        let read_clock = || Clock::of_store_or(&plan.client, &plan.key, callers_clock.clone());
         let store_clock = repeat_in_outage(&plan.client, retry_for, read_clock).await?;
         check_skew(plan, &callers_clock, &store_clock)?;
         let allowed_early = MAX_EARLY_START.min(plan.schedule.period_at(started)? / 10);
-        let caller_behind = store_clock.since(callers_clock.now());
+        // This is zero if the caller's clock is ahead.
+        let caller_behind = store_clock.lead_over(&callers_clock);
         let mut slot = Self::containing(plan, micros(started + allowed_early), store_clock)?;
         slot.clock_behind = caller_behind;
         plan.env().sleep(slot.clock.until(slot.at)).await;
@@ -125,7 +127,7 @@ impl<'a> Slot<'a> {
     #[cfg(feature = "internals")]
     pub async fn exact(plan: &'a Plan, time: SystemTime, retry_for: Duration) -> Result<Self> {
         let Plan { client, key, schedule, .. } = plan;
-        let clock = repeat_in_outage(client, retry_for, || Clock::of_store(client, key, Clock::own(client))).await?;
+        let clock = repeat_in_outage(client, retry_for, || Clock::of_store(client, key)).await?;
         let slot = Self::containing(plan, micros(time), clock)?;
         let is_slot = slot.at == micros(time);
         if !is_slot || slot.clock.until(slot.at) > MAX_SKEW {
@@ -216,11 +218,13 @@ impl<'a> Slot<'a> {
         {
             warn(message);
         }
-        let state =
-            repeat_in_outage(client, retry_for, || self.store_schedule(stored.clone(), self.at, self.lag())).await?;
+        // If our schedule is new to the store, it begins with the first slot after this one.
+        let since = self.at;
+        let ensure_schedule = || self.ensure_schedule_stored(stored.clone(), since, self.lag());
+        let state = repeat_in_outage(client, retry_for, ensure_schedule).await?;
         if plan.alerts.has_hook {
-            // The marks are the stored record of which alerts have been reported. New marks count everything that has ended as reported,
-            // so we create them before our attempt can fail.
+            // The *marks* are the stored record of which alerts have been reported. When they are created, all earlier failures count as
+            // reported. So we create them now, or a failure of our attempt could get no alert.
             plan.alerts.ensure_marks(&state).await;
         }
         match repeat_in_outage(client, retry_for, || self.decide_and_record_gaps(&state)).await? {
@@ -229,7 +233,8 @@ impl<'a> Slot<'a> {
         }
     }
 
-    /// Records from time to time who keeps the caller waiting for the job's lock, and the slots that are missed meanwhile.
+    /// The caller polls this future while it waits for the job's lock. The future takes no lock, and never ends. From time to time it
+    /// records who holds the lock, and the slots that are missed meanwhile.
     ///
     /// # Cancel safety
     ///
@@ -287,7 +292,12 @@ impl<'a> Slot<'a> {
     /// because a job that is always too late, or never gets its lock, must still become overdue.
     ///
     /// The schedule begins with the first slot after `since`. The caller is expected to start that slot `lag` after its time.
-    pub(super) async fn store_schedule(&self, stored: Option<State>, since: Micros, lag: Duration) -> Result<State> {
+    pub(super) async fn ensure_schedule_stored(
+        &self,
+        stored: Option<State>,
+        since: Micros,
+        lag: Duration,
+    ) -> Result<State> {
         let Plan { client, key, .. } = self.plan;
         let state = match stored {
             Some(state) if self.has_our_schedule(&state) => return Ok(state),
@@ -298,17 +308,20 @@ impl<'a> Slot<'a> {
         let expected = state.timetable.next;
         let is_old_slot_due = expected <= self.clock.now() && expected != NO_SLOT;
         if is_old_slot_due {
-            let pause = Pause::read(client, key, &state, Purpose::Decide).await?;
+            let pause = Pause::read(client, key, &state, ReadFor::Decision).await?;
             let skip_reason = None;
             self.record_gaps(&state, &pause, skip_reason).await?;
         }
-        // The first slot of the new schedule comes after `since`, and also after the slot of the latest run. A wrong clock may have put
-        // that run into the future, so its slot only counts up to ours.
-        let latest_run_slot = state.run.as_ref().map_or(NO_SLOT, Record::slot).min(self.at);
-        let slot_before_first = self.moved_to(since.max(latest_run_slot))?;
-        // We store at least 1, because a stored `since` of 0 means that a slot of this schedule has begun.
-        let timetable = slot_before_first.timetable_after(since.max(1), lag);
-        State { timetable, ..state }.write_revision(client, key).await
+        let latest_run_slot = state.run.as_ref().map_or(NO_SLOT, Record::slot);
+        // A wrong clock may have put the latest run into the future, so we cap its slot at our own slot.
+        let capped_run_slot = latest_run_slot.min(self.at);
+        // The first slot of the new schedule comes after `since`, and also after the slots that have run.
+        let slot_before_first = self.moved_to(since.max(capped_run_slot))?;
+        // No slot of the new schedule has begun, so we must not store the value that says so.
+        let since_to_store = if since == SLOT_HAS_BEGUN { START_UNKNOWN } else { since };
+        let timetable = slot_before_first.timetable_expecting_next_slot(since_to_store, lag);
+        let new_state = State { timetable, ..state };
+        new_state.write_revision(client, key).await
     }
 
     /// A schedule that begins in the future does not count. It was stored with a wrong clock, and would never become overdue.
@@ -321,19 +334,20 @@ impl<'a> Slot<'a> {
     pub(super) async fn decide_and_record_gaps(&self, state: &State) -> Result<Decision<NextAttempt>> {
         let period = self.at..self.next;
         // `Next` applies the rules for attempts to the state. It does not know of a pause, which we read below.
-        let next = if self.is_triggered {
+        let verdict = if self.is_triggered {
             Next::for_trigger(self.plan, state, period, &self.clock)?
         } else {
             Next::for_slot(self.plan, state, period, &self.clock)?
         };
-        let is_late = match next {
-            Next::Begin(_) => false,
-            Next::Skip(Skip::TooLate) => true,
+        if let Next::Skip(skip) = verdict
+            && skip != Skip::TooLate
+        {
             // The slot or a later one has run, or the trigger has expired. That leaves no gap to record.
-            Next::Skip(skip) => return Ok(Decision::Skip(Skipped::new(skip, state))),
-        };
+            return Ok(Decision::Skip(Skipped::new(skip, state)));
+        }
+        let is_late = matches!(verdict, Next::Skip(Skip::TooLate));
 
-        let latest_pause = Pause::read(&self.plan.client, &self.plan.key, state, Purpose::Decide).await?;
+        let latest_pause = Pause::read(&self.plan.client, &self.plan.key, state, ReadFor::Decision).await?;
         let active_pause = latest_pause.active_at(self.clock.now());
         let skip_reason = match active_pause {
             Some(_) => Some(GapReason::Paused),
@@ -347,7 +361,7 @@ impl<'a> Slot<'a> {
             self.excuse_late_slot(state).await;
         }
 
-        Ok(match (next, active_pause) {
+        Ok(match (verdict, active_pause) {
             (Next::Skip(skip), _) => Decision::Skip(Skipped::new(skip, state)),
             (Next::Begin(_), Some(pause)) => Decision::Skip(Skipped::paused(pause, state)),
             (Next::Begin(attempt), None) => Decision::Run(attempt),
@@ -362,26 +376,33 @@ impl<'a> Slot<'a> {
         }
         // The state also gets a copy of the pause's end, for readers that cannot reach the server of the pause.
         let paused_until = Some(pause.until.map_or(UNTIL_RESUMED, micros));
-        let timetable = self.timetable_after(state.timetable.since, self.lag());
-        State { timetable, paused_until, ..state.clone() }.write_revision(&self.plan.client, &self.plan.key).await?;
+        let timetable = self.timetable_expecting_next_slot(state.timetable.since, self.lag());
+        let new_state = State { timetable, paused_until, ..state.clone() };
+        new_state.write_revision(&self.plan.client, &self.plan.key).await?;
         Ok(())
     }
 
     /// Postpones the time at which the job becomes overdue, because the option `late` has skipped this slot. The state still expects
     /// this slot, but the job only becomes overdue with the next one.
     async fn excuse_late_slot(&self, state: &State) {
-        // A late slot may have been recorded as missed, with another reason than `TooLate`. Such a slot does make the job overdue.
-        let is_skipped = self.plan.alerts.gaps.get().latest_reason() == Some(GapReason::TooLate);
+        // `record_gaps` has just recorded this slot as the latest gap. `alerts` keeps this machine's copy of the gaps.
+        let recorded_reason = self.plan.alerts.gaps.local_copy().latest_reason();
+        // With any other reason than `TooLate`, the slot was recorded as missed. A missed slot has to make the job overdue.
+        let is_excused = recorded_reason == Some(GapReason::TooLate);
         let is_expected = state.timetable.next == self.at;
-        if !(is_skipped && is_expected) {
+        if !(is_excused && is_expected) {
             return;
         }
         let lag = Duration::ZERO;
-        let timetable = Timetable { next: self.at, ..self.timetable_after(state.timetable.since, lag) };
-        // The new time includes how far our clock is behind. A difference that comes only from that is not worth a write.
-        let overdue_without_skew = timetable.overdue - self.clock_behind.as_micros() as Micros;
+        let overdue = self.overdue_time_of_next_slot(lag);
+        // `overdue` includes `clock_behind`, which differs for each caller. We only write if `overdue` is later than the stored time even
+        // without that part.
+        let overdue_without_skew = overdue - self.clock_behind.as_micros() as Micros;
         if overdue_without_skew > state.timetable.overdue {
-            let _ = State { timetable, ..state.clone() }.write_revision(&self.plan.client, &self.plan.key).await;
+            let schedule = self.plan.schedule.to_string();
+            let timetable = Timetable { schedule, since: state.timetable.since, next: self.at, overdue };
+            let new_state = State { timetable, ..state.clone() };
+            let _ = new_state.write_revision(&self.plan.client, &self.plan.key).await;
         }
     }
 
@@ -437,13 +458,14 @@ impl<'a> Slot<'a> {
 
         // An operator who pauses the job only waits a little longer than `SLOW_START` for our record, and may have seen the job idle
         // since. So we read the pause again, and do not start the work if there is one.
-        let read_pause = || Pause::read(client, key, &attempt.state, Purpose::Decide);
-        let Some(pause) = repeat_in_outage(client, retry_for, read_pause).await?.active_at(self.clock.now()) else {
-            return Ok(Decision::Run(attempt));
-        };
+        let read_pause = || Pause::read(client, key, &attempt.state, ReadFor::Decision);
+        let latest_pause = repeat_in_outage(client, retry_for, read_pause).await?;
+        let Some(pause) = latest_pause.active_at(self.clock.now()) else { return Ok(Decision::Run(attempt)) };
         let skipped = Skipped::paused(pause, &attempt.state);
         let is_triggered = attempt.run.is_triggered();
-        attempt.end_work(Some("not started, because the job was paused at that moment")).await?;
+        // The store already says that our attempt has begun. So we have to record an end, and we record it as a failure.
+        let failure = Some("not started, because the job was paused at that moment");
+        attempt.end_work(failure).await?;
         if !is_triggered {
             // We have used up an attempt without running the work, so we allow the slot another one, as an operator's retry does.
             retry::retry(client, key, Some(guard.fence())).await?;
@@ -470,14 +492,15 @@ impl<'a> Slot<'a> {
             }
             let run = self.new_record(&next, guard);
             let state = self.state_with(&run, &stored);
-            let interrupted = stored.run.filter(|previous| previous.ended.is_none());
+            // We hold the lock now. So if the previous attempt has recorded no end, it was interrupted.
+            let interrupted_attempt = stored.run.filter(|previous| previous.ended.is_none());
             // The write returns the state that is stored afterwards. So if a reply is lost, the repeated write shows whose attempt it is.
             stored = repeat_in_outage(client, retry_for, || state.write_if_newer(client, key)).await?;
-            let is_ours =
-                stored.run.as_ref().is_some_and(|latest| latest.request == run.request && latest.id() == run.id());
+            let is_ours = stored.run.as_ref().is_some_and(|latest| latest.is_same_attempt_by_same_holder(&run));
             if is_ours {
                 let clock = self.clock.clone();
-                return Ok(Decision::Run(Attempt { plan, clock, run, state, history, interrupted }));
+                let attempt = Attempt { plan, clock, run, state, history, interrupted: interrupted_attempt };
+                return Ok(Decision::Run(attempt));
             }
         }
     }
@@ -485,8 +508,8 @@ impl<'a> Slot<'a> {
     /// The record of an attempt that begins now, in this process.
     fn new_record(&self, next: &NextAttempt, guard: &Guard) -> Record {
         Record {
-            // The store only takes a state with a higher version, and the version begins with `position`. So each retry of a slot
-            // adds one microsecond to the position.
+            // The store only takes a state that sorts after the stored one, and states are sorted by `position` first. The position is the
+            // slot's time plus one microsecond for each retry, so that a retry sorts after the slot's earlier attempts.
             position: next.slot + next.retries,
             retries: next.retries,
             attempt: next.attempt,
@@ -506,11 +529,10 @@ impl<'a> Slot<'a> {
             // A triggered run uses up no slot.
             stored.timetable.clone()
         } else {
-            // We set `since` to 0, which says that a slot of this schedule has begun. A retry leaves `since` as it is, because the retry
-            // may repeat a slot of an earlier schedule.
             let is_retry = run.retries > 0;
-            let since = if is_retry { stored.timetable.since } else { 0 };
-            self.timetable_after(since, self.lag())
+            // A retry may repeat a slot of an earlier schedule, so a retry does not show that a slot of the present schedule has begun.
+            let since = if is_retry { stored.timetable.since } else { SLOT_HAS_BEGUN };
+            self.timetable_expecting_next_slot(since, self.lag())
         };
         // A trigger stays in the state, unless this attempt uses it up or it has expired.
         let keeps_trigger = !run.answers_trigger() && stored.has_trigger_at(run.started);
@@ -532,13 +554,19 @@ impl<'a> Slot<'a> {
 
     /// The timetable that expects the slot after this one. `since` is stored as it is. `lag` is how long after its time the caller
     /// is expected to start that slot.
-    fn timetable_after(&self, since: Micros, lag: Duration) -> Timetable {
+    fn timetable_expecting_next_slot(&self, since: Micros, lag: Duration) -> Timetable {
+        let overdue = self.overdue_time_of_next_slot(lag);
+        Timetable { schedule: self.plan.schedule.to_string(), since, next: self.next, overdue }
+    }
+
+    /// The time from which the job is overdue if the slot after this one has not begun. `lag` is how long after its time the caller is
+    /// expected to start that slot.
+    fn overdue_time_of_next_slot(&self, lag: Duration) -> Micros {
         let period = self.period();
         let allowed_delay = self.plan.late.unwrap_or(lag).min(period);
         let margin = MAX_SKEW.min(period);
         let tolerance = allowed_delay + margin + self.clock_behind;
-        let overdue = self.next + tolerance.as_micros() as Micros;
-        Timetable { schedule: self.plan.schedule.to_string(), since, next: self.next, overdue }
+        self.next + tolerance.as_micros() as Micros
     }
 }
 

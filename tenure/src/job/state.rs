@@ -32,6 +32,10 @@ pub(super) const MAX_ATTEMPTS: u32 = 1_000;
 pub(super) const MAX_RETRIES: Micros = 9_999;
 /// The value of [`Record::attempts`] that marks a run which an operator has triggered outside the schedule.
 pub(super) const TRIGGERED: u32 = 0;
+/// The value of [`Timetable::since`] once a slot of the schedule has begun.
+pub(super) const SLOT_HAS_BEGUN: Micros = 0;
+/// The value of [`Timetable::since`] which only says that no slot of the schedule has begun, and names no time.
+pub(super) const START_UNKNOWN: Micros = 1;
 /// The longest cause of a failure, and the longest reason for a pause, in characters.
 pub(super) const MAX_TEXT: usize = 200;
 /// How often a change is tried while other writes come first.
@@ -66,7 +70,7 @@ pub(super) struct State {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Timetable {
     pub(super) schedule: String,
-    /// A scheduler begins with the first slot after this time. It is 0 once a slot of this schedule has begun.
+    /// A scheduler begins with the first slot after this time. Two values are no times: [`SLOT_HAS_BEGUN`] and [`START_UNKNOWN`].
     pub(super) since: Micros,
     /// The first slot that has not begun. With this and `overdue`, a reader needs no calendar.
     pub(super) next: Micros,
@@ -153,6 +157,11 @@ impl Record {
 
     pub(super) fn id(&self) -> AttemptId {
         AttemptId { fence: self.fence, attempt: self.attempt }
+    }
+
+    /// The id alone is not enough: if the lock fails, two machines may have the same fence, but never the same request.
+    pub(super) fn is_same_attempt_by_same_holder(&self, other: &Self) -> bool {
+        self.request == other.request && self.id() == other.id()
     }
 
     /// The middle part of the note's version. Each attempt has two steps: it began, and it failed. A success is the highest step.
@@ -263,9 +272,14 @@ pub(super) async fn with_notes<T: Send + 'static>(
     operation: impl for<'a> Fn(&'a dyn NoteStore, &'a Key) -> BoxFuture<'a, Result<T>> + Send + Sync + 'static,
 ) -> Result<T> {
     let limit = client.options.op_timeout;
-    let request = ask::for_job(&client.core.store, key, limit, move |store, key| match notes_of(store) {
-        Ok(notes) => operation(notes, key),
-        Err(unsupported) => Box::pin(async { Err(unsupported) }),
+    let client_store = &client.core.store;
+    // `for_job` calls the closure, and waits for its future until the `limit`. If the server hangs up, it calls the closure a second time.
+    let request = ask::for_job(client_store, key, limit, move |store, key| {
+        let notes = notes_of(store);
+        match notes {
+            Ok(notes) => operation(notes, key),
+            Err(unsupported) => Box::pin(async { Err(unsupported) }),
+        }
     });
     request.await
 }
@@ -308,8 +322,9 @@ pub(super) fn shorten(text: &str, max_chars: usize) -> String {
     head.chain(['…']).chain(tail).collect()
 }
 
-pub(super) fn notes(client: &Client) -> Result<&dyn NoteStore> {
-    notes_of(&**client.store())
+pub(super) fn check_has_notes(client: &Client) -> Result<()> {
+    notes_of(&**client.store())?;
+    Ok(())
 }
 
 pub(super) fn notes_of(store: &dyn Store) -> Result<&dyn NoteStore> {

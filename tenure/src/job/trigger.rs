@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use super::clock::{Clock, MAX_SKEW};
-use super::companion::Purpose;
+use super::companion::ReadFor;
 use super::history::History;
 use super::info::RunInfo;
 use super::pause::Pause;
@@ -27,10 +27,11 @@ const POLL: Duration = Duration::from_millis(200);
 /// Stores the trigger, and waits until a machine has begun the run. If none does in time, it withdraws the trigger.
 pub(super) async fn trigger(client: &Client, key: &Key) -> Result<RunInfo> {
     let store = &client.core.store;
-    let clock = Clock::of_store(client, key, Clock::own(client)).await?;
+    let clock = Clock::of_store(client, key).await?;
     let mut state = State::read_existing(client, key).await?;
     check_idle(client, key, &state, "trigger").await?;
-    let is_paused = Pause::read(client, key, &state, Purpose::Decide).await?.active_at(clock.now()).is_some();
+    let latest_pause = Pause::read(client, key, &state, ReadFor::Decision).await?;
+    let is_paused = latest_pause.active_at(clock.now()).is_some();
     if is_paused {
         return Err(invalid(format!("the job {key:?} is paused: resume it before you trigger it")));
     }
@@ -43,14 +44,17 @@ pub(super) async fn trigger(client: &Client, key: &Key) -> Result<RunInfo> {
     let expires_at = clock.now() + (WAIT_FOR_MACHINE + skew).as_micros() as Micros;
     let mut announce_error = None;
     while store.env.now() < give_up_at {
-        // The state lacks our trigger before we have written it, after a run has used it up, and after another write has dropped it. The
-        // trigger of a later caller serves us too.
+        // The trigger of a later caller expires later than ours, and serves us too.
         let is_stored = state.trigger.is_some_and(|stored| stored >= expires_at);
         if !is_stored {
+            // The trigger may be gone because a run has used it up.
             if let Some(run) = triggered_run_after(client, key, fence_before).await? {
                 return Ok(run);
             }
-            State { trigger: Some(expires_at), ..state }.write_revision(client, key).await?;
+            // Otherwise we have not written the trigger yet, or another write has dropped it. If our write loses against another write,
+            // the next round notices that.
+            let with_trigger = State { trigger: Some(expires_at), ..state };
+            with_trigger.write_revision(client, key).await?;
             // We wake the schedulers. If that fails, we go on waiting, and keep the error for our message.
             announce_error = wake::try_announce(client, key).await.err();
         }
@@ -60,11 +64,11 @@ pub(super) async fn trigger(client: &Client, key: &Key) -> Result<RunInfo> {
 
     withdraw(client, key, state, expires_at).await?;
     // A machine may have taken the trigger at the last moment. So we wait until the holder of the lock has recorded its run.
-    let is_recorded = holder::until_free_or_recorded(client, key).await;
+    let is_free_or_recorded = holder::until_lock_free_or_attempt_recorded(client, key).await;
     if let Some(run) = triggered_run_after(client, key, fence_before).await? {
         return Ok(run);
     }
-    let advice = if !is_recorded {
+    let advice = if !is_free_or_recorded {
         "Somebody holds its lock. See `tenure show` and the job's history before you try again".to_owned()
     } else if let Some(error) = announce_error {
         format!("The machines could not be notified: {error}. Try again")
@@ -91,7 +95,8 @@ async fn withdraw(client: &Client, key: &Key, mut state: State, expires_at: Micr
         if state.trigger != Some(expires_at) {
             return Ok(());
         }
-        state = State { trigger: None, ..state }.write_revision(client, key).await?;
+        let without_trigger = State { trigger: None, ..state };
+        state = without_trigger.write_revision(client, key).await?;
     }
     Err(contended(key))
 }

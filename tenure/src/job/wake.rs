@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use super::companion::{Companion, Part, Purpose, data_of, hash};
+use super::companion::{Companion, Part, ReadFor, data_of, hash};
 use super::state::notes_of;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
@@ -26,9 +26,15 @@ const LONGEST_WRITE: Duration = Duration::from_secs(5);
 /// The hashes of the changed jobs, the newest first.
 type Changes = Vec<u32>;
 
-/// The note has the form of a companion, so that earlier releases do not take it for a job.
-fn all_jobs() -> Key {
+/// A *companion* is a further note of a job. The note with the changes is stored as a companion of this made-up job, so that earlier
+/// releases do not list the note as a job.
+fn key_for_all_jobs() -> Key {
     Key::new("*").expect("the name is valid")
+}
+
+/// Reads the note that lists the changed jobs.
+async fn read_changes(client: &Client) -> Result<Companion<Changes>> {
+    Companion::read(client, &key_for_all_jobs(), Part::Changes, ReadFor::Decision).await
 }
 
 /// The hash by which the note lists a job.
@@ -46,14 +52,14 @@ pub(super) async fn announce(client: &Client, key: &Key) {
 /// Puts the job at the front of the note's list, which wakes its schedulers.
 pub(super) async fn try_announce(client: &Client, key: &Key) -> Result<()> {
     let store = &client.core.store;
-    let mut stored = Companion::<Changes>::read(client, &all_jobs(), Part::Changes, Purpose::Decide).await?;
+    let mut stored = read_changes(client).await?;
     let give_up_at = store.env.now() + LONGEST_WRITE;
     while store.env.now() < give_up_at {
         let mut changes = stored.data.clone();
         changes.insert(0, listed_hash(key));
         changes.truncate(MAX_LISTED);
-        // If another write has come first, `replace` leaves that one in `stored` for the next round.
-        let is_written = stored.replace(client, &changes).await?;
+        // If another write comes first, `stored` has that write for the next round.
+        let is_written = stored.write_and_reload(client, &changes).await?;
         if is_written {
             // The schedulers of this client need not wait for its next read.
             store.note_watch.set(Some(stored.note()?));
@@ -82,7 +88,7 @@ impl Sleeper {
     /// its read of the note fails.
     pub(super) async fn sleep(&mut self, client: &Client, key: &Key, pause: Duration, on_failure: OnFailure) {
         let store = &client.core.store;
-        let note_key = Part::Changes.key(&all_jobs());
+        let note_key = Part::Changes.key(&key_for_all_jobs());
         let read_failed = Notify::new();
         let read = || async {
             client.core.check_open()?;
@@ -103,7 +109,7 @@ impl Sleeper {
         let mut latest = store.note_watch.subscribe();
         let job_changed = async {
             // `wait_for` calls the closure with the present note, and then with each new one, until the closure returns `true`.
-            let _ = latest.wait_for(|note| self.take_news(key, note.as_ref())).await;
+            let _ = latest.wait_for(|note| self.mark_seen_and_check_job_changed(key, note.as_ref())).await;
         };
         tokio::select! {
             biased;
@@ -115,7 +121,7 @@ impl Sleeper {
     }
 
     /// Remembers the note as seen. Returns whether the job may be among the changes that we had not seen before.
-    fn take_news(&mut self, key: &Key, note: Option<&Note>) -> bool {
+    fn mark_seen_and_check_job_changed(&mut self, key: &Key, note: Option<&Note>) -> bool {
         let Some(note) = note else {
             // The store has no note, or has lost it. The next note will count its versions from 1, so we forget the version that we saw.
             self.seen = None;

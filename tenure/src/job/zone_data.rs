@@ -6,7 +6,7 @@
 //! A *slot* is a scheduled time. The job's *state* is a value in the store, with the schedule, the latest attempt and the next slot.
 
 use super::plan::Plan;
-use super::state::{Record, State};
+use super::state::{Record, SLOT_HAS_BEGUN, START_UNKNOWN, State};
 use crate::record::Micros;
 
 /// The least that two versions of a zone can differ by: one second.
@@ -23,7 +23,7 @@ fn our_slot_for(plan: &Plan, stored: Micros) -> Option<Micros> {
 
 /// The slot of the latest attempt, if the schedule has stayed the same since.
 fn last_slot(state: &State) -> Option<Micros> {
-    let has_schedule_run = state.timetable.since == 0;
+    let has_schedule_run = state.timetable.since == SLOT_HAS_BEGUN;
     if has_schedule_run { state.run.as_ref().map(Record::slot) } else { None }
 }
 
@@ -49,11 +49,16 @@ pub(super) fn warning(plan: &Plan, state: &State) -> Option<String> {
 
 /// Whether our `slot` has begun already, on a machine whose data of the time zone gives that slot an earlier time.
 pub(super) fn has_begun(plan: &Plan, state: &State, slot: Micros) -> bool {
-    let Some(last) = last_slot(state) else { return false };
-    if last.abs_diff(slot) > LARGEST_SHIFT || !has_shifted_slot(plan, state) {
+    let Some(last_stored_slot) = last_slot(state) else { return false };
+    let could_be_same_slot = last_stored_slot.abs_diff(slot) <= LARGEST_SHIFT;
+    if !could_be_same_slot {
         return false;
     }
-    if our_slot_for(plan, last) == Some(slot) {
+    // If all stored times are slots of ours, the machines agree on the data of the time zone.
+    if !has_shifted_slot(plan, state) {
+        return false;
+    }
+    if our_slot_for(plan, last_stored_slot) == Some(slot) {
         return true;
     }
     // The slot has also begun if the state already expects a later one.
@@ -62,16 +67,17 @@ pub(super) fn has_begun(plan: &Plan, state: &State, slot: Micros) -> bool {
 
 /// A new schedule begins with the first slot after the stored time `since`. This returns our slot for that time, or `None` if our
 /// data of the time zone makes no difference.
-pub(super) fn since(plan: &Plan, state: &State) -> Option<Micros> {
+pub(super) fn our_start_of_schedule(plan: &Plan, state: &State) -> Option<Micros> {
     let timetable = &state.timetable;
-    // Two values of `since` are no times: 0 says that a slot of the schedule has begun, and 1 only says that none has.
-    let has_time = timetable.since > 1;
-    if !has_time || !plan.schedule.has_zone() {
+    let has_no_start_time = matches!(timetable.since, SLOT_HAS_BEGUN | START_UNKNOWN);
+    if has_no_start_time || !plan.schedule.has_zone() {
         return None;
     }
-    // The stored `next` is the schedule's first slot, so the slot before it also stands for `since`. Either stored time may be shifted.
-    // We take the later result, and `None` is less than any time.
-    let by_next = our_slot_for(plan, timetable.next).and_then(|next| plan.schedule.slot_before(next).ok());
+    // Two stored times show where the schedule starts, and either one may be shifted. One is `since` itself. The other is `next`, which
+    // is the first slot after `since`, so we go back one slot from there.
+    let our_first_slot = our_slot_for(plan, timetable.next);
+    let by_next = our_first_slot.and_then(|first| plan.schedule.slot_before(first).ok());
     let by_since = our_slot_for(plan, timetable.since);
+    // We take the later result, so that we run no slot from before the start. `None` is less than any time.
     by_since.max(by_next)
 }

@@ -67,12 +67,7 @@ pub(in crate::job) fn refusal(expression: &str, why: &str) -> Error {
 
 /// The meaning of a text in lower case. The error says what to correct.
 fn translate(text: &str) -> Result<When, String> {
-    // AWS writes `cron(…)` and `rate(…)`.
-    let in_cron_call = argument_of("cron", text);
-    let words: Vec<&str> = in_cron_call.unwrap_or(text).split_whitespace().collect();
-    let is_every = words.first() == Some(&"@every");
-    let period = if is_every { text.strip_prefix("@every") } else { argument_of("rate", text) };
-    if let Some(period) = period {
+    if let Some(period) = period_in(text) {
         return match read_period(period.trim()) {
             Some(period) => Ok(When::Period(period)),
             None => {
@@ -86,6 +81,9 @@ fn translate(text: &str) -> Result<When, String> {
     if text.contains(", ") || text.contains(" ,") {
         return Err("a list has a space or an empty item. Write lists as in 1,15".to_owned());
     }
+    // AWS writes its fields inside `cron(…)`.
+    let in_cron_call = argument_of("cron", text);
+    let words: Vec<&str> = in_cron_call.unwrap_or(text).split_whitespace().collect();
     if let [name] = words[..]
         && SCHEDULE_NAMES.contains(&name)
     {
@@ -95,6 +93,14 @@ fn translate(text: &str) -> Result<When, String> {
         return Err(why);
     }
     if in_cron_call.is_some() { translate_aws_fields(&words) } else { translate_fields(&words) }
+}
+
+/// The period in `@every 5m`, or in AWS's `rate(5 minutes)`. `None` if the text has neither form.
+fn period_in(text: &str) -> Option<&str> {
+    match text.split_whitespace().next() {
+        Some("@every") => text.strip_prefix("@every"),
+        _ => argument_of("rate", text),
+    }
 }
 
 /// The text between the parentheses, if the text is a call of that function.
@@ -142,14 +148,17 @@ fn translate_fields(words: &[&str]) -> Result<When, String> {
         _ if words.len() == 5 => Ok(When::Fields(words.join(" "))),
         // Six fields either end with the year or begin with the second. A question mark can only be a day or a weekday, so its
         // position shows which of the two it is.
+        // Here the question mark is the third or the fifth word, as in `0 9 ? * mon *`.
         [minute, hour, day, month, weekday, year] if day == "?" || weekday == "?" => {
             convert(ON_THE_MINUTE, [minute, hour, day, month, weekday], year, &[Dialect::Aws, Dialect::Cron])
         }
+        // Here the question mark is the fourth or the sixth word, as in `0 0 9 ? * mon`.
         [second, minute, hour, day, month, weekday] if day == "?" || weekday == "?" => {
             convert(second, [minute, hour, day, month, weekday], EACH_YEAR, &[Dialect::Quartz, Dialect::Spring])
         }
-        // Seven fields have both the second and the year. If the last word cannot be such a field, we report the wrong count.
-        [second, minute, hour, day, month, weekday, year] if fields::is_weekday_or_year(year) => {
+        // Seven fields have both the second and the year. But the seventh word may be no field at all, such as a command. The last arm
+        // then reports the wrong count.
+        [second, minute, hour, day, month, weekday, year] if fields::may_be_last_field(year) => {
             convert(second, [minute, hour, day, month, weekday], year, &[Dialect::Quartz, Dialect::Cron])
         }
         // Six fields without a question mark have two possible meanings. Any other count is wrong.
@@ -172,6 +181,7 @@ fn ambiguous_six(words: [&str; 6]) -> String {
         fixes += &format!(". If the first is the second, as in Spring, {fix}");
     }
 
+    // The last word may be the year, or it may not belong to the schedule at all.
     let without_last = words[..5].join(" ");
     if fields::read(&without_last).is_ok() {
         fixes += &format!(". If the last is the year or no part of it, write {without_last:?}");
@@ -216,10 +226,12 @@ impl Dialect {
             if from == "*" {
                 return Some(format!("mon-sun/{step}"));
             }
-            // Spring's 0 is the Sunday before that Monday, so a step from 0 goes through the week. A step of 7 or more reaches no other
-            // weekday, and the rule below turns it into Sunday alone.
+            // In Spring, 0 is the Sunday before the week, and 7 is the Sunday at its end. In `from` both are "sun", so we look at `item`.
+            let starts_at_zero = item.starts_with("0/");
+            // A step from 0 goes through the whole week, so `0/2` becomes `0-6/2`. With a step of 7 or more, only Sunday is left, and
+            // we treat the item like a step from any other single day.
             let is_step_within_week = step.parse::<u8>().is_ok_and(|step| (1..7).contains(&step));
-            if item.starts_with("0/") && is_step_within_week {
+            if starts_at_zero && is_step_within_week {
                 return Some(format!("0-6/{step}"));
             }
         }

@@ -159,8 +159,8 @@ fn weekday_number_warning(day: &str, weekday: &str) -> Option<String> {
     Some(format!("the weekday \"{weekday}\" is \"{ours}\" here, but \"{theirs}\" in Quartz and AWS. Write the names"))
 }
 
-/// Whether a word has the form of a weekday field or of a year.
-pub(in crate::job) fn is_weekday_or_year(word: &str) -> bool {
+/// Whether a word could be the last field of an expression, which is a weekday or a year.
+pub(in crate::job) fn may_be_last_field(word: &str) -> bool {
     let is_value = |value: &str| {
         let value = value.strip_suffix('l').unwrap_or(value);
         ["*", "?"].contains(&value) || WEEKDAY.value(value).is_some()
@@ -236,7 +236,12 @@ impl Field {
     }
 
     fn is_in_range(&self, value: u16) -> bool {
-        (self.first..=self.last).contains(&value) || (*self == WEEKDAY && value == LATE_SUNDAY)
+        (self.first..=self.last).contains(&value) || self.is_late_sunday(value)
+    }
+
+    /// Whether the value is Sunday, written as 7.
+    fn is_late_sunday(&self, value: u16) -> bool {
+        *self == WEEKDAY && value == LATE_SUNDAY
     }
 
     fn is_minute_or_hour(&self) -> bool {
@@ -256,12 +261,15 @@ impl Field {
         // This is `None` if an end is no valid value of the field, such as `*`.
         let values: Option<Vec<u16>> = ends.iter().map(valid_value).collect();
         let step = suffix.strip_prefix('/').and_then(|step| step.parse::<usize>().ok()).filter(|step| *step > 0);
-        let ends_with_sunday = ends.last() == Some(&"sun");
+        // The parser knows a range such as `fri-sun`, although that range wraps around.
+        let ends_with_name_sun = ends.last() == Some(&"sun");
         let rewritten = match values.as_deref() {
             // A step from a single value, such as `5/15`.
             Some(&[from]) if step.is_some() => self.rewrite_step_from(from, suffix),
-            // A range that wraps around, such as `22-2`. One that ends with Sunday, such as `fri-sun`, stays, because the parser knows it.
-            Some(&[from, to]) if from > to && !ends_with_sunday => self.rewrite_wrapping_range(from, to, suffix, step),
+            // A range that wraps around, such as `22-2`.
+            Some(&[from, to]) if from > to && !ends_with_name_sun => {
+                self.rewrite_wrapping_range(from, to, suffix, step)
+            }
             // `/15` means `*/15`.
             _ if range.is_empty() && step.is_some() && self.is_minute_or_hour() => Some(format!("*{suffix}")),
             _ => None,
@@ -288,8 +296,8 @@ impl Field {
     fn rewrite_wrapping_range(&self, from: u16, to: u16, suffix: &str, step: Option<usize>) -> Option<String> {
         if suffix.is_empty() {
             let after_wrap = range_text(self.first, to);
-            // The range begins with Sunday as 7. That is the same day as 0, so the part after the wrap is the whole range.
-            if from > self.last {
+            if self.is_late_sunday(from) {
+                // 7 is the same day as 0, so the part after the wrap is the whole range: `7-2` becomes `0-2`.
                 return Some(after_wrap);
             }
             return Some(format!("{},{after_wrap}", range_text(from, self.last)));
@@ -298,8 +306,10 @@ impl Field {
         if *self == DAY {
             return None;
         }
+        // A suffix that is no step, such as `#3`, cannot be written out.
+        let step = step?;
         let all_values = (from..=self.last).chain(self.first..=to);
-        let values: Vec<String> = all_values.step_by(step?).map(|value| value.to_string()).collect();
+        let values: Vec<String> = all_values.step_by(step).map(|value| value.to_string()).collect();
         Some(values.join(","))
     }
 
@@ -309,18 +319,19 @@ impl Field {
         let (range, after_slash) = word.split_once('/')?;
         // Further items may follow the step, as in `*/40,50`.
         let step: u16 = after_slash.split(',').next()?.parse().ok()?;
-        let size = last - first + 1;
+        let value_count = last - first + 1;
         let advice = |unit: char| format!("For equal intervals, write \"@every {step}{unit}\"");
 
         // The step begins again with each hour or day. So the minutes `*/45` are 45 and then 15 minutes apart.
-        let is_long_and_uneven = step > size / 2 && step != size;
+        // A shorter step such as `*/25` gets no warning, because most of its intervals are as long as the step.
+        let is_long_and_uneven = step > value_count / 2 && step != value_count;
         if range == "*" && self.is_minute_or_hour() && is_long_and_uneven {
             let cycle = if *self == MINUTE { "hour" } else { "day" };
             let unit = if *self == MINUTE { 'm' } else { 'h' };
             let values = if step <= last { format!("0 and {step}") } else { "0".to_owned() };
             return Some(format!("\"{word}\" means {name} {values} of each {cycle}. {}", advice(unit)));
         }
-        if step > size {
+        if step > value_count {
             return Some(format!(
                 "the step of \"{word}\" is longer than its field, so it only means the first {name}. For equal intervals, use @every"
             ));
@@ -347,8 +358,9 @@ impl Field {
         if to < from {
             to = LATE_SUNDAY;
         }
-        // The remainder turns that Sunday into 0 again, and changes no other value.
-        let values = (from..=to).step_by(step).map(|value| value % (self.last + 1));
+        // `short_name` only knows Sunday as 0.
+        let with_sunday_as_zero = |value: u16| if self.is_late_sunday(value) { SUNDAY_IN_CRON } else { value };
+        let values = (from..=to).step_by(step).map(with_sunday_as_zero);
         let names: Vec<&str> = values.filter_map(|value| self.short_name(value)).collect();
         let names = names.join(",");
         let name = self.name;
@@ -409,7 +421,8 @@ impl Field {
             match ends[..] {
                 // A step from a single value. This is the weekday, because `rewrite` has replaced that form in all other fields.
                 [Some(from)] => {
-                    let days = self.weekdays_from(from, step.parse().ok()?);
+                    let step: usize = step.parse().expect("the step was checked above");
+                    let days = self.weekdays_from(from, step);
                     return Some(format!(
                         "means different days in different schedulers. Name the days, such as {days}"
                     ));

@@ -58,6 +58,7 @@ pub(in crate::job) fn of_machine() -> Result<String> {
     match zone_name_in_path(variable.trim_start_matches(':')) {
         // An empty `TZ` means UTC, and `UTC0` is the POSIX form of UTC.
         "" | "UTC0" => Ok("UTC".to_owned()),
+        // `TZ` may hold the path `/etc/localtime` itself. `LOCALTIME` is that path, or `None` on a system without such a file.
         path if Some(path) == LOCALTIME => of_localtime(),
         name if find(name).is_ok() => Ok(name.to_owned()),
         _ => Err(invalid(format!("TZ={variable:.64} names no time zone: give a name such as Europe/Berlin or UTC"))),
