@@ -52,7 +52,7 @@ pub(super) async fn fences_rise(subject: Subject) {
 pub(super) async fn fences_rise_after_the_record_was_deleted(subject: Subject) {
     let lock = Lock::new(&subject).await;
     let mut last = 0;
-    // The shortest retention is zero, or a millisecond for a quorum. The built-in quorum ignores this value, and uses its own option.
+    // A user's own quorum may need a retention of at least a millisecond. The built-in quorum takes the retention from its own option.
     let shortest_retention = if lock.is_quorum() { Duration::from_millis(1) } else { Duration::ZERO };
     for retention in [shortest_retention, SHORT] {
         let request = Acquire { retention, ..mutex() };
@@ -111,14 +111,9 @@ pub(super) async fn acquiring_twice_is_one_hold(subject: Subject) {
     let holders = &here.read().await.record.holders;
     assert_eq!(holders.len(), 1, "{holders:?}");
     let stored_until = holders[0].until;
-    // The second request has extended the hold.
-    let expected_until = if here.is_quorum() {
-        // A slow node may only know the first request. So any time between the two ends is right: expect the nearest such time.
-        stored_until.clamp(first.until, second.until)
-    } else {
-        second.until
-    };
-    assert!(here.is_same_time(stored_until, expected_until), "{holders:?}");
+    // The second request has extended the hold. But a slow node of a quorum may only know the first request.
+    let earliest_until = if here.is_quorum() { first.until } else { second.until };
+    assert!(here.is_between(stored_until, earliest_until, second.until), "{holders:?}");
     assert_eq!(here.release(request.id).await, Role::Holder);
     here.must_get(&mutex()).await;
 }
@@ -133,25 +128,24 @@ pub(super) async fn a_renewal_extends_and_never_shortens(subject: Subject) {
     assert!(longer.fence == before.fence, "{longer:?} {before:?}");
     // A store whose holds expire with a delay may round down the time that is left. etcd counts in whole seconds.
     let rounding = lock.store.capabilities().expiry_delay.min(SECOND);
-    // Whether `until` is the end that the longer renewal has set, or at most `rounding` before it.
-    let is_same_end = |until: Micros| {
-        let nearest_right_end = until.clamp(longer.until - rounding, longer.until);
-        let is_same = lock.is_same_time(until, nearest_right_end);
-        // A single store has to report the right end at once. A quorum is asked again if it reports another one: it does not wait
-        // long for a slow node, and then answers with what its other nodes hold for certain.
+    // Checks that `until` is the end that the longer renewal has set, or at most `rounding` before that end.
+    // With a single store, a wrong end panics. With a quorum, the closure returns `false`, so that `wait_until` below asks again.
+    // A quorum does not wait long for a slow node, and then answers with what its other nodes hold for certain.
+    let check_end = |until: Micros| {
+        let is_right = lock.is_between(until, longer.until - rounding, longer.until);
         if !lock.is_quorum() {
-            assert!(is_same, "it ends at {until} after {longer:?}");
+            assert!(is_right, "it ends at {until} after {longer:?}");
         }
-        is_same
+        is_right
     };
     wait_until("a shorter renewal keeps the end", async || {
         let reply = lock.renew(request.id, before.fence, SHORT).await;
-        is_same_end(Held::from_reply(reply).expect("it is held").until)
+        check_end(Held::from_reply(reply).expect("it is held").until)
     })
     .await;
-    wait_until("the record has the same end", async || is_same_end(lock.read().await.record.holders[0].until)).await;
+    wait_until("the record has the same end", async || check_end(lock.read().await.record.holders[0].until)).await;
     let shorter = request.clone().ttl(SHORT);
-    wait_until("a shorter request keeps the end", async || is_same_end(lock.must_get(&shorter).await.until)).await;
+    wait_until("a shorter request keeps the end", async || check_end(lock.must_get(&shorter).await.until)).await;
 }
 
 /// A renewal does not grant the lock to a request that is unknown, was released, has expired, or waits.
@@ -258,15 +252,17 @@ pub(super) async fn an_expired_hold_frees_the_lock(subject: Subject) {
     let short_lived = &mutex().ttl(SHORT * 2);
     let next = &mutex();
     let (grant, expiry) = here.with_expiry_bounds(short_lived.ttl, here.must_get(short_lived)).await;
-    // `grant.until` is the end that the store has promised, and `expiry` is the end that follows from the ttl. They must agree.
-    // Otherwise the ttl would end too soon or too late for that promise.
-    assert!(grant.until <= expiry.latest + expiry.delay, "the ttl ends too soon for {grant:?}: {expiry:?}");
-    assert!(grant.until >= expiry.earliest, "the ttl ends too late for {grant:?}: {expiry:?}");
+    // `grant.until` is the end that the store has promised. By the ttl, the hold ends from `expiry.earliest` to `expiry.latest`, and the
+    // store may be late by up to `expiry.delay`. The promise has to be within those times.
+    let ttl_ends_before_promise = expiry.latest + expiry.delay < grant.until;
+    assert!(!ttl_ends_before_promise, "the ttl ends too soon for {grant:?}: {expiry:?}");
+    let ttl_ends_after_promise = expiry.earliest > grant.until;
+    assert!(!ttl_ends_after_promise, "the ttl ends too late for {grant:?}: {expiry:?}");
     // Asks for the lock with `next`. While the lock is busy, this also checks `retry_in`.
-    let is_granted = |asked: Micros| async move {
+    let is_granted = |asked_at: Micros| async move {
         let reply = there.acquire(next).await;
         if let Outcome::Busy { retry_in, .. } = reply.outcome {
-            let time_left = expiry.latest.saturating_sub(asked) + expiry.delay;
+            let time_left = expiry.latest.saturating_sub(asked_at) + expiry.delay;
             // `retry_in` may exceed the time that the hold has left by one millisecond.
             assert!(micros(retry_in) <= time_left + MILLISECOND, "told to ask again too late: {reply:?}, {expiry:?}");
         }

@@ -128,6 +128,12 @@ impl Lock {
         one.abs_diff(other) <= clock_error + 2 * slowest_call
     }
 
+    /// Whether a time is from `earliest` to `latest`, with the tolerance of [`is_same_time`](Self::is_same_time).
+    pub(super) fn is_between(&self, time: Micros, earliest: Micros, latest: Micros) -> bool {
+        let nearest_in_range = time.clamp(earliest, latest);
+        self.is_same_time(time, nearest_in_range)
+    }
+
     /// Runs an operation whose effect lasts for `ttl`. Returns its output, and the times between which the effect must expire.
     ///
     /// The bounds come from readings of the store's clock before and after the operation. A pause of the server or the client moves
@@ -155,16 +161,16 @@ impl Lock {
         // The store's time up to which `overdue` is counted.
         let counted_until = AtomicU64::new(expiry.latest);
         wait_until("it expires", || async {
-            let asked = self.read().await.now;
-            if is_over(asked).await {
+            let asked_at = self.read().await.now;
+            if is_over(asked_at).await {
                 return true;
             }
-            // Count the time since the last call. Before `expiry.latest`, the gap is zero.
-            let counted_before = counted_until.fetch_max(asked, Relaxed);
-            let gap = asked.saturating_sub(counted_before);
+            // `counted_until` begins at `expiry.latest`, so the gap is zero until that time. Afterwards it is the time since the last call.
+            let gap = asked_at.saturating_sub(counted_until.load(Relaxed));
+            counted_until.fetch_max(asked_at, Relaxed);
             // A server that is held up cannot remove anything, so a long gap between two calls counts as a short one.
             overdue.fetch_add(gap.min(LONGEST_COUNTED_GAP), Relaxed);
-            assert!(overdue.load(Relaxed) <= expiry.delay, "it expires too late: not by {asked}, {expiry:?}");
+            assert!(overdue.load(Relaxed) <= expiry.delay, "it expires too late: not by {asked_at}, {expiry:?}");
             false
         })
         .await;

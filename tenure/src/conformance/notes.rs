@@ -47,12 +47,15 @@ pub(super) async fn only_a_higher_version_replaces_a_note(subject: Subject) {
     let boundaries: [u128; 8] = [1, 10, 16, (1 << 53) + 1, 1 << 63, 1 << 64, 1 << 127, u128::MAX];
     let versions = boundaries.into_iter().flat_map(|boundary| [boundary - 1, boundary]);
     for version in versions {
-        let higher = note(version, version.to_string());
-        assert_eq!(raise(&here, &key, &higher).await, higher);
-        assert_eq!(raise(&here, &key, &higher).await, higher, "a write can be repeated");
-        assert_eq!(raise(&there, &key, &note(version, "equal")).await, higher);
-        assert_eq!(raise(&there, &key, &note(version.saturating_sub(1), "lower")).await, higher);
-        assert_eq!(get(&there, &key).await, Some(higher));
+        let stored = note(version, version.to_string());
+        assert_eq!(raise(&here, &key, &stored).await, stored);
+        assert_eq!(raise(&here, &key, &stored).await, stored, "a write can be repeated");
+        let equal = note(version, "equal");
+        assert_eq!(raise(&there, &key, &equal).await, stored);
+        // No version is lower than 0, so the first round tries an equal version once more.
+        let lower = note(version.saturating_sub(1), "lower");
+        assert_eq!(raise(&there, &key, &lower).await, stored);
+        assert_eq!(get(&there, &key).await, Some(stored));
     }
     remove(&here, &key).await;
 }

@@ -106,7 +106,9 @@ pub(super) async fn an_upgrade_waits_for_the_other_readers_only(subject: Subject
     let fence = lock.must_get(&other_reader).await.fence;
     lock.must_not_get(&writer).await;
     assert_eq!(lock.must_not_get(&upgrade).await.ahead, 0, "it waits ahead of the writer");
-    lock.must_not_get(&reader()).await;
+    // Only readers hold the lock, but a new reader must not overtake the requests that wait.
+    let new_reader = reader();
+    lock.must_not_get(&new_reader).await;
     lock.release(other_reader.id).await;
     lock.must_not_get(&writer).await;
     assert!(lock.must_get(&upgrade).await.fence > fence);

@@ -110,7 +110,8 @@ pub(super) async fn waiters_expire_anywhere_in_the_queue(subject: Subject) {
     // Of the three waiters with the `SHORT` time, the last one expires last. So its bounds serve for all three.
     let (_, expiry) = lock.with_expiry_bounds(SHORT, lock.acquire(last_waiter)).await;
     let long_waiters = [waiters[1].id, waiters[3].id];
-    lock.assert_expires_within(expiry, |_asked_at| async { lock.requests().await.waiters == long_waiters }).await;
+    let short_waiters_are_gone = |_asked_at| async { lock.requests().await.waiters == long_waiters };
+    lock.assert_expires_within(expiry, short_waiters_are_gone).await;
     // A read leaves out expired waiters, but the store may still have them. The release must not grant the lock to one of them.
     lock.release(holder.id).await;
     assert_eq!(lock.requests().await, Requests { holders: vec![long_waiters[0]], waiters: vec![long_waiters[1]] });
@@ -128,10 +129,13 @@ pub(super) async fn a_release_grants_the_lock_to_the_next_waiters(subject: Subje
     there.must_not_get(&second).await;
     there.must_not_get(&third).await;
     here.release(first.id).await;
-    let fences: Vec<u64> = there.read().await.record.holders.iter().map(|entry| entry.fence).collect();
+    let holders = there.read().await.record.holders;
     assert_eq!(here.requests().await, Requests { holders: vec![second.id, third.id], waiters: vec![] });
-    assert!(first_grant.fence < fences[0] && fences[0] < fences[1], "{} then {fences:?}", first_grant.fence);
-    assert_eq!(there.must_get(&second).await.fence, fences[0]);
+    let fences: Vec<u64> = holders.iter().map(|holder| holder.fence).collect();
+    let second_fence = fences[0];
+    let third_fence = fences[1];
+    assert!(first_grant.fence < second_fence && second_fence < third_fence, "{} then {fences:?}", first_grant.fence);
+    assert_eq!(there.must_get(&second).await.fence, second_fence);
 }
 
 /// A notification has the fence of the grant, or says that something has changed. Notifications are best effort, so one of ten
@@ -178,6 +182,7 @@ pub(super) async fn a_waiter_is_notified_of_its_grant(subject: Subject) {
 async fn notified_fence(lock: &Lock, id: RequestId, watch: &mut Watch) -> u64 {
     loop {
         let notification = watch.next().await;
+        // Only `Changed` needs the holders. After `Granted`, this read has no effect on the result.
         let holders = lock.read().await.record.holders;
         match notification {
             Wakeup::Granted(fence) => return fence,
@@ -214,8 +219,8 @@ pub(super) async fn a_holder_is_notified_that_its_lock_was_broken(subject: Subje
 /// This check fails if the store does not notify a holder that somebody else asks.
 pub(super) async fn a_kept_lock_is_released_when_another_client_asks(subject: Subject) {
     until_a_holder_is_notified(subject, |ours, theirs, name| async move {
-        // Without a notification, the client releases a kept lock after two thirds of `keep_for`. With `2 * LONG`, the check has
-        // failed by then.
+        // Without a notification, the client releases a kept lock after two thirds of `keep_for`. That is later than `HANG_LIMIT`, so only
+        // a notification can release the lock before the check gives up.
         let lock_and_keep = |client: &Client| client.lock(&*name).keep_for(2 * LONG);
         let our_guard = lock_and_keep(&ours).await?;
         // Our client keeps the lock, until a notification says that the other client wants it.
@@ -247,15 +252,17 @@ where
         return;
     }
     let mut running = FuturesUnordered::new();
-    for _ in 0..HANG_LIMIT.as_secs() {
+    let one_second = Duration::from_secs(1);
+    for _second in 0..HANG_LIMIT.as_secs() {
         let name = new_key("lock-").as_str().to_owned();
         running.push(scenario(ours.clone(), theirs.clone(), name));
-        let first_result = Env::system().timeout(Duration::from_secs(1), running.next()).await.flatten();
-        match first_result {
-            Some(Ok(())) => return,
-            Some(Err(error)) => panic!("{error}"),
+        let Some(first_to_end) = Env::system().timeout(one_second, running.next()).await else {
             // No scenario has ended within this second.
-            None => {}
+            continue;
+        };
+        match first_to_end.expect("a scenario was just added") {
+            Ok(()) => return,
+            Err(error) => panic!("{error}"),
         }
     }
     panic!("no notification arrived within {HANG_LIMIT:?}");

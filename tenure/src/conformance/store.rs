@@ -49,8 +49,9 @@ pub(super) async fn a_dropped_call_does_no_harm(subject: Subject) {
                     tokio::task::yield_now().await;
                 }
             });
-            // If `give_up` ends first, this drops the unfinished call.
-            drop(select(call, give_up).await);
+            // `select` polls both futures until one of them ends. Its result owns the other future, which may be the unfinished call.
+            let result_with_unfinished = select(call, give_up).await;
+            drop(result_with_unfinished);
         }
         here.release_with_tombstone(request.id, LONG).await;
         assert_eq!(here.acquire(&request).await.outcome, Outcome::Refused(Refusal::AlreadyReleased));
@@ -212,9 +213,8 @@ pub(super) async fn scanning_lists_every_name(subject: Subject) {
 pub(super) async fn an_unused_lock_is_forgotten(subject: Subject) {
     let (here, there) = Lock::two_handles(&subject).await;
     let retention = SHORT * 2;
-    // Only a store that can be a node of a quorum has to remember the fence for the whole retention. Such a store must know since
-    // when it has kept its data. A `kept_since` of `Micros::MAX` says that it does not know.
-    let may_forget_early = here.store.capabilities().kept_since == Micros::MAX;
+    // A node of a quorum must know since when it has kept its data. A store that does not know reports `Micros::MAX`.
+    let can_be_quorum_node = here.store.capabilities().kept_since != Micros::MAX;
     // In the first round the hold is released. In the second round it expires, and the retention counts from the end of its ttl.
     for is_released in [true, false] {
         let ttl = if is_released { LONG } else { SHORT };
@@ -229,9 +229,14 @@ pub(super) async fn an_unused_lock_is_forgotten(subject: Subject) {
         let is_forgotten = |_asked_at| async {
             let record = there.read().await.record;
             let names = there.store.scan().await.expect("it can be scanned");
-            let may_be_forgotten_by_now = may_forget_early || there.read().await.now >= expiry.earliest;
-            let remembers_fence = record.fence == held.fence;
-            assert!(remembers_fence || may_be_forgotten_by_now, "before {expiry:?}: {record:?}");
+            // A quorum relies on its nodes to remember the fence for the whole retention. Any other store may forget the fence earlier.
+            if can_be_quorum_node {
+                // The first read may have taken its `now` before it looked at the record. So we need a time from after that read.
+                let now_after_read = there.read().await.now;
+                let may_be_forgotten_by_now = now_after_read >= expiry.earliest;
+                let remembers_fence = record.fence == held.fence;
+                assert!(remembers_fence || may_be_forgotten_by_now, "before {expiry:?}: {record:?}");
+            }
             let is_listed = names.contains(&there.key);
             let is_record_blank = record.fence == 0 && record.is_empty();
             !is_listed && is_record_blank
