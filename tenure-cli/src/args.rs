@@ -9,7 +9,7 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 
 use crate::shared::exit::{NO_SUBCOMMAND, USAGE};
 use crate::shared::help::help;
-use crate::shared::output::{Output, excerpt, print, with_short_words};
+use crate::shared::output::{Output, cut_long_words, excerpt, print};
 use crate::shared::store::{op_timeout, without_password};
 use crate::subcommands::Subcommand;
 
@@ -43,7 +43,7 @@ pub(crate) fn explain(mut error: clap::Error) -> ExitCode {
     explain_unexpected_word(&mut error);
     let whole_text = error.render().to_string();
     // clap quotes a wrong argument in full, however long it is. This cuts such words.
-    let short_text = with_short_words(&whole_text);
+    let short_text = cut_long_words(&whole_text);
     // The user has given no subcommand, and the text of this error is the help.
     if error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand {
         let _ = print(&short_text);

@@ -56,22 +56,20 @@ fn main() -> std::process::ExitCode {
         Err(error) => return args::explain(error),
     };
     let out = Output { json: cli.json };
-    // This future only starts in `block_on`, after the time limit for the store's answers is set.
-    let subcommand_future = cli.subcommand.run(cli.store.as_deref(), Cli::command, out);
     let result = match op_timeout::set_for_process(cli.op_timeout) {
-        Ok(()) => tenure::block_on(subcommand_future),
+        Ok(()) => tenure::block_on(cli.subcommand.run(cli.store.as_deref(), Cli::command, out)),
         Err(failure) => Err(failure),
     };
     match result {
         Ok(code) => ExitCode::from(code),
         Err(failure) => {
             let code = failure.code;
-            // If the store has not answered in time (`is_silent`), the message gets advice for a slow store. A group is a store of
-            // several nodes: a quorum or a ring. It has a second time limit for each node, so it needs other advice.
-            let is_slow_group =
-                failure.is_silent && StoreChoice::of(cli.store.as_deref()).is_ok_and(|store| store.is_group());
-            let advice = if is_slow_group { op_timeout::GROUP_ADVICE } else { op_timeout::ADVICE };
-            out.error(&op_timeout::with_advice(failure, advice), Some(code));
+            // A quorum or a ring is a store of several nodes. It has a second time limit for each node, so it needs a hint of its own.
+            let has_nodes = || StoreChoice::of(cli.store.as_deref()).is_ok_and(|store| store.is_quorum_or_ring());
+            let has_slow_nodes = failure.is_unanswered && has_nodes();
+            let hint = if has_slow_nodes { op_timeout::HINT_FOR_NODES } else { op_timeout::HINT };
+            let message = op_timeout::message_with_hint_if_slow(failure, hint);
+            out.error_with_exit_code(&message, code);
             ExitCode::from(code)
         }
     }

@@ -92,14 +92,17 @@ fn list_options(command: &Command, written: &mut HashSet<String>) -> Vec<String>
 /// The paragraphs of a help text that stand under a heading, except for the examples. Other pages of the manual cover the rest.
 fn sections(help: &str) -> Vec<&str> {
     let mut included = Vec::new();
-    let mut is_included = false;
+    let mut is_in_wanted_section = false;
     for text in help.split("\n\n").map(|text| text.trim_matches('\n')) {
-        // A paragraph without indentation begins a new section. An indented one continues the section before it, and so keeps
-        // the value of `is_included`.
-        if !text.starts_with(' ') {
-            is_included = split_heading(text).is_some_and(|(heading, _)| heading != "Examples");
+        // An indented paragraph continues the section before it.
+        let begins_section = !text.starts_with(' ');
+        if begins_section {
+            is_in_wanted_section = match split_heading(text) {
+                Some((heading, _)) => heading != "Examples",
+                None => false,
+            };
         }
-        if is_included {
+        if is_in_wanted_section {
             included.push(text);
         }
     }
