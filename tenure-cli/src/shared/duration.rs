@@ -1,5 +1,6 @@
 //! Durations as people write and read them.
 
+use std::fmt::Display;
 use std::time::Duration;
 
 use tenure::internals::parse_duration;
@@ -9,15 +10,17 @@ const LONGEST: Duration = Duration::from_secs(36_500 * 86_400);
 
 /// Parses `500ms`, `30s`, `5m` or `1h30m`. A number without a unit means seconds, as in flock(1).
 pub(crate) fn parse(text: &str) -> Result<Duration, String> {
-    let duration = if let Some(seconds) = parse_seconds(text) {
-        seconds
-    } else if text.contains(',') {
-        // The parser has its own advice for an ambiguous comma, as in `1,800s`, so we add no hint about seconds.
-        parse_duration(text)?
-    } else {
-        parse_duration(text).map_err(|help| format!("{help}; a number alone is seconds"))?
+    let duration = match parse_seconds(text) {
+        Some(seconds) => seconds,
+        None => parse_duration(text).map_err(|help| error_message(text, help))?,
     };
     if duration > LONGEST { Err("give at most 36500d".to_owned()) } else { Ok(duration) }
+}
+
+/// The message for an invalid `text`: the parser's `help`, and usually a hint about seconds.
+fn error_message(text: &str, help: impl Display) -> String {
+    // The parser has its own advice for an ambiguous comma, as in `1,800s`, so we add no hint then.
+    if text.contains(',') { help.to_string() } else { format!("{help}; a number alone is seconds") }
 }
 
 /// A number without a unit.

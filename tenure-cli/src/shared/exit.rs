@@ -51,7 +51,7 @@ impl End {
     ///
     /// Our parent process treats death by a signal differently from an exit code. A shell ends its script if a command dies of
     /// Ctrl-C, but goes on if the command exits. For systemd, a service that exits with 143 after TERM has failed.
-    pub(crate) fn imitate(self) -> u8 {
+    pub(crate) fn exit_code_or_raise_signal(self) -> u8 {
         match self {
             Self::Code(code) => code,
             Self::Signal(signal) => {
@@ -75,14 +75,14 @@ pub(crate) struct Failure {
     /// The store failed, and may work a moment later.
     pub(crate) is_transient: bool,
     /// The store has not answered in time.
-    pub(crate) is_silent: bool,
+    pub(crate) is_unanswered: bool,
 }
 
 pub(crate) type Result<T, E = Failure> = std::result::Result<T, E>;
 
 impl Failure {
     pub(crate) fn new(code: u8, message: impl Into<String>) -> Self {
-        Self { code, message: message.into(), is_transient: false, is_silent: false }
+        Self { code, message: message.into(), is_transient: false, is_unanswered: false }
     }
 
     pub(crate) fn usage(message: impl Into<String>) -> Self {
@@ -102,11 +102,16 @@ impl From<tenure::Error> for Failure {
             ErrorKind::Lost => LOST,
             _ => STORE,
         };
-        Self { code, message: error.to_string(), is_transient: error.is_transient(), is_silent: is_silent(&error) }
+        Self {
+            code,
+            message: error.to_string(),
+            is_transient: error.is_transient(),
+            is_unanswered: is_unanswered(&error),
+        }
     }
 }
 
 /// Whether a time limit has passed without an answer, so that the store may only be slow.
-pub(crate) fn is_silent(error: &tenure::Error) -> bool {
+pub(crate) fn is_unanswered(error: &tenure::Error) -> bool {
     error.is_transient() && cause(error) == Cause::Silent
 }

@@ -56,7 +56,7 @@ pub(crate) async fn run(
             let _ = hook.wait();
             return Err(format!("it had not ended after {}", duration::text(LIMIT)));
         }
-        // This is also the pause before the next check.
+        // We pause for up to `POLL` before the next check, and forward a signal that comes meanwhile.
         if let Some(signal) = clock::timeout(POLL, next_signal()).await {
             send_to_hook(pid, signal);
         }

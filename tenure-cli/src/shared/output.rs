@@ -17,8 +17,8 @@ pub(crate) struct Output {
 }
 
 impl Output {
-    /// Prints a result to stdout.
-    pub(crate) fn print(self, value: &impl Serialize, text: &str) -> Result<()> {
+    /// Prints a result to stdout: `value` with `--json`, and otherwise `text`.
+    pub(crate) fn print_json_or_text(self, value: &impl Serialize, text: &str) -> Result<()> {
         if self.json { print(&json(value)) } else { print(text) }
     }
 
@@ -35,14 +35,24 @@ impl Output {
     /// Prints a message to stderr that no program needs.
     pub(crate) fn say(self, text: &str) {
         if !self.json {
-            self.report(&(), &with_short_words(text));
+            self.report(&(), &cut_long_words(text));
         }
     }
 
-    /// Prints an error to stderr. `code` is the exit code, if the error ends the process.
-    pub(crate) fn error(self, message: &str, code: Option<u8>) {
-        let message = &with_short_words(message);
-        self.report(&serde_json::json!({ "event": "error", "code": code, "message": message }), message);
+    /// Prints an error to stderr that has no exit code, because the process goes on.
+    pub(crate) fn error(self, message: &str) {
+        let exit_code = None;
+        self.report_error(message, exit_code);
+    }
+
+    /// Prints an error to stderr that ends the process.
+    pub(crate) fn error_with_exit_code(self, message: &str, exit_code: u8) {
+        self.report_error(message, Some(exit_code));
+    }
+
+    fn report_error(self, message: &str, exit_code: Option<u8>) {
+        let message = &cut_long_words(message);
+        self.report(&serde_json::json!({ "event": "error", "code": exit_code, "message": message }), message);
     }
 }
 
@@ -97,7 +107,7 @@ pub(crate) fn cut_if_long(text: &str) -> String {
 }
 
 /// A message in which long input is cut, wherever the message quotes it.
-pub(crate) fn with_short_words(text: &str) -> String {
+pub(crate) fn cut_long_words(text: &str) -> String {
     text.split(' ').map(cut_if_long).collect::<Vec<_>>().join(" ")
 }
 

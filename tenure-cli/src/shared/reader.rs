@@ -25,8 +25,10 @@ const OP_TIMEOUT: Duration = Duration::from_secs(15);
 pub(crate) struct Plan<'a> {
     /// The names to read; `*` matches any text.
     pub(crate) pattern: &'a str,
-    /// The most locks to read; `None` for not even listing them.
-    pub(crate) max_locks: Option<usize>,
+    /// Whether to list and read the locks.
+    pub(crate) locks: bool,
+    /// Further locks are only counted.
+    pub(crate) most_locks_to_read: usize,
     /// Whether to read the jobs.
     pub(crate) jobs: bool,
     /// The shortest pause between two reads.
@@ -48,7 +50,7 @@ pub(crate) struct Sample<L> {
 pub(crate) struct Contents<L> {
     /// Sorted by name; or why the store cannot list them.
     pub(crate) locks: Result<Vec<L>>,
-    /// The number of locks beyond [`Plan::max_locks`].
+    /// The number of locks beyond [`Plan::most_locks_to_read`].
     pub(crate) skipped: usize,
     /// The [troubled](is_troubled) ones first; or why the store cannot list them, as before `tenure migrate`.
     pub(crate) jobs: Result<Vec<JobInfo>>,
@@ -73,7 +75,7 @@ impl<'a> Reader<'a> {
         let mut reader = Self { store, plan, out, client: None, is_down: false };
         match within(reader.plan.timeout, reader.connect()).await {
             Err(failure) if failure.code == USAGE => return Err(failure),
-            Err(failure) => out.error(&format!("{}; trying again later", failure.message), None),
+            Err(failure) => out.error(&format!("{}; trying again later", failure.message)),
             Ok(_) => {}
         }
         Ok(reader)
@@ -98,7 +100,7 @@ impl<'a> Reader<'a> {
         let was_down = self.is_down;
         self.is_down = contents.is_err();
         match &contents {
-            Err(failure) if !was_down => self.out.error(&format!("cannot read the store: {}", failure.message), None),
+            Err(failure) if !was_down => self.out.error(&format!("cannot read the store: {}", failure.message)),
             Ok(_) if was_down => self.out.say("the store is back"),
             _ => {}
         }
@@ -137,9 +139,11 @@ impl<'a> Reader<'a> {
             ping(client).await?;
             return Ok(client.clone());
         }
-        // We take the opened store, and build a client with a longer time limit on it. A limit from `--op-timeout` still wins.
-        let store = self.store.open_to_monitor().await?.store().clone();
-        let client = Client::builder(store).op_timeout(op_timeout::given_or(OP_TIMEOUT)).build()?;
+        // Opening gives a client with the usual time limit. We need a longer limit, so we only keep that client's store.
+        let usual_client = self.store.open_to_monitor().await?;
+        let open_store = usual_client.store().clone();
+        drop(usual_client);
+        let client = Client::builder(open_store).op_timeout(op_timeout::given_or(OP_TIMEOUT)).build()?;
         self.client = Some(client.clone());
         Ok(client)
     }
@@ -151,7 +155,8 @@ impl<'a> Reader<'a> {
     async fn read_contents<L: From<LockInfo>>(&self, client: &Client) -> Result<Contents<L>> {
         let mut locks = Ok(Vec::new());
         let mut skipped = 0;
-        if let Some(max_locks) = self.plan.max_locks {
+        if self.plan.locks {
+            let max_locks = self.plan.most_locks_to_read;
             // `list_matching` calls this closure with the name of each lock, and only reads the locks that it accepts. We count all
             // names that match the pattern, but only accept the first `max_locks` of them.
             let mut matching_names = 0;
