@@ -35,20 +35,21 @@ pub(crate) async fn run_with_retries<T>(
 ) -> Result<T> {
     let opened = retry_during_outage(async |_| store.open_existing().await).await?;
     // `None` is a SQLite file that does not exist.
-    let Some(opened) = opened else {
+    let Some(first_client) = opened else {
         let message = format!("{} does not exist: give the store that `tenure acquire` used", store.name());
         return Err(Failure::new(STORE, message));
     };
-    // A later try gets a longer time limit, and the limit belongs to the client. So each try builds its own client on the one open
-    // store. That store learns how slow the server is from answers that come late. Closing a client would end the wait for its late
-    // answers, so we collect the clients, and only close them at the end.
-    let mut clients = vec![opened.clone()];
+    // We close all clients only at the end. A closed client no longer waits for late answers, and the store needs those answers to
+    // learn how slow the server is.
+    let mut clients = vec![first_client.clone()];
     let try_action = async |which_try| {
         let default_limit = match which_try {
             Try::First => op_timeout::DEFAULT,
             Try::Later => SLOW_REPLY,
         };
-        let client = Client::builder(opened.store().clone()).op_timeout(op_timeout::given_or(default_limit)).build()?;
+        // The time limit is a setting of the client. So each try builds its own client, on the store that is already open.
+        let open_store = first_client.store().clone();
+        let client = Client::builder(open_store).op_timeout(op_timeout::given_or(default_limit)).build()?;
         let result = action(&client).await;
         clients.push(client);
         result

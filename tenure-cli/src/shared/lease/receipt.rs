@@ -38,6 +38,7 @@ pub(crate) async fn exists(client: &Client, ticket: &Ticket) -> Result<bool> {
         ttl: Duration::from_secs(1),
         queue_ttl: Duration::ZERO,
         owner: None,
+        // The store ignores this limit, because the request has no owner.
         owner_limit: 1,
         retention: Duration::ZERO,
         meta: Default::default(),
