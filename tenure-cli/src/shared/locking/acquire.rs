@@ -96,8 +96,12 @@ pub(crate) async fn open(store: &StoreChoice, wait: Option<Duration>, reporter: 
         }
         true
     };
-    let limit = wait.unwrap_or(Duration::MAX).max(MIN_TIME_TO_CONNECT);
-    let connecting = op_timeout::connect_while(|| store.open(), after_failure);
+    let limit = match wait {
+        Some(wait) => wait.max(MIN_TIME_TO_CONNECT),
+        // We need no timeout here, because `after_failure` gives up after `RETRY_SLOW_STORE_FOR`.
+        None => Duration::MAX,
+    };
+    let connecting = op_timeout::retry_while(|| store.open(), after_failure);
     let Some(opened) = clock::timeout(limit, connecting).await else {
         let limit = duration::text(limit);
         let why = last_failure.map(|message| format!(": {message}")).unwrap_or_default();
@@ -108,8 +112,8 @@ pub(crate) async fn open(store: &StoreChoice, wait: Option<Duration>, reporter: 
         report_if_back(&client, reporter).await;
     }
     if last_failure.is_some() {
-        // We tell the client that the store has only just come back. The outage may have cut off runs of jobs on other machines,
-        // and the client then gives those runs time to record their results.
+        // The outage may have cut off runs of jobs on other machines. This call records the outage in the client, so that the client
+        // gives those runs time to store their results.
         opened_after_outage(&client);
     }
     Ok(client)
@@ -133,8 +137,8 @@ pub(crate) fn remaining_wait(wait: Option<Duration>, spent: Duration) -> Option<
     Some(wait.saturating_sub(spent).max(at_least))
 }
 
-/// The lock as the options describe it.
-pub(crate) fn lock(client: &Client, request: &Request, ttl: Duration) -> LockBuilder {
+/// A builder for the lock that the options describe.
+pub(crate) fn lock_builder(client: &Client, request: &Request, ttl: Duration) -> LockBuilder {
     let name = request.name.as_str();
     let builder = match request.slots {
         Some(limit) => client.semaphore(name, limit),
@@ -182,8 +186,8 @@ fn held_or_miss<T>(outcome: Result<tenure::Result<Option<T>>, Stop>) -> Result<T
 
 /// Awaits `acquire`, which takes the lock, and meanwhile tells the user whom we wait for.
 ///
-/// If `acquire` gives `None` or a timeout, the lock is busy. After that, after an error and after a signal, this leaves the lock's
-/// queue, closes the client, and returns how the subcommand must end.
+/// The wait can end without the lock in three ways: the lock stays busy (`acquire` gives `None` or a timeout), `acquire` fails, or a
+/// signal comes. In each case we leave the lock's queue, close the client, and return how the subcommand must end.
 pub(crate) async fn wait_for<T>(
     acquire: impl Future<Output = tenure::Result<Option<T>>>,
     client: &Client,
@@ -205,15 +209,14 @@ pub(crate) async fn wait_for<T>(
     };
 
     // We have not got the lock. `extra_time` lengthens the limits of our last requests if the store is slow or has failed.
-    let extra_time = time_to_withdraw(client, &miss, request.wait());
+    let extra_time = time_to_withdraw(client, &miss, request.wait_limit());
     // The message about a busy lock names its holders. We ask for them before `withdraw` closes the client, because a closed
     // client would have to connect again.
-    let mut held_by = Vec::new();
-    if miss.is_busy_or_timeout()
-        && let Some(Ok(holders)) = clock::timeout(LAST_REQUEST_LIMIT + extra_time, holders(client, name)).await
-    {
-        held_by = holders;
-    }
+    let held_by = if miss.is_busy_or_timeout() {
+        ask_for_holders(client, name, LAST_REQUEST_LIMIT + extra_time).await
+    } else {
+        Vec::new()
+    };
     let has_left_queue = withdraw(client, ttl, extra_time, reporter, signals).await;
 
     match miss {
@@ -232,6 +235,14 @@ pub(crate) async fn wait_for<T>(
     }
 }
 
+/// The descriptions of the lock's holders. The list is empty if the store fails, or does not answer within `limit`.
+async fn ask_for_holders(client: &Client, name: &str, limit: Duration) -> Vec<String> {
+    match clock::timeout(limit, holders(client, name)).await {
+        Some(answer) => answer.unwrap_or_default(),
+        None => Vec::new(),
+    }
+}
+
 /// Acquires the lock if it is free. Otherwise it closes the client, and returns how the subcommand must end. For a busy lock,
 /// that is the exit code 0 without a message.
 pub(crate) async fn if_free(
@@ -246,7 +257,7 @@ pub(crate) async fn if_free(
         Ok(guard) => return Ok(guard),
         Err(miss) => miss,
     };
-    // The user has set no time limit here that leaving the queue would have to keep.
+    // The store may still have our request, so we withdraw it. No `--wait` applies here, so that may take its time.
     let wait_of_user = None;
     let extra_time = time_to_withdraw(client, &miss, wait_of_user);
     withdraw(client, ttl, extra_time, reporter, signals).await;
@@ -261,13 +272,14 @@ pub(crate) async fn if_free(
 async fn try_patiently(lock: &Lock, ttl: Duration) -> tenure::Result<Option<Guard>> {
     // If less than half of the ttl is left when the grant arrives, we renew the lock before we use it.
     let least_remaining = ttl / 2;
-    match lock_with_time_left(lock, Some(Duration::ZERO), least_remaining).await {
+    let no_wait = Some(Duration::ZERO);
+    match lock_and_renew_if_short(lock, no_wait, least_remaining).await {
         // No reply has come in time, so we go on to the second try below.
         Err(error) if error.is_ambiguous() => {}
         answered => return answered,
     }
     // The store may only be slow. So we now wait for the lock, because a wait also accepts a reply that comes late.
-    match lock_with_time_left(lock, Some(ttl), least_remaining).await {
+    match lock_and_renew_if_short(lock, Some(ttl), least_remaining).await {
         Err(error) if error.is_timeout() => Ok(None),
         answered => answered,
     }
@@ -323,7 +335,7 @@ pub(crate) async fn withdraw(
 ///
 /// With a `wait` of zero, it tries once, and returns `None` if the lock is busy. With another `wait`, a busy lock gives a timeout
 /// error. Without a `wait`, it waits for ever.
-pub(crate) async fn lock_with_time_left(
+pub(crate) async fn lock_and_renew_if_short(
     lock: &Lock,
     wait: Option<Duration>,
     least_remaining: Duration,

@@ -15,7 +15,7 @@ use super::request::Request;
 use crate::shared::duration;
 use crate::shared::output::Output;
 use crate::shared::store::{StoreChoice, StoreName};
-use crate::shared::view::lock::by_holders;
+use crate::shared::view::lock::holders_text;
 
 #[derive(Debug, Serialize)]
 #[serde(tag = "event", rename_all = "kebab-case")]
@@ -124,7 +124,8 @@ pub(crate) struct Reporter<'a> {
 pub(crate) fn start_writer() -> io::Result<(Sender<String>, JoinHandle<()>)> {
     let (sender, lines) = channel::<String>();
     let thread = thread::Builder::new().spawn(move || {
-        // After `stty tostop`, the terminal sends SIGTTOU to a background process that writes to it. That would suspend us.
+        // After `stty tostop`, the terminal sends SIGTTOU to a background process that writes to it. That would suspend us. So we
+        // add the signal to this thread's signal mask, and the terminal then accepts our writes.
         let _ = SigSet::from(Signal::SIGTTOU).thread_block();
         for line in lines {
             let _ = writeln!(stderr(), "{line}");
@@ -159,7 +160,7 @@ impl<'a> Reporter<'a> {
     /// hide this.
     pub(crate) fn warn_if_local(self, store: &StoreChoice) {
         if store.is_default() {
-            let ignored = store.ignored().map(str::to_owned);
+            let ignored = store.why_config_was_ignored().map(str::to_owned);
             self.say(&Event::MachineOnly { ignored, advice: store.how_to_choose() });
         }
     }
@@ -244,17 +245,17 @@ impl Event {
             }
             Event::Free => format!("{name} is free"),
             Event::Busy { held_by } if held_by.is_empty() => format!("{name} is busy"),
-            // `by_holders` gives a text such as " by a, b and 3 others", with a space at its beginning.
-            Event::Busy { held_by } => format!("{name} is busy: held{}", by_holders(held_by)),
+            Event::Busy { held_by } => format!("{name} is busy: held by {}", holders_text(held_by)),
             Event::Waiting { held_by, held_ms, ahead } => {
                 let position = if *ahead == 0 { "we are next".to_owned() } else { format!("{ahead} ahead of us") };
-                let held_for =
-                    held_ms.as_ref().map(|held_ms| format!(" for {}", duration_text(held_ms))).unwrap_or_default();
-                if held_by.is_empty() {
-                    format!("waiting for {name}: {position}, and nobody holds it")
+                let state = if held_by.is_empty() {
+                    "and nobody holds it".to_owned()
+                } else if let Some(held_ms) = held_ms {
+                    format!("held for {} by {}", duration_text(held_ms), holders_text(held_by))
                 } else {
-                    format!("waiting for {name}: {position}, held{held_for}{}", by_holders(held_by))
-                }
+                    format!("held by {}", holders_text(held_by))
+                };
+                format!("waiting for {name}: {position}, {state}")
             }
             Event::Nested { fence } => format!(
                 "{name} is held, with fence {fence}, by a command that started this one, so this waits for itself; use \

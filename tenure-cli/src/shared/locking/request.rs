@@ -59,7 +59,7 @@ pub(crate) struct Request {
 
 impl Request {
     /// How long to wait for the lock; `None`: for ever.
-    pub(crate) fn wait(&self) -> Option<Duration> {
+    pub(crate) fn wait_limit(&self) -> Option<Duration> {
         if self.no_wait { Some(Duration::ZERO) } else { self.wait }
     }
 }
