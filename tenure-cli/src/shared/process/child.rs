@@ -57,17 +57,17 @@ impl Child {
         if !shares_our_group {
             process.process_group(0);
         }
-        // The mark is a value of a resource limit, which all processes of the command inherit. We need it to find them if the
-        // command is a daemon, or if it shares its group with other programs. Otherwise we set no mark, because a process can
-        // have only one, and a `tenure` that has started us may need its own.
+        // If the command is a daemon, or shares its group with other programs, we mark its processes so that we can find them later.
+        // Otherwise we set no mark, because a process can have only one, and a `tenure` that has started us may need its own.
         if is_daemon || shares_our_group {
             let mark = limit_mark::value(&request.to_string());
+            // The helper reads this variable, and sets a resource limit to that value. All processes of the command inherit the limit.
             process.env(limit_mark::VARIABLE, mark.to_string());
         }
-        // A daemon may have been started in a link such as `current`. The command starts where that link leads now, and we fail
-        // if it leads nowhere.
+        // Our own working directory may be a symbolic link such as `current`. The command starts where that link leads now. We fail
+        // if the link leads nowhere.
         folder::check().map_err(io::Error::other)?;
-        if let Some(folder) = folder::followed() {
+        if let Some(folder) = folder::followed_path() {
             process.current_dir(folder);
         }
         if let Some(Streams { stdout, stderr }) = setup.streams {

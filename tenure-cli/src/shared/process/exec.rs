@@ -57,7 +57,8 @@ pub(crate) fn run(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
         }
     }
 
-    // This sets a resource limit to a value that all processes of the command inherit, so that our parent can find them.
+    // We mark this process by setting an unused resource limit to an unusual value. All processes of the command inherit that
+    // value, and our parent finds them by it.
     #[cfg(target_os = "linux")]
     limit_mark::apply();
 
@@ -65,13 +66,13 @@ pub(crate) fn run(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let error = become_command(&program, &arguments);
     let code = if error.kind() == ErrorKind::NotFound { NOT_FOUND } else { CANNOT_RUN };
     let out = Output { json: json == "true" };
-    out.error(&explain_failure(&program.to_string_lossy(), &error), Some(code));
+    out.error_with_exit_code(&explain_failure(&program.to_string_lossy(), &error), code);
     ExitCode::from(code)
 }
 
 /// Replaces this process with the command. Returns only if that fails.
 fn become_command(program: &OsStr, arguments: &[OsString]) -> io::Error {
-    // The variable was only meant for this helper, so the command does not get it.
+    // `limit_mark::VARIABLE` has only told this helper which mark to set. So we do not pass that variable on to the command.
     let error = Command::new(program).args(arguments).env_remove(limit_mark::VARIABLE).exec();
     // A script without `#!` gives this error. glibc then passes the script to the shell, but musl does not.
     if error.raw_os_error() == Some(Errno::ENOEXEC as i32) {

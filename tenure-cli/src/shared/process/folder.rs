@@ -20,17 +20,17 @@ struct Given {
 
 /// Saves the path of our working directory for the whole process, so that each later command starts at that path.
 ///
-/// Returns `store` with absolute paths in its URL, so that the URL names the same store after the link has moved.
-pub(crate) fn follow_from_now_on(store: &StoreChoice) -> StoreChoice {
+/// Afterwards, use [`StoreChoice::with_absolute_paths`], so that the URL still names the same store when the link has moved.
+pub(crate) fn follow_link_if_safe_for(store: &StoreChoice) {
     // A store of several nodes may name a SQLite file by a relative path. We save no path then, because each release would get its
     // own files, and so its own locks.
-    if !store.has_relative_nodes()
-        && let Some(path) = given_path()
-    {
-        let has_link = path.canonicalize().is_ok_and(|resolved| resolved != path);
-        GIVEN.get_or_init(|| Given { path, has_link });
+    if store.has_relative_nodes() {
+        return;
     }
-    store.resolved(followed())
+    if let Some(path) = given_path() {
+        let has_link = path.canonicalize().is_ok_and(|resolved| resolved != path);
+        let _ = GIVEN.set(Given { path, has_link });
+    }
 }
 
 /// The path by which our user knows our working directory.
@@ -50,7 +50,7 @@ pub(crate) fn is_working_directory(path: &Path) -> bool {
 
 /// The path in which commands start. `None` if we follow none, or if a plain folder was renamed or removed: then they start in our
 /// own folder.
-pub(crate) fn followed() -> Option<&'static Path> {
+pub(crate) fn followed_path() -> Option<&'static Path> {
     let given = GIVEN.get()?;
     if given.has_link || given.path.is_dir() { Some(&given.path) } else { None }
 }
@@ -71,8 +71,8 @@ pub(crate) fn check() -> Result<(), String> {
 }
 
 /// Resolves a relative path of the user in the present release.
-pub(crate) fn join(path: &Path) -> PathBuf {
-    match followed() {
+pub(crate) fn resolve_in_present_release(path: &Path) -> PathBuf {
+    match followed_path() {
         Some(folder) => folder.join(path),
         None => path.to_owned(),
     }
@@ -80,12 +80,12 @@ pub(crate) fn join(path: &Path) -> PathBuf {
 
 /// The folder in which a command would start now, without links. `None` if it has been removed.
 pub(crate) fn current() -> Option<PathBuf> {
-    join(Path::new(".")).canonicalize().ok()
+    resolve_in_present_release(Path::new(".")).canonicalize().ok()
 }
 
 /// A warning for the user if we follow no path, so that commands would stay in an old release. `None` if all is well.
 pub(crate) fn warning() -> Option<String> {
-    if followed().is_some() {
+    if followed_path().is_some() {
         return None;
     }
     let Some(folder) = current() else {

@@ -30,12 +30,13 @@ pub(crate) fn run_if_first_process() -> Option<ExitCode> {
     for origin in incoming.forever() {
         // We skip a signal whose number we do not know.
         let Some(received) = Received::from_origin(&origin) else { continue };
+        // The child gets Ctrl-C directly from the terminal, so we must not send it a second one.
+        let has_reached_child = received.is_from_keyboard();
         if received.signal == Signal::SIGCHLD {
             if let Some(code) = reap(child) {
                 return Some(code);
             }
-        } else if !received.is_from_keyboard() {
-            // The terminal sends Ctrl-C to the child itself. We forward all other signals.
+        } else if !has_reached_child {
             let _ = kill(child, received.signal);
         }
     }
@@ -57,12 +58,13 @@ fn start_again() -> Option<Pid> {
 fn reap(child: Pid) -> Option<ExitCode> {
     while let Ok(Some((pid, status))) = wait(WaitOptions::NOHANG) {
         if pid.as_raw_nonzero().get() == child.as_raw() {
-            let code = match status.exit_status() {
-                Some(code) => code as u8,
+            return match (status.exit_status(), status.terminating_signal()) {
+                (Some(code), _) => Some(ExitCode::from(code as u8)),
                 // A signal has killed the child. As in a shell, the code is 128 plus the signal's number.
-                None => signalled(status.terminating_signal()?),
+                (None, Some(signal)) => Some(ExitCode::from(signalled(signal))),
+                // This cannot happen, because we only ask `wait` for processes that have ended.
+                (None, None) => None,
             };
-            return Some(ExitCode::from(code));
         }
     }
     None

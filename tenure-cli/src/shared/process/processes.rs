@@ -170,7 +170,7 @@ impl Processes {
         loop {
             // We read the parent first, because the process may end during the checks.
             let next_ancestor = parent(pid);
-            if pid == self.command || self.is_marked_as_ours(pid) || self.has_limit_mark(pid) {
+            if pid == self.command || self.has_request_id(pid) || self.has_limit_mark(pid) {
                 return true;
             }
             let Some(next_ancestor) = next_ancestor else { return false };
@@ -185,7 +185,11 @@ impl Processes {
 
     /// Whether the process has the id of our request in its environment. If the command is a daemon, the limit mark is also enough.
     fn is_marked_as_ours(&self, pid: Pid) -> bool {
-        requests(pid).contains(&self.request) || (self.is_daemon && self.has_limit_mark(pid))
+        self.has_request_id(pid) || (self.is_daemon && self.has_limit_mark(pid))
+    }
+
+    fn has_request_id(&self, pid: Pid) -> bool {
+        requests(pid).contains(&self.request)
     }
 
     /// Whether the process has our limit mark, runs, and may get our signals.

@@ -60,7 +60,7 @@ pub(crate) struct Signals {
     /// How many INT and QUIT we have handled.
     pub(crate) interrupts: usize,
     /// The first TERM, INT or QUIT that we have handled.
-    pub(crate) told_to_end: Option<Signal>,
+    pub(crate) signal_to_end: Option<Signal>,
     alias: Option<Alias>,
 }
 
@@ -76,7 +76,7 @@ impl Signals {
                 }
             }
         })?;
-        Ok(Self { receiver, interrupts: 0, told_to_end: None, alias: None })
+        Ok(Self { receiver, interrupts: 0, signal_to_end: None, alias: None })
     }
 
     /// The same for a daemon, which may take HUP for an order to read its settings again. On a terminal, HUP says that the terminal
@@ -91,7 +91,7 @@ impl Signals {
         Ok(Self { alias: Some(Alias { sent: KILL_COMMAND, counts_as: SIGKILL }), ..Self::listen()? })
     }
 
-    /// Waits for the next signal, and updates `interrupts` and `told_to_end`. No signal is lost if the future is dropped.
+    /// Waits for the next signal, and updates `interrupts` and `signal_to_end`. No signal is lost if the future is dropped.
     async fn next(&mut self) -> Received {
         // If the thread that queues the signals has ended, no signal can come any more.
         let Some(mut received) = self.receiver.recv().await else { return pending().await };
@@ -103,8 +103,8 @@ impl Signals {
         if matches!(received.signal, SIGINT | SIGQUIT) {
             self.interrupts += 1;
         }
-        if matches!(received.signal, SIGTERM | SIGINT | SIGQUIT) && self.told_to_end.is_none() {
-            self.told_to_end = Some(received.signal);
+        if matches!(received.signal, SIGTERM | SIGINT | SIGQUIT) && self.signal_to_end.is_none() {
+            self.signal_to_end = Some(received.signal);
         }
         received
     }
@@ -112,10 +112,10 @@ impl Signals {
     /// Waits for TERM, INT or QUIT, unless one of them has come already. Drops all other signals.
     pub(crate) async fn wait_until_told_to_end(&mut self) -> Signal {
         loop {
-            if let Some(signal) = self.told_to_end {
+            if let Some(signal) = self.signal_to_end {
                 return signal;
             }
-            // This sets `told_to_end` if the signal is one of the three.
+            // This sets `signal_to_end` if the signal is one of the three.
             self.next().await;
         }
     }

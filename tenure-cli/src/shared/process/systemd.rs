@@ -39,7 +39,7 @@ fn report_start(out: Output) {
     let Some(socket) = std::env::var_os(VARIABLE).filter(|socket| !socket.is_empty()) else { return };
     if let Err(error) = send(&socket, "READY=1") {
         let message = format!("cannot report the start to systemd: {error}. Check {VARIABLE}, or use Type=exec");
-        out.error(&message, None);
+        out.error(&message);
     }
 }
 
