@@ -67,29 +67,31 @@ impl Table {
 
 /// Compares the schema that the server's URL leads to with the one that our migration creates.
 ///
-/// If an earlier version of tenure has made the last migration (`is_current` is false), we only compare the tables that exist.
+/// If an earlier version of tenure has made the last migration, we only compare the tables that exist.
 pub(crate) async fn differences(server: &PostgresServer) -> Result<Vec<Difference>> {
-    let lock_tables = server.lock_tables().await?.chosen;
-    let found = read(server, &lock_tables.schema).await?;
+    // A database may have a table for locks in several schemas. The URL chooses one of them.
+    let lock_table = server.lock_tables().await?.chosen;
+    let is_migration_current = lock_table.is_current;
+    let found = read(server, &lock_table.schema).await?;
     let expected = expected();
 
     let mut differences = Vec::new();
     for table in &expected.tables {
         match found.tables.iter().find(|found_table| found_table.name == table.name) {
-            Some(found_table) => differences.extend(compare(&lock_tables.schema, table, found_table)),
-            None if lock_tables.is_current => {
+            Some(found_table) => differences.extend(compare(&lock_table.schema, table, found_table)),
+            None if is_migration_current => {
                 differences.push(Difference::new(format!("the table {} is missing", table.name), MIGRATE));
             }
             None => {}
         }
     }
     // The schema of an earlier version need not have our indexes and functions.
-    if !lock_tables.is_current {
+    if !is_migration_current {
         return Ok(differences);
     }
     for name in &expected.indexes {
         let difference = if found.invalid_indexes.contains(name) {
-            let fix = format!("run `REINDEX INDEX CONCURRENTLY {}.{name}`", quoted(&lock_tables.schema));
+            let fix = format!("run `REINDEX INDEX CONCURRENTLY {}.{name}`", quoted(&lock_table.schema));
             Difference::new(format!("the index {name} is invalid"), fix)
         } else if !found.indexes.contains(name) {
             Difference::new(format!("the index {name} is missing"), MIGRATE)
@@ -216,10 +218,14 @@ fn quoted(name: &str) -> String {
 
 /// Reads the expected schema from the SQL of the migration. That SQL has one line for each column, function and index.
 fn expected() -> Schema {
+    /// The migration lists its indexes in lines such as `('tenure_request_queue', …`, whose first word is the name of the index.
+    const INDEX_PREFIX: &str = "tenure_request_";
+
     let mut schema = Schema::default();
     // The table whose columns the next lines define.
     let mut current_table: Option<Table> = None;
     for line in Postgres::MIGRATION.lines() {
+        // The words have no commas, opening brackets or quotes.
         let words: Vec<&str> = line.split([' ', ',', '(', '\'']).filter(|word| !word.is_empty()).collect();
         if let ["CREATE", "TABLE", .., name] = words[..] {
             // A table begins with `CREATE TABLE IF NOT EXISTS name (`.
@@ -242,9 +248,8 @@ fn expected() -> Schema {
         } else if let ["CREATE", "OR", "REPLACE", "FUNCTION", name, ..] = words[..] {
             schema.functions.push(name.to_owned());
         } else if let [name, ..] = words[..]
-            && name.starts_with("tenure_request_")
+            && name.starts_with(INDEX_PREFIX)
         {
-            // The migration lists its indexes in lines such as `('tenure_request_queue', …`.
             schema.indexes.push(name.to_owned());
         }
     }

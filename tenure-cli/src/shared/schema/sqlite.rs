@@ -129,31 +129,43 @@ fn faults(file: &Connection) -> Result<Vec<Fault>> {
 
 /// Compares one table with that of `model`, which is a database with the right tables. Returns the first fault that it finds.
 fn fault_of_table(file: &Connection, model: &Connection, table: &Table) -> Result<Option<Fault>> {
-    let Table { name, latest_by } = *table;
-    let create_table = query_text(model, "SELECT sql FROM sqlite_schema WHERE name = ?1", name)?.unwrap_or_default();
-    let primary_key = query_text(file, "SELECT group_concat(name) FROM pragma_table_info(?1) WHERE pk", name)?;
-    let is_missing = columns(file, name)?.is_none();
-    if is_missing && name == "note" {
+    let Table { name: table_name, latest_by } = *table;
+    let create_table = statement_to_create(model, table_name)?;
+    let has_right_key = has_right_primary_key(file, table_name)?;
+    let is_missing = columns(file, table_name)?.is_none();
+
+    if is_missing && table_name == "note" {
         // This is no fault, because the table `note` is only created when the first job needs it.
         return Ok(None);
     }
     if is_missing {
-        return Ok(Some(Fault { found: format!("the table {name} is missing"), repair: Some(create_table) }));
+        return Ok(Some(Fault { found: format!("the table {table_name} is missing"), repair: Some(create_table) }));
     }
-    if !has_same_columns(file, model, name)? {
-        return Ok(Some(Fault { found: format!("the table {name} has other columns"), repair: None }));
+    if !has_same_columns(file, model, table_name)? {
+        return Ok(Some(Fault { found: format!("the table {table_name} has other columns"), repair: None }));
     }
-    // In each of our tables, the primary key is the column `name`.
-    if primary_key.as_deref() == Some("name") {
+    if has_right_key {
         return Ok(None);
     }
-    // The primary key is missing. We copy the rows into a new table that has the key. The latest row of each name comes last, and so
-    // replaces the others.
+    // The primary key is missing. We copy the rows into a new table that has the key. Of several rows with the same key, the latest
+    // comes last, and so replaces the others.
     let rebuild = format!(
-        "ALTER TABLE {name} RENAME TO without_key; {create_table};
-                     INSERT OR REPLACE INTO {name} SELECT * FROM without_key ORDER BY {latest_by}; DROP TABLE without_key"
+        "ALTER TABLE {table_name} RENAME TO without_key; {create_table};
+                     INSERT OR REPLACE INTO {table_name} SELECT * FROM without_key ORDER BY {latest_by}; DROP TABLE without_key"
     );
-    Ok(Some(Fault { found: format!("the primary key {name}.name is missing"), repair: Some(rebuild) }))
+    Ok(Some(Fault { found: format!("the primary key {table_name}.name is missing"), repair: Some(rebuild) }))
+}
+
+/// The statement `CREATE TABLE` of a table in the `model`.
+fn statement_to_create(model: &Connection, table: &str) -> Result<String> {
+    Ok(query_text(model, "SELECT sql FROM sqlite_schema WHERE name = ?1", table)?.unwrap_or_default())
+}
+
+fn has_right_primary_key(file: &Connection, table: &str) -> Result<bool> {
+    /// Each of our tables has this column as its primary key.
+    const KEY_COLUMN: &str = "name";
+    let key_columns = query_text(file, "SELECT group_concat(name) FROM pragma_table_info(?1) WHERE pk", table)?;
+    Ok(key_columns.as_deref() == Some(KEY_COLUMN))
 }
 
 fn has_same_columns(file: &Connection, model: &Connection, table: &str) -> Result<bool> {
