@@ -56,7 +56,7 @@ pub(super) fn why_ignored(path: &Path) -> Option<String> {
 ///
 /// If the user's folder is closed to us, as under systemd's `ProtectHome`, we cannot tell whether the user has a file. We skip that
 /// file if the machine's file names a store. Otherwise we fail, because the default store would make the lock local.
-pub(super) fn first(files: impl Iterator<Item = PathBuf>) -> Result<Option<Configured>> {
+pub(super) fn first_store_in(files: impl Iterator<Item = PathBuf>) -> Result<Option<Configured>> {
     let mut skipped = None;
     for path in files {
         let is_users_file = path != Path::new(MACHINE_FILE);
@@ -130,8 +130,9 @@ mod tests {
     fn the_first_file_that_names_a_store_decides() {
         let folder = tempfile::tempdir().unwrap();
         let [user, machine] = ["user", "machine"].map(|name| folder.path().join(name));
-        let found =
-            || first([user.clone(), machine.clone()].into_iter()).map(|found| found.map(|it| (it.url, it.path)));
+        let found = || {
+            first_store_in([user.clone(), machine.clone()].into_iter()).map(|found| found.map(|it| (it.url, it.path)))
+        };
         assert_eq!(found().unwrap(), None);
         write(&machine, "store = 'redis://db1'").unwrap();
         assert_eq!(found().unwrap(), Some(("redis://db1".to_owned(), machine.clone())));

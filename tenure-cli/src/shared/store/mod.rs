@@ -117,10 +117,10 @@ impl StoreChoice {
             Self::new(url.to_owned(), Source::Option)
         } else if let Some(url) = variable {
             Self::new(url, Source::Variable)
-        } else if let Some(Configured { url, path, is_public, skipped }) = config::first(config_files().into_iter())? {
-            Self::new(url, Source::File { path, is_public, skipped })
         } else {
-            return Ok(None);
+            let in_file = config::first_store_in(config_files().into_iter())?;
+            let Some(Configured { url, path, is_public, skipped }) = in_file else { return Ok(None) };
+            Self::new(url, Source::File { path, is_public, skipped })
         };
         if scheme(&choice.url) == "memory" {
             let message = "a memory: store excludes nobody, because each process has its own: give sqlite:PATH for the \
@@ -200,18 +200,19 @@ impl StoreChoice {
     }
 
     /// Why the default store is used, although somebody seems to have meant another one.
-    pub(crate) fn ignored(&self) -> Option<&str> {
+    pub(crate) fn why_config_was_ignored(&self) -> Option<&str> {
         if let Source::Default { ignored } = &self.source { ignored.as_deref() } else { None }
     }
 
     /// The advice for a user of the default store: how to choose a shared store, or how to choose this one on purpose.
     pub(crate) fn how_to_choose(&self) -> String {
-        // This puts the URL in quotes, because a JSON string is also a valid TOML string. With `create=all`, opening the store also
-        // creates its folder, as it does for the default store.
-        let url = output::json(&format!("{}?create=all", self.url));
+        // With `create=all`, opening the store also creates its folder, as it does for the default store.
+        let url = format!("{}?create=all", self.url);
+        // The configuration file is TOML, so the URL needs quotes. A JSON string is also a valid TOML string.
+        let quoted_url = output::json(&url);
         format!(
             "For a store that machines share, see `tenure --help`. To keep the local one and end this warning, write \
-             `store = {url}` into {}",
+             `store = {quoted_url}` into {}",
             // The first file is the user's own, if the user has a home folder.
             config_files()[0].display()
         )
@@ -227,15 +228,14 @@ impl StoreChoice {
         matches!(self.source, Source::Default { .. })
     }
 
-    /// Whether it is a quorum or a ring.
-    pub(crate) fn is_group(&self) -> bool {
+    pub(crate) fn is_quorum_or_ring(&self) -> bool {
         let scheme = scheme(&self.url).to_ascii_lowercase();
         matches!(scheme.as_str(), "redlock" | "redlocks" | "ring" | "rings")
     }
 
-    /// The default pause of a subcommand that reads the store again and again. It is five seconds on Kubernetes, because
+    /// The default pause of a subcommand that reads the store again and again. It is `usual`, but five seconds on Kubernetes, because
     /// the whole cluster shares the API server.
-    pub(crate) fn read_interval(&self, usual: Duration) -> Duration {
+    pub(crate) fn lengthened_on_kubernetes(&self, usual: Duration) -> Duration {
         if is_kubernetes(&self.url) { Duration::from_secs(5) } else { usual }
     }
 
@@ -261,6 +261,12 @@ impl StoreChoice {
             Source::Default { .. } => "default".to_owned(),
         };
         StoreName { store, store_from, cluster }
+    }
+
+    /// The URL as messages show it.
+    pub(crate) fn url_without_password(&self) -> String {
+        let StoreName { store: url, .. } = self.name();
+        url
     }
 
     /// The configuration file with the URL, if it contains a password that every user of the machine can read.
@@ -303,7 +309,8 @@ impl StoreChoice {
     pub(crate) async fn open_existing(&self) -> tenure::Result<Option<Client>> {
         let sqlite = SqliteUrl::split(&self.url);
         let url = match sqlite {
-            // Opening a SQLite store would otherwise create its file.
+            // Opening a SQLite store would otherwise create its file. If an option is repeated, the last one counts, so ours wins over
+            // a `create` in `options`. If `options` is empty, the library accepts the `?&`.
             Some(SqliteUrl { path, options }) => format!("sqlite:{path}?{options}&create=false"),
             None => self.url.clone(),
         };
@@ -318,7 +325,7 @@ impl StoreChoice {
     pub(crate) async fn open_to_monitor(&self) -> Result<Client> {
         self.open_existing().await?.ok_or_else(|| {
             let fix = "Check the path. If the file was removed, restart the programs that use it";
-            Failure::new(STORE, format!("{} does not exist. {fix}", self.name().store))
+            Failure::new(STORE, format!("{} does not exist. {fix}", self.url_without_password()))
         })
     }
 
@@ -368,24 +375,25 @@ impl StoreChoice {
     /// - Files with passwords and certificates may change with each release, so their paths begin with `folder`.
     /// - The path of a node keeps its links, because it is also the name by which all clients know the node. If such a link moves,
     ///   the open store refuses that node as a replaced file.
-    pub(crate) fn resolved(&self, folder: Option<&Path>) -> Self {
+    pub(crate) fn with_absolute_paths(&self, folder: Option<&Path>) -> Self {
         let source = self.source.clone();
         if let Some(url) = self.resolved_sqlite() {
-            // We pin the URL, so that our commands get it as TENURE_STORE. But with that variable, they no longer warn that no
-            // store is configured. So we only pin the default store if resolving has changed its URL.
-            let is_pinned = !self.is_default() || url != self.url;
-            return Self { url, source, is_pinned };
+            // Our commands get a pinned URL as TENURE_STORE. With that variable, a `tenure` in a command no longer warns that no
+            // store is configured. So we do not pin the default store if its URL has stayed the same.
+            let is_unchanged_default = self.is_default() && url == self.url;
+            return Self { url, source, is_pinned: !is_unchanged_default };
         }
         let url = with_absolute_files(&self.url, folder.unwrap_or(Path::new(".")));
         Self::new(url, source)
     }
 
-    /// The URL of a SQLite file with an absolute path that has no links; `None` for other stores.
+    /// The URL of a SQLite file with an absolute path that has no links. `None` for other stores, and if that path is not UTF-8.
     fn resolved_sqlite(&self) -> Option<String> {
         let Ok(Layout::File(path)) = Layout::of(&self.url) else { return None };
         let resolved_path = without_links(&path);
-        // A URL must not end with a space.
-        let encoded_path = encoded(resolved_path.to_str()?).replace(' ', "%20");
+        let path_text = resolved_path.to_str()?;
+        // `encoded` keeps spaces, but the library refuses a URL that ends with one. So we encode the spaces too.
+        let encoded_path = encoded(path_text).replace(' ', "%20");
         let options = SqliteUrl::split(&self.url)?.options;
         if options.is_empty() {
             Some(format!("sqlite:{encoded_path}"))
@@ -438,9 +446,9 @@ fn is_relative_file(url: &str) -> bool {
 
 async fn open(url: &str) -> tenure::Result<Client> {
     let store: Arc<dyn Store> = if is_kubernetes(url) {
-        Arc::new(op_timeout::connect(|| kubernetes::open(url)).await?)
+        Arc::new(op_timeout::retry_if_slow(|| kubernetes::open(url)).await?)
     } else {
-        op_timeout::connect(|| tenure::store::open(url)).await?
+        op_timeout::retry_if_slow(|| tenure::store::open(url)).await?
     };
     op_timeout::client_builder(store).build()
 }
@@ -512,12 +520,12 @@ fn folder(named: Option<OsString>, home: Option<OsString>, usual: &str) -> Optio
     Some(folder.join("tenure"))
 }
 
-/// Opens the store to read it. A file that does not exist yet is as good as an empty one.
-pub(crate) async fn open_to_read(store: &StoreChoice, out: Output) -> Result<Client> {
+/// Opens the store, but creates no SQLite file. If the file does not exist yet, an empty store in memory stands in for it.
+pub(crate) async fn open_without_creating(store: &StoreChoice, out: Output) -> Result<Client> {
     if let Some(client) = store.open_existing().await? {
         return Ok(client);
     }
-    out.say(&format!("{} does not exist yet", store.name().store));
+    out.say(&format!("{} does not exist yet", store.url_without_password()));
     Ok(Client::new(tenure::store::Memory::new()))
 }
 

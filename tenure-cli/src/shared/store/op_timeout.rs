@@ -15,10 +15,10 @@ const VARIABLE: &str = "TENURE_OP_TIMEOUT";
 pub(crate) const DEFAULT: Duration = Duration::from_secs(2);
 /// The pauses before we connect again.
 const RECONNECT: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
-/// The advice for a user whose store is slow.
-pub(crate) const ADVICE: &str = "raise --op-timeout";
-/// The advice for a user whose quorum or ring is slow.
-pub(crate) const GROUP_ADVICE: &str = "raise --op-timeout, and also node_timeout in the URL, as in ?node_timeout=10s";
+/// The hint for a user whose store is slow.
+pub(crate) const HINT: &str = "raise --op-timeout";
+/// The hint for a user whose quorum or ring is slow.
+pub(crate) const HINT_FOR_NODES: &str = "raise --op-timeout, and also node_timeout in the URL, as in ?node_timeout=10s";
 
 /// The limit that the user has given.
 static GIVEN: OnceLock<Duration> = OnceLock::new();
@@ -69,13 +69,15 @@ pub(crate) fn client_builder(store: Arc<dyn Store>) -> ClientBuilder {
 
 /// Connects to a server with `attempt`. If the user has given a limit, a server that may only be slow is tried again for that long.
 /// Otherwise there is one attempt.
-pub(crate) async fn connect<T, F: Future<Output = tenure::Result<T>>>(attempt: impl Fn() -> F) -> tenure::Result<T> {
+pub(crate) async fn retry_if_slow<T, F: Future<Output = tenure::Result<T>>>(
+    attempt: impl Fn() -> F,
+) -> tenure::Result<T> {
     let give_up_at = clock::now() + given_or(Duration::ZERO);
     let tries_again = |error: &tenure::Error, took| {
         let failure = Failure::from(error.clone());
         may_be_slow(&failure, took) && clock::now() < give_up_at
     };
-    connect_while(attempt, tries_again).await
+    retry_while(attempt, tries_again).await
 }
 
 /// Repeats `attempt` until it succeeds. After each failure, `tries_again` gets the error and the time that the attempt took, and
@@ -83,7 +85,7 @@ pub(crate) async fn connect<T, F: Future<Output = tenure::Result<T>>>(attempt: i
 ///
 /// A slow server needs several attempts. After an attempt has timed out, the library still listens for the answer. If that answer
 /// comes late, the library gives the next attempt more time.
-pub(crate) async fn connect_while<T, E, F: Future<Output = Result<T, E>>>(
+pub(crate) async fn retry_while<T, E, F: Future<Output = Result<T, E>>>(
     attempt: impl Fn() -> F,
     mut tries_again: impl FnMut(&E, Duration) -> bool,
 ) -> Result<T, E> {
@@ -105,11 +107,11 @@ pub(crate) async fn connect_while<T, E, F: Future<Output = Result<T, E>>>(
 /// Whether the store may only be slow: it was silent, or the attempt has taken too long for a refusal. The long time is our only
 /// sign of a busy file, and of the system's own timeouts, as for a host without a route.
 pub(crate) fn may_be_slow(failure: &Failure, took: Duration) -> bool {
-    failure.is_silent || (failure.is_transient && took >= Duration::from_secs(1))
+    failure.is_unanswered || (failure.is_transient && took >= Duration::from_secs(1))
 }
 
-/// The message of a failure, with `advice` if the store was silent.
-pub(crate) fn with_advice(failure: impl Into<Failure>, advice: &str) -> String {
-    let Failure { message, is_silent, .. } = failure.into();
-    if is_silent { format!("{message}. For a slow store, {advice}") } else { message }
+/// The message of a failure, with the `hint` if the store has not answered in time.
+pub(crate) fn message_with_hint_if_slow(failure: impl Into<Failure>, hint: &str) -> String {
+    let Failure { message, is_unanswered, .. } = failure.into();
+    if is_unanswered { format!("{message}. For a slow store, {hint}") } else { message }
 }
