@@ -85,18 +85,21 @@ fn is_local(host: &str) -> bool {
 
 /// Whether the server is in `no_proxy`, which is the value of NO_PROXY.
 fn is_listed(server: &Uri, no_proxy: &str) -> bool {
-    // We let hyper's `Matcher` compare the server with the list. It knows neither `*.` nor ports. So we turn `*.example.com` into
-    // `.example.com`, and remove the port from each entry that has the server's port. An entry with another port then never matches.
     let default_port = if has_tls(server) { 443 } else { 80 };
-    let port_suffix = format!(":{}", server.port_u16().unwrap_or(default_port));
+    let port_of_server = format!(":{}", server.port_u16().unwrap_or(default_port));
+    // We let hyper's `Matcher` compare the server with the list. The matcher needs `.example.com` in place of `*.example.com`.
     let list = no_proxy.replace("*.", ".");
-    let hosts: Vec<&str> = list.split(',').map(|entry| entry.trim().trim_end_matches(&port_suffix)).collect();
+    let mut entries = Vec::new();
+    for entry in list.split(',') {
+        // The matcher knows no ports, so we remove the server's port. An entry with a different port keeps it, and never matches.
+        entries.push(entry.trim().trim_end_matches(&port_of_server));
+    }
     // A `*` stands for all servers. We handle it here, because the matcher would not apply it to an IP address.
-    if hosts.contains(&"*") {
+    if entries.contains(&"*") {
         return true;
     }
-    // We only ask whether the matcher would use a proxy, so the proxy's address does not matter.
-    let matcher = Matcher::builder().all("http://proxy").no(hosts.join(",")).build();
+    // `all` sets a proxy for all servers, and `no` lists the exceptions. We never connect to that proxy, so any address will do.
+    let matcher = Matcher::builder().all("http://proxy").no(entries.join(",")).build();
     let would_use_proxy = matcher.intercept(server).is_some();
     !would_use_proxy
 }

@@ -23,6 +23,8 @@ use crate::shared::output::printable;
 
 /// The time for the first answer, as in the library.
 const CONNECT_LIMIT: Duration = Duration::from_secs(5);
+/// The time for the first answer if an earlier attempt got none.
+const SLOW_CONNECT_LIMIT: Duration = Duration::from_secs(30);
 /// The time for a request, with the login that it may need.
 const REQUEST_LIMIT: Duration = Duration::from_secs(60);
 /// The shortest time between two logins.
@@ -58,11 +60,12 @@ pub(super) async fn open(url: &KubernetesUrl) -> Result<Kubernetes> {
     let latest_login = Arc::new(Mutex::new(first_login.clone()));
     let runtime = Handle::current();
     let send_request = move |request| send_in_task(&runtime, latest_login.clone(), request, has_plugin);
-    // The library builds the store, and sends each of its HTTP requests through our closure.
-    let store = url.over(first_login.client.default_namespace(), send_request)?;
+    let namespace_of_kubeconfig = first_login.client.default_namespace();
+    // `over` builds a store that sends each HTTP request through our closure. A namespace in the URL wins over the kubeconfig's.
+    let store = url.over(namespace_of_kubeconfig, send_request)?;
 
     // If an earlier attempt of this process got no answer, the server may only be slow, so we give it more time.
-    let limit = if WAS_SILENT.load(Relaxed) { REQUEST_LIMIT / 2 } else { CONNECT_LIMIT };
+    let limit = if WAS_SILENT.load(Relaxed) { SLOW_CONNECT_LIMIT } else { CONNECT_LIMIT };
     match clock::timeout(limit, store.ping()).await {
         Some(Ok(())) => Ok(store),
         Some(Err(error)) => Err(error),

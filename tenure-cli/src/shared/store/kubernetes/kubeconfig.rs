@@ -1,5 +1,7 @@
 //! Chooses a cluster and a namespace as kubectl does, and then stays with them. A daemon that followed
 //! `kubectl config use-context` would take its locks where the other machines do not look.
+//!
+//! We only read a kubeconfig if we do not run in a pod. That is why some errors here begin with "this is no pod".
 
 use std::env;
 use std::io::{self, IsTerminal, stdin};
@@ -16,8 +18,9 @@ use super::{CONTEXT, VARIABLE, as_kubectl};
 /// The cluster and the namespace that were chosen when the kubeconfig was first read.
 #[derive(Deserialize, Serialize)]
 pub(super) struct Context {
-    /// The value of KUBECONFIG.
-    list: String,
+    /// The value that KUBECONFIG had then.
+    #[serde(rename = "list")]
+    kubeconfig_variable: String,
     /// The files of the kubeconfig.
     files: Vec<PathBuf>,
     pub(super) name: Option<String>,
@@ -28,23 +31,24 @@ pub(super) struct Context {
 /// The cluster and the namespace that this process uses. The first call saves them in [`CONTEXT`] for all later calls.
 ///
 /// If another `tenure` has started us, we inherit its choice from [`VARIABLE`]. Otherwise we read the kubeconfig's current context.
-pub(super) fn context() -> Result<Context> {
+pub(super) fn context_of_process() -> Result<Context> {
     let earlier_json = CONTEXT.get().cloned().or_else(|| env::var(VARIABLE).ok());
     let earlier = earlier_json.and_then(|json| serde_json::from_str::<Context>(&json).ok());
     let context = match earlier {
         // An earlier choice only counts if it was made with the same value of KUBECONFIG.
-        Some(context) if context.list == kubeconfig_variable() => context,
-        _ => current_context()?,
+        Some(context) if context.kubeconfig_variable == kubeconfig_variable() => context,
+        _ => context_in_files_now()?,
     };
     let json = serde_json::to_string(&context).map_err(|error| unusable(&context.files, &error.to_string()))?;
-    CONTEXT.get_or_init(|| json);
+    // Only the first call saves its choice. In a later call, `set` fails and changes nothing.
+    let _ = CONTEXT.set(json);
     Ok(context)
 }
 
 /// Reads the settings of our context from the files again, because they may have new credentials. It blocks the thread, and fails
 /// if the context now names another server.
 pub(super) fn read() -> Result<Config> {
-    let context = context()?;
+    let context = context_of_process()?;
     let mut config = load(&context.files, context.name)?.config;
     if server(&config) != context.server {
         let message = format!(
@@ -78,8 +82,9 @@ pub(super) fn overruled(namespace_in_url: Option<&str>) -> Option<String> {
         let namespace = namespace_in_url.unwrap_or(&context.namespace);
         format!("the namespace {namespace} at {}", context.server)
     };
-    let inherited = describe(context().ok()?);
-    let current = describe(current_context().ok()?);
+    // If we cannot read one of the two contexts, there is nothing to compare.
+    let Ok(inherited) = context_of_process().map(describe) else { return None };
+    let Ok(current) = context_in_files_now().map(describe) else { return None };
     if inherited == current {
         return None;
     }
@@ -99,7 +104,7 @@ pub(super) fn server(config: &Config) -> String {
 }
 
 /// The context that the kubeconfig chooses now.
-fn current_context() -> Result<Context> {
+fn context_in_files_now() -> Result<Context> {
     let files = kubeconfig_files();
     if files.is_empty() {
         let message = "this is no pod, and KUBECONFIG names no existing file. Set it to the path of a kubeconfig";
@@ -112,7 +117,7 @@ fn current_context() -> Result<Context> {
     }
     let Loaded { name, config } = load(&files, None)?;
     Ok(Context {
-        list: kubeconfig_variable(),
+        kubeconfig_variable: kubeconfig_variable(),
         files,
         name,
         server: server(&config),

@@ -50,16 +50,17 @@ pub(super) fn describe(url: &str) -> (String, Option<Cluster>) {
     // We only show these two options, which name no file.
     let is_shown = |option: &&str| option.starts_with("server=") || option.starts_with("skew=");
     let options = given.split(['?', '&']).filter(is_shown).collect::<Vec<_>>().join("&");
-    // This builds the URL to show. It uses `default_namespace` if neither the URL nor the pod has a namespace.
     let shown_url = |default_namespace: String| {
-        let namespace = parsed.namespace().unwrap_or(default_namespace);
+        // If the URL has no namespace and we run in a pod, the library reads the namespace of that pod.
+        let namespace_of_url_or_pod = parsed.namespace();
+        let namespace = namespace_of_url_or_pod.unwrap_or(default_namespace);
         let url = format!("kubernetes://{namespace}?{options}");
         // Without options, the URL ends with a `?` that we do not want.
         url.trim_end_matches('?').to_owned()
     };
     #[cfg(any(feature = "kubeconfig", tenure_kubeconfig))]
     if parsed.needs_kubeconfig()
-        && let Ok(kubeconfig::Context { name, server, namespace, .. }) = kubeconfig::context()
+        && let Ok(kubeconfig::Context { name, server, namespace, .. }) = kubeconfig::context_of_process()
     {
         let cluster = Cluster { context: name.unwrap_or_default(), server };
         return (shown_url(namespace), Some(cluster));
