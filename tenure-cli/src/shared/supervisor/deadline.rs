@@ -34,8 +34,8 @@ pub(crate) fn next_step(remaining: Duration, is_failing: bool, grace: Duration) 
     if remaining > grace {
         let until_grace = remaining - grace;
         // Each check also gives the watchdog the latest deadline. So the next check must come long before the present deadline.
-        let until_watchdog_needs_order = remaining / 2;
-        return Step::CheckAfter(CHECK.min(until_grace).min(until_watchdog_needs_order));
+        let until_watchdog_update = remaining / 2;
+        return Step::CheckAfter(CHECK.min(until_grace).min(until_watchdog_update));
     }
     // The grace has begun. If no renewal has failed, this process was probably suspended, and a renewal is under way now. We give
     // that renewal the first half of the grace.

@@ -15,8 +15,8 @@ use crate::shared::exit::{End, LOST, MAX_HOLD};
 pub(crate) enum Ending {
     /// The command exited by itself with this code.
     Exited(u8),
-    /// A signal ended it. `is_passed_on` says that we ourselves had received INT, TERM or QUIT, and had forwarded it.
-    Signalled { signal: i32, is_passed_on: bool },
+    /// A signal ended it, or kept it from starting. `was_sent_to_us` says that our own process had received a signal to end.
+    Signalled { signal: i32, was_sent_to_us: bool },
     /// We ended it after this time.
     MaxHold(Duration),
     /// We ended it, because somebody broke the lock.
@@ -41,7 +41,7 @@ impl From<ExitStatus> for Ending {
     fn from(status: ExitStatus) -> Self {
         match status.code() {
             Some(code) => Self::Exited(code as u8),
-            None => Self::Signalled { signal: status.signal().unwrap_or_default(), is_passed_on: false },
+            None => Self::Signalled { signal: status.signal().unwrap_or_default(), was_sent_to_us: false },
         }
     }
 }

@@ -58,7 +58,7 @@ pub(crate) async fn run_command(
     // If a signal such as Ctrl-C has come already, the command would never get it. So we look for one without waiting, and then
     // end as if that signal had killed the command.
     if let Some(signal) = clock::timeout(Duration::ZERO, signals.next_fatal()).await {
-        return Ok(Ending::Signalled { signal: signal as i32, is_passed_on: true });
+        return Ok(Ending::Signalled { signal: signal as i32, was_sent_to_us: true });
     }
     // This process may have been paused since it got the lock.
     if !guard.is_held() {
@@ -143,7 +143,7 @@ pub(crate) async fn release(
 ) -> Verdict {
     let held_ms = ms(guard.held_for());
     let was_known_lost = !guard.is_held();
-    // We wait for the store until the lock's deadline, but at least for `SHORTEST_RELEASE`. After that, the lock expires by itself.
+    // At its deadline the lock expires by itself. So we wait for the store until then, but at least for `SHORTEST_RELEASE`.
     let limit = guard.remaining().max(SHORTEST_RELEASE);
     let released = match clock::timeout(limit, guard.release()).await {
         Some(released) => released,
@@ -155,8 +155,10 @@ pub(crate) async fn release(
         Err(error) => {
             let mut is_released = false;
             if !options.is_daemon {
-                // `close` repeats the release until the store confirms it. `RELEASE_LIMIT` is long enough for a restart of the store.
-                let closed = clock::timeout(limit.min(RELEASE_LIMIT), client.close()).await;
+                // We wait a second time for up to `limit`. But we stop at `RELEASE_LIMIT`, which is enough for a restart of the store.
+                let second_limit = limit.min(RELEASE_LIMIT);
+                // `close` repeats the release until the store confirms it.
+                let closed = clock::timeout(second_limit, client.close()).await;
                 is_released = closed.is_some();
             }
             if !is_released {

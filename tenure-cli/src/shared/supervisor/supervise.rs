@@ -99,17 +99,17 @@ impl<'a> Supervisor<'a> {
     /// Supervises the command until it has ended, and returns how it has ended. `events` are those of the guard's client.
     pub(crate) async fn run(mut self, events: Events, signals: &mut Signals) -> Result<Ending> {
         let status = self.wait_for_command(events, signals).await?;
-        // `wait_for_command` sets `end_signal` if we have received a signal to end, and have passed it on to the command.
-        let is_passed_on = self.end_signal.is_some();
-        if !is_passed_on {
-            // Such a signal may also have reached the command directly, as Ctrl-C does.
+        // So far, `end_signal` is only set if we have received a signal to end, and have forwarded it to the command.
+        let forwarded_signal = self.end_signal;
+        if forwarded_signal.is_none() {
+            // A signal to end may also have reached the command directly, as Ctrl-C does.
             self.end_signal = end_signal_of(status);
         }
         // No process of a daemon may outlive it, so we end those that are left. If we have stopped the command ourselves, they all
         // have got TERM already.
         let has_stopped_command = self.stop_reason.is_some();
         if self.options.is_daemon && !has_stopped_command && !self.child.processes.are_gone() {
-            let group_has_got_term = is_passed_on && self.end_signal == Some(Signal::SIGTERM);
+            let group_has_got_term = forwarded_signal == Some(Signal::SIGTERM);
             if group_has_got_term {
                 // Only the orphans get TERM now, because many programs take a second TERM for an order to quit at once.
                 self.child.processes.signal_orphans(Signal::SIGTERM);
@@ -126,7 +126,10 @@ impl<'a> Supervisor<'a> {
             None => match status.code() {
                 Some(code) => Ending::Exited(code as u8),
                 // A process without an exit code was killed by a signal.
-                None => Ending::Signalled { signal: status.signal().unwrap_or_default(), is_passed_on },
+                None => Ending::Signalled {
+                    signal: status.signal().unwrap_or_default(),
+                    was_sent_to_us: forwarded_signal.is_some(),
+                },
             },
         })
     }
@@ -157,8 +160,8 @@ impl<'a> Supervisor<'a> {
         // The error of the latest renewal, for the message if we have to stop the command.
         let mut renewal_error = None;
         loop {
-            // The deadline no longer matters once the lock is lost, or once we have begun to stop the command because of it.
-            let watches_deadline = self.loss.is_none() && !self.is_stopped_for_loss();
+            // The deadline no longer matters once the lock is lost, or once we stop the command because the lock is about to expire.
+            let watches_deadline = self.loss.is_none() && !self.is_stopping_because_of_lock();
             tokio::select! {
                 biased;
                 loss = &mut lost, if self.loss.is_none() => self.handle_loss(loss),
@@ -188,19 +191,22 @@ impl<'a> Supervisor<'a> {
                     max_hold_at = None;
                     self.stop_for_max_hold();
                 }
-                // We have received a signal. SIGCHLD says that the command may have ended, and all others are for the command.
-                signal = signals.next_to_forward(&self.child.processes) => {
-                    if signal != Signal::SIGCHLD {
-                        self.pass_on(signal);
-                    } else if let Some(status) = self.poll_command()? {
-                        return Ok(status);
+                signal = signals.next_to_forward(&self.child.processes) => match signal {
+                    // The command may have ended. This arm is the only way out of the loop.
+                    Signal::SIGCHLD => {
+                        self.handle_unnoticed_expiry();
+                        let status_if_ended = self.poll_command()?;
+                        if let Some(status) = status_if_ended {
+                            return Ok(status);
+                        }
                     }
-                }
+                    _ => self.pass_on(signal),
+                },
             }
         }
     }
 
-    fn is_stopped_for_loss(&self) -> bool {
+    fn is_stopping_because_of_lock(&self) -> bool {
         self.stop_reason == Some(StopReason::LockLost)
     }
 
@@ -213,21 +219,23 @@ impl<'a> Supervisor<'a> {
         self.plan_kill_within(self.options.grace);
     }
 
-    /// Returns the command's exit status, or `None` if it still runs. Call this after each SIGCHLD.
-    ///
-    /// If the lock has expired unnoticed, this first handles that loss.
-    fn poll_command(&mut self) -> Result<Option<ExitStatus>> {
-        // If we were suspended, the watchdog may have killed the command, and no timer of ours has noticed the loss yet.
+    /// If we were suspended, the lock may have expired, and the watchdog may have killed the command. No timer of ours has noticed
+    /// that loss yet.
+    fn handle_unnoticed_expiry(&mut self) {
         if self.loss.is_none() && !self.guard.is_held() {
             self.handle_loss(Loss::Expired);
         }
+    }
+
+    /// Returns the command's exit status, or `None` if it still runs. Call this after each SIGCHLD.
+    fn poll_command(&self) -> Result<Option<ExitStatus>> {
         self.child.poll().map_err(|error| Failure::system("cannot wait for the command", error))
     }
 
     /// Passes a signal that we have received on to the command.
     fn pass_on(&mut self, signal: Signal) {
         match signal {
-            // A real KILL cannot be caught. This one stands for the order of `tenure cron` to kill the command.
+            // We cannot catch a real KILL. So `tenure cron` asks us with ALRM to kill the command, and `Signals` reports that as KILL.
             Signal::SIGKILL => {
                 self.end_signal = Some(Signal::SIGKILL);
                 self.signal_all_and_report(Signal::SIGKILL);
@@ -253,9 +261,11 @@ impl<'a> Supervisor<'a> {
         let is_failing = self.guard.state() == HoldState::Suspect;
         match next_step(remaining, is_failing, self.options.grace) {
             Step::CheckAfter(pause) => {
-                if remaining > self.options.grace {
-                    // The lock is out of danger. If we have carried out `--on-lost` before, a renewal has succeeded since then,
-                    // and the next danger must carry it out again.
+                // We also get here within the grace, while `next_step` waits for a renewal that is under way. The lock is still in
+                // danger then.
+                let is_out_of_danger = remaining > self.options.grace;
+                if is_out_of_danger {
+                    // If we have carried out `--on-lost` before, a renewal has succeeded since. The next danger must carry it out again.
                     self.has_carried_out_on_lost = false;
                 }
                 pause
@@ -332,13 +342,15 @@ impl<'a> Supervisor<'a> {
 
     /// Waits for the command's remaining processes after its own process has ended, so that the caller keeps the lock meanwhile.
     ///
-    /// It only waits if a signal or we ourselves have told the command to end. If the command has ended by itself, it may leave
-    /// processes in the background. The wait ends early if `kill_at` comes, or if the lock is lost.
+    /// The wait ends early if `kill_at` comes, or if the lock is lost.
     async fn wait_for_processes(&mut self, signals: &mut Signals) {
-        // Without a planned kill, the remaining processes have no time limit yet, and the orphans have got no signal.
-        if self.kill_at.is_none() {
-            // If no signal has ended the command either, we do not wait.
-            let Some(signal) = self.end_signal else { return };
+        let is_kill_planned = self.kill_at.is_some();
+        if !is_kill_planned && self.end_signal.is_none() {
+            // Usually the command has ended by itself, and so may leave processes in the background. Or we have killed them all already.
+            return;
+        }
+        // Without a planned kill, the orphans have got no signal yet, and the remaining processes have no time limit.
+        if !is_kill_planned && let Some(signal) = self.end_signal {
             self.child.processes.signal_orphans(signal);
             // `--max-hold` also limits the remaining processes.
             if let Some(max_hold) = self.options.max_hold {
@@ -349,9 +361,8 @@ impl<'a> Supervisor<'a> {
         let report_at = clock::now() + REPORT_AFTER;
         let mut has_reported_wait = false;
         while !self.child.processes.are_gone() {
-            // Ctrl-C goes to both us and the command. On a busy machine, we can see the command's end before we receive that
-            // Ctrl-C. So during the first second, a first INT or QUIT may be that late signal, and not a new one.
-            let first_interrupt_may_be_late = signals.interrupts == 0 && !has_reported_wait;
+            // We report the wait after its first second, which is `REPORT_AFTER`.
+            let is_first_second = !has_reported_wait;
             let is_held = self.guard.is_held();
             if is_held {
                 self.send_deadline_to_watchdog();
@@ -362,32 +373,44 @@ impl<'a> Supervisor<'a> {
             }
 
             // If we have stopped the command because of the loss, its processes have until `kill_at` to clean up.
-            let is_cleaning_up = self.is_stopped_for_loss() && self.kill_at.is_some();
-            let may_run = is_held || is_cleaning_up;
-            if !may_run || self.is_kill_due() {
-                // We stop waiting. We kill the processes if a kill was planned, or if the user wants that for a lost lock.
-                // Otherwise they go on without the lock.
+            let is_cleaning_up = self.is_stopping_because_of_lock() && self.kill_at.is_some();
+            if !is_held && !is_cleaning_up {
+                // The lock is lost, so we stop waiting. A planned kill happens now, even if it is not due yet. If no kill is planned,
+                // only `--on-lost kill` keeps the processes from going on without the lock.
                 if self.kill_at.is_some() || self.options.on_lost == OnLost::Kill {
                     self.signal_all_and_report(Signal::SIGKILL);
                 }
                 return;
             }
+            if self.is_kill_due() {
+                self.signal_all_and_report(Signal::SIGKILL);
+                return;
+            }
 
-            // We pause until the next check or the planned kill, and forward a signal that comes meanwhile.
+            // We pause until the next check or the planned kill.
             let mut pause = if has_reported_wait { POLL_RARELY } else { POLL };
             if let Some(kill_at) = self.kill_at {
                 pause = pause.min(kill_at.saturating_duration_since(clock::now()));
             }
-            if let Some(signal) = clock::timeout(pause, signals.next_fatal()).await {
-                let is_late_interrupt = first_interrupt_may_be_late && self.end_signal == Some(signal);
-                match signal {
-                    // The user has pressed Ctrl-C only once, and the command has got that already.
-                    Signal::SIGINT | Signal::SIGQUIT if is_late_interrupt => {}
-                    // This is a new interrupt. We forward it as TERM, because shells start background jobs with INT and QUIT ignored.
-                    Signal::SIGINT | Signal::SIGQUIT => self.send_term_to_all(),
-                    _ => self.child.processes.signal(signal),
-                }
-            }
+            self.pause_and_forward_signal(pause, is_first_second, signals).await;
+        }
+    }
+
+    /// Waits for `pause`. If a fatal signal comes earlier, it forwards that signal to the remaining processes, and returns.
+    ///
+    /// `is_first_second` says that the command's own process has only just ended.
+    async fn pause_and_forward_signal(&self, pause: Duration, is_first_second: bool, signals: &mut Signals) {
+        // We read this before the wait, because `next_fatal` counts each INT and QUIT that it returns.
+        let has_had_interrupt = signals.interrupts > 0;
+        let Some(signal) = clock::timeout(pause, signals.next_fatal()).await else { return };
+        // Ctrl-C goes to both us and the command. On a busy machine, we can see the command's end before we receive that Ctrl-C.
+        let is_late_interrupt = is_first_second && !has_had_interrupt && self.end_signal == Some(signal);
+        match signal {
+            // The user has pressed Ctrl-C only once, and the command has got that already.
+            Signal::SIGINT | Signal::SIGQUIT if is_late_interrupt => {}
+            // This is a new interrupt. We forward it as TERM, because shells start background jobs with INT and QUIT ignored.
+            Signal::SIGINT | Signal::SIGQUIT => self.send_term_to_all(),
+            _ => self.child.processes.signal(signal),
         }
     }
 

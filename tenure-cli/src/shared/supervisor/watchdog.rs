@@ -230,8 +230,11 @@ async fn release(left: Duration) -> Option<()> {
     let id = RequestId::parse(&request)?;
     // This finds the store in TENURE_STORE, which `Watchdog::start` has set.
     let store = StoreChoice::configured_or_default().ok()?;
-    let may_be_slow = |error: &tenure::Error, took| op_timeout::may_be_slow(&Failure::from(error.clone()), took);
-    let opened = op_timeout::connect_while(|| store.open_existing(), may_be_slow).await;
+    let should_retry = |error: &tenure::Error, attempt_took: Duration| {
+        let failure = Failure::from(error.clone());
+        op_timeout::may_be_slow(&failure, attempt_took)
+    };
+    let opened = op_timeout::retry_while(|| store.open_existing(), should_retry).await;
     // `Ok(None)` is a SQLite file that does not exist.
     let Ok(Some(client)) = opened else { return None };
     // With a tombstone, the store refuses this request id for the time `left`. So a late request of the killed process cannot take
