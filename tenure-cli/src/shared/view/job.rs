@@ -200,7 +200,8 @@ pub(crate) fn latest_slot(job: &JobInfo) -> Option<SystemTime> {
     let (slot_micros, _next_slot) = schedule.around(now_micros).ok()?;
     let scheduled_slot = UNIX_EPOCH + Duration::from_micros(slot_micros);
     match &job.last_run {
-        // If a scheduled run has begun an even later slot, that slot counts. A triggered run is outside of the schedule.
+        // The last run may have a later slot, if its machine had a clock that is ahead, or another schedule. That slot counts then.
+        // A triggered run does not count, because it is outside of the schedule.
         Some(run) if !run.triggered => Some(scheduled_slot.max(run.slot)),
         _ => Some(scheduled_slot),
     }

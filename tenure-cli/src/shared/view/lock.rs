@@ -119,13 +119,13 @@ pub(crate) async fn holders(client: &Client, name: &str) -> tenure::Result<Vec<S
     Ok(client.info(name).await?.holders.iter().map(describe_holder).collect())
 }
 
-/// ` by a, b and 3 others`, or nothing.
-pub(crate) fn by_holders(holders: &[String]) -> String {
+/// The holders in a sentence, as in `a, b and 3 others`.
+pub(crate) fn holders_text(holders: &[String]) -> String {
     match holders {
-        [] => String::new(),
-        [one] => format!(" by {one}"),
-        [one, two] => format!(" by {one} and {two}"),
-        [one, two, others @ ..] => format!(" by {one}, {two} and {}", count(others.len(), "other")),
+        [] => "nobody".to_owned(),
+        [one] => one.clone(),
+        [one, two] => format!("{one} and {two}"),
+        [one, two, others @ ..] => format!("{one}, {two} and {}", count(others.len(), "other")),
     }
 }
 
