@@ -67,8 +67,9 @@ async fn wait_for_lease(store: &StoreChoice, options: &Acquire, out: Output) -> 
     let start = clock::now();
     let reporter = Reporter::new(request, out);
     let mut signals = Signals::listen().map_err(|error| Failure::system("cannot listen for signals", error))?;
-    let opened = unless_signalled(&mut signals, acquire::open(store, request.wait(), reporter)).await?;
-    let client = opened?;
+    let opening = acquire::open(store, request.wait_limit(), reporter);
+    // The first `?` returns after a signal, and the second after an error of the store.
+    let client = unless_signalled(&mut signals, opening).await??;
     if let Some(path) = &options.ticket_file
         && !request.quiet
     {
@@ -76,10 +77,10 @@ async fn wait_for_lease(store: &StoreChoice, options: &Acquire, out: Output) -> 
     }
     // Others see this metadata as the description of the holder. It names "tenure acquire" as the program.
     let metadata = identity::metadata(identity::ACQUIRE.as_ref(), request.purpose.as_deref());
-    let lock = acquire::lock(&client, request, term).meta(metadata).build()?;
+    let lock = acquire::lock_builder(&client, request, term).meta(metadata).build()?;
     let take_lease = async {
         // This is the rest of --wait after connecting. It is zero if we are not to wait, and `None` if we wait for ever.
-        let time_left = acquire::remaining_wait(request.wait(), clock::now() - start);
+        let time_left = acquire::remaining_wait(request.wait_limit(), clock::now() - start);
         match time_left {
             Some(Duration::ZERO) => lock.try_lease(term).await,
             Some(limit) => lock.lease(term).timeout(limit).await.map(Some),

@@ -38,7 +38,7 @@ pub(crate) async fn extend(store: &StoreChoice, options: &Extend, out: Output) -
     if out.json {
         let lease_as_json = describe_as_json(&lease);
         let no_text = "";
-        out.print(&lease_as_json, no_text)?;
+        out.print_json_or_text(&lease_as_json, no_text)?;
     }
     Ok(0)
 }

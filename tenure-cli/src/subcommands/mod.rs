@@ -63,15 +63,21 @@ impl Subcommand {
             store.warn_of_other_settings(out);
             Ok(store)
         };
-        // Some subcommands return an `End`, which is an exit code or a signal that has stopped them. For such a signal, `End::imitate`
-        // may kill our own process with the same signal, so that our caller sees it. Otherwise it returns the exit code.
+        // Some subcommands return an `End`, which is an exit code or a signal that has stopped them. We may then die of the same
+        // signal, so that our caller sees that signal.
         match self {
-            Self::Run(options) => run::run(&choose_store()?, &options, out).await.map(End::imitate),
-            Self::Try(options) => run::try_run(&choose_store()?, options, out).await.map(End::imitate),
+            Self::Run(options) => run::run(&choose_store()?, &options, out).await.map(End::exit_code_or_raise_signal),
+            Self::Try(options) => {
+                run::try_run(&choose_store()?, options, out).await.map(End::exit_code_or_raise_signal)
+            }
             Self::Cron(options) => cron::cron(url, &options, root, out).await,
             Self::Jobs(options) => jobs::jobs(&choose_store()?, &options, out).await,
-            Self::Lead(options) => lead::lead(&choose_store()?, &options, out).await.map(End::imitate),
-            Self::Acquire(options) => acquire::acquire(&choose_store()?, options, out).await.map(End::imitate),
+            Self::Lead(options) => {
+                lead::lead(&choose_store()?, &options, out).await.map(End::exit_code_or_raise_signal)
+            }
+            Self::Acquire(options) => {
+                acquire::acquire(&choose_store()?, options, out).await.map(End::exit_code_or_raise_signal)
+            }
             Self::Extend(options) => extend::extend(&choose_store()?, &options, out).await,
             Self::Release(options) => release::release(&choose_store()?, &options, out).await,
             Self::Ls(_) => ls::ls(&choose_store()?, out).await,
