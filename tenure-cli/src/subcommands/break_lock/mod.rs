@@ -11,8 +11,8 @@ use crate::shared::help::help;
 use crate::shared::identity;
 use crate::shared::lock_names::lock_names;
 use crate::shared::output::{Output, json, print, printable};
-use crate::shared::store::{StoreChoice, op_timeout, open_to_read};
-use crate::shared::view::lock::{HolderJson, by_holders, describe_holder, holders};
+use crate::shared::store::{StoreChoice, op_timeout, open_without_creating};
+use crate::shared::view::lock::{HolderJson, describe_holder, holders, holders_text};
 
 /// Take a lock away from its holders
 #[derive(Debug, Args)]
@@ -30,7 +30,7 @@ pub(crate) struct Break {
 pub(crate) async fn break_lock(store: &StoreChoice, options: &Break, out: Output) -> Result<u8> {
     let name = &options.name;
     out.say(&format!("using {}", store.name()));
-    let reading_client = open_to_read(store, out).await?;
+    let reading_client = open_without_creating(store, out).await?;
     let held_by = holders(&reading_client, name).await?;
     let was_held = !held_by.is_empty();
     if was_held && !options.yes {
@@ -40,8 +40,8 @@ pub(crate) async fn break_lock(store: &StoreChoice, options: &Break, out: Output
             return Ok(DECLINED);
         }
     }
-    // Each holder gets a notification that names the `purpose` of the breaking client. So we build a second client, with the user's
-    // --op-timeout, whose purpose is the name of our user.
+    // The holders learn who has broken their lock from the setting `purpose` of the breaking client. So we build a second client, with
+    // the name of our user in that setting.
     let client = op_timeout::client_builder(reading_client.store().clone()).purpose(identity::user()).build()?;
     let broken_holders = client.break_lock(name).await?;
     if was_held && broken_holders.is_empty() {
@@ -59,7 +59,7 @@ pub(crate) async fn break_lock(store: &StoreChoice, options: &Break, out: Output
         out.say(&format!("nobody holds {name}"));
     } else {
         let former_holders: Vec<String> = broken_holders.iter().map(describe_holder).collect();
-        out.say(&format!("broke {name}, held{}", by_holders(&former_holders)));
+        out.say(&format!("broke {name}, held by {}", holders_text(&former_holders)));
     }
     Ok(0)
 }
@@ -69,7 +69,7 @@ fn ask_to_confirm(name: &str, held_by: &[String]) -> Result<bool> {
     if !stdin().is_terminal() {
         return Err(Failure::usage("cannot ask for confirmation without a terminal: give --yes to break the lock"));
     }
-    let question = printable(&format!("Break the lock {name}, held{}?", by_holders(held_by)));
+    let question = printable(&format!("Break the lock {name}, held by {}?", holders_text(held_by)));
     let _ = write!(stderr(), "{question} [y/N] ");
     let mut answer = String::new();
     let Ok(_) = stdin().read_line(&mut answer) else { return Ok(false) };
@@ -78,7 +78,7 @@ fn ask_to_confirm(name: &str, held_by: &[String]) -> Result<bool> {
 
 /// The failure for holders whose lock the store did not let us break.
 fn cannot_break(client: &Client, name: &str, held_by: &[String]) -> Failure {
-    let still_held = format!("{name} is still held{}", by_holders(held_by));
+    let still_held = format!("{name} is still held by {}", holders_text(held_by));
     if tenure::internals::verifies_transactions(&**client.store()) {
         // In such a store, a database transaction can hold a lock until the transaction ends. The description of that holder in
         // `still_held` already says how to end it.
