@@ -99,7 +99,7 @@ impl<'a> Alerts<'a> {
     pub(super) fn stop(&self) {
         self.is_stopping.send_replace(true);
         if self.running_hooks.get() > 0 {
-            self.log.say("stopping", None, "stopping: waiting for the commands of --on-failure");
+            self.log.event("stopping", "stopping: waiting for the commands of --on-failure");
         }
     }
 
@@ -130,19 +130,20 @@ impl<'a> Alerts<'a> {
             }
             // We report all alerts that are due, one after another.
             loop {
-                // `next` claims an alert in the store, so that no other machine reports it. The permit limits how many jobs report at once.
                 let claim_next = async {
                     let permit = self.report_permits.acquire().await;
-                    let next = alerts.next().await;
-                    (permit, next)
+                    // This call claims a due alert in the store, so that no other machine reports that alert.
+                    let claimed_alert = alerts.next().await;
+                    (permit, claimed_alert)
                 };
-                let (_permit, next) = tokio::select! {
+                // The permit limits how many jobs report at once. We keep it until the hook has ended and its result is recorded.
+                let (_permit, claimed_alert) = tokio::select! {
                     claimed = claim_next => claimed,
                     // If the job ends meanwhile, the store still gets a short time to answer.
                     () = after_end_of_job(&mut line, LAST_ALERTS) => return,
                 };
                 // No alert is left, or the store has failed. In both cases, `until_due` waits for the time to ask again.
-                let Ok(Some(alert)) = next else { break };
+                let Ok(Some(alert)) = claimed_alert else { break };
                 let job = line.borrow().clone();
                 self.log_alert(&job, &alert);
                 let has_succeeded = self.run_hook(&job, &FailedAttempt::from(&alert)).await;
@@ -157,7 +158,7 @@ impl<'a> Alerts<'a> {
         let Some(message) = &alert.message else { return };
         let is_for_missed_slots = alert.attempt == 0;
         let event = if is_for_missed_slots { "overdue" } else { "interrupted" };
-        self.log.say(event, Some(&job.name), &format!("{} {message}", clock::timestamp(clock::wall())));
+        self.log.job_event(event, &job.name, &format!("{} {message}", clock::timestamp(clock::wall())));
     }
 
     /// Runs the hook for a failure that is in no history. It repeats the hook until it succeeds, the pauses in `RETRIES` are used up, or
@@ -173,10 +174,10 @@ impl<'a> Alerts<'a> {
                 return;
             }
             let Some(pause) = pauses.next() else { return };
-            let until_stop = is_stopping.wait_for(|is_stopping| *is_stopping);
-            let has_stopped_in_pause = clock::timeout(pause, until_stop).await.is_some();
-            if has_stopped_in_pause {
-                return;
+            tokio::select! {
+                biased;
+                _ = is_stopping.wait_for(|is_stopping| *is_stopping) => return,
+                () = clock::sleep(pause) => {}
             }
         }
     }
@@ -188,7 +189,7 @@ impl<'a> Alerts<'a> {
         self.running_hooks.set(self.running_hooks.get() - 1);
         let Err(cause) = ended else { return true };
         let name = &job.name;
-        self.log.say("hook-failed", Some(name), &format!("the command of --on-failure for {name} failed: {cause}"));
+        self.log.job_event("hook-failed", name, &format!("the command of --on-failure for {name} failed: {cause}"));
         false
     }
 }

@@ -15,6 +15,7 @@ use crate::shared::output::{Output, table};
 const TIMES: usize = 3;
 /// The tasks of Laravel, Crunz, Yii, Magento and Symfony's bundles that start whatever is due in their minute.
 const DISPATCHERS: [&str; 3] = ["schedule:run", "schedule/run", "cron:run"];
+const SHELL_OPERATORS: &str = ";&|<>()";
 
 /// Prints the jobs as a table with local times, or as JSON with UTC times.
 pub(super) fn print(jobs: &[Job], out: Output) -> Result<()> {
@@ -38,7 +39,7 @@ pub(super) fn print(jobs: &[Job], out: Output) -> Result<()> {
             "stored_command": job.label,
         }));
     }
-    out.print(&json_rows, &table(&["LINE", "NAME", "SCHEDULE", "NEXT TIMES", "COMMAND"], &rows))
+    out.print_json_or_text(&json_rows, &table(&["LINE", "NAME", "SCHEDULE", "NEXT TIMES", "COMMAND"], &rows))
 }
 
 /// The times as a list such as `Fri 2026-03-27 12:15, Fri 2026-03-27 12:30`. It shows seconds if one of the times needs them.
@@ -60,8 +61,9 @@ fn warn_of_dispatcher(job: &Job, out: Output) {
         Some(words) => words.join(" "),
         None => job.command.clone(),
     };
-    let mut words = command.split(|letter: char| letter.is_whitespace() || ";&|<>()".contains(letter));
-    let Some(dispatcher) = words.find(|word| DISPATCHERS.contains(word)) else { return };
+    // An operator may touch the dispatcher, as in `schedule:run>/dev/null`. `shlex` does not split there, so we split once more.
+    let mut pieces = command.split(|letter: char| letter.is_whitespace() || SHELL_OPERATORS.contains(letter));
+    let Some(dispatcher) = pieces.find(|piece| DISPATCHERS.contains(piece)) else { return };
     let is_in_background = command.ends_with('&');
     let is_redirected = command.split_once(dispatcher).is_some_and(|(_, rest)| redirects_all_output(rest));
     if is_in_background && is_redirected {

@@ -58,8 +58,10 @@ pub(super) async fn run(options: &Cron, root: &clap::Command, store_option: Opti
     chosen_store.check()?;
     chosen_store.warn_of_other_settings(out);
     // Our working directory may be a link such as `current`, which each deployment moves to a new folder. From now on, the whole process
-    // follows that link. We get the store back with its paths resolved, so that its URL means the same store after each deployment.
-    let resolved_store = folder::follow_from_now_on(&chosen_store);
+    // follows that link.
+    folder::follow_link_if_safe_for(&chosen_store);
+    // The URL must still name the same store when that link has moved.
+    let resolved_store = chosen_store.with_absolute_paths(folder::followed_path());
     let log = Log::start(out, options.quiet).map_err(|error| Failure::system("cannot start a thread", error))?;
     // `tenure cron --reload` connects to this socket.
     let socket = Socket::listen(&log);
@@ -107,8 +109,9 @@ async fn serve(
                 for job in &crontab_jobs {
                     let down_for = clock::now() - started_at;
                     // A short outage needs no alert. The limit depends on the job's schedule.
-                    if down_for >= longest_outage(&job.schedule, clock::wall()) {
-                        // This raises only one alert for each hook, however often it is called.
+                    let tolerated_outage = longest_outage(&job.schedule, clock::wall());
+                    if down_for >= tolerated_outage {
+                        // Jobs with the same `--on-failure` command share one alert, and a repeated call raises no further one.
                         startup_alerts.raise_outage(job.clone(), &last_failure.borrow());
                     }
                 }
@@ -133,7 +136,7 @@ async fn serve(
     let runner = Runner::new(client.clone(), store, log, parallel);
     let job_count = count(crontab_jobs.len(), "job");
     let file = options.file().display();
-    log.say("started", None, &format!("keeping {job_count} of {file} on {}", store.name().place()));
+    log.event("started", &format!("keeping {job_count} of {file} on {}", store.name().place()));
     let mut scheduled_jobs = Jobs::new(&runner);
     scheduled_jobs.replace(crontab_jobs);
     loop {
@@ -162,13 +165,13 @@ async fn serve(
 /// Warns if the jobs will not be shared with other machines, or will not follow a deployment.
 fn log_warnings(store: &StoreChoice, log: &Log) {
     if store.is_default() {
-        let why = store.ignored().map(|why| format!(", because {why}")).unwrap_or_default();
+        let because = store.why_config_was_ignored().map(|why| format!(", because {why}")).unwrap_or_default();
         let advice = store.how_to_choose();
-        let message = format!("no store configured{why}: every machine runs these jobs itself. {advice}");
-        log.say("machine-only", None, &message);
+        let message = format!("no store configured{because}: every machine runs these jobs itself. {advice}");
+        log.event("machine-only", &message);
     }
     if let Some(warning) = folder::warning() {
-        log.say("folder-kept", None, &warning);
+        log.event("folder-kept", &warning);
     }
 }
 
@@ -198,7 +201,7 @@ async fn open(store: &StoreChoice, log: &Log, failures: &watch::Sender<String>, 
         match store.open().await {
             Ok(client) => Ok(Some(client)),
             Err(failure) if failure.is_transient => {
-                log.say("store-down", None, &format!("waiting for the store: {}", failure.message));
+                log.event("store-down", &format!("waiting for the store: {}", failure.message));
                 Ok(None)
             }
             Err(failure) => Err(failure),
@@ -211,8 +214,8 @@ async fn open(store: &StoreChoice, log: &Log, failures: &watch::Sender<String>, 
         clock::sleep(RECONNECT).await;
         match store.open().await {
             Ok(client) => {
-                // This tells the client that the store has only just come back. Runs that the outage has cut off then get time to
-                // record their ends.
+                // The outage may have cut off runs on other machines. This call records the outage in the client, so that the client
+                // gives those runs time to store their results.
                 opened_after_outage(&client);
                 return Ok(client);
             }
@@ -230,7 +233,7 @@ async fn stop(mut jobs: Jobs<'_>, grace: Duration, log: &Log, signals: &mut Sign
     if run_count > 0 {
         let running = count(run_count, "running job");
         let grace = duration::text(grace);
-        log.say("stopping", None, &format!("stopping: waiting up to {grace} for {running}"));
+        log.event("stopping", &format!("stopping: waiting up to {grace} for {running}"));
     }
     for (time_before_signal, signal) in [(grace, Signal::SIGTERM), (LAST_CHANCE, Signal::SIGKILL)] {
         tokio::select! {

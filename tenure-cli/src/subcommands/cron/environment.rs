@@ -39,9 +39,10 @@ pub(super) fn set_from_daemon(hook: &mut Command, job: &Job, store: &StoreChoice
     }
     hook.envs(login_variables);
     for (name, value) in job.variables() {
-        // The crontab never sets HOME, SHELL or PATH here, even if the daemon lacks them, because a wrong value could stop the hook.
-        let keeps_daemons_value = env::var_os(name).is_some() || ["HOME", "SHELL", "PATH"].contains(&name);
-        if !keeps_daemons_value {
+        let is_set_for_daemon = env::var_os(name).is_some();
+        // A wrong value in one of these variables could keep the hook from running.
+        let is_risky = ["HOME", "SHELL", "PATH"].contains(&name);
+        if !is_set_for_daemon && !is_risky {
             hook.env(name, value);
         }
     }
@@ -99,6 +100,7 @@ fn set_variables(run: &mut Command, job: &Job, store: &StoreChoice) -> String {
     // These are the variables that the script has to change, each with its state for the command.
     let mut to_restore = BTreeMap::new();
     match &url_for_command {
+        // Below, we set TENURE_STORE to `url` for `tenure run`. The command inherits that value, so the script need not change it.
         Some(same_url) if *same_url == url => {}
         Some(other_url) => {
             to_restore.insert("TENURE_STORE", ForCommand::Value(other_url));
@@ -108,7 +110,7 @@ fn set_variables(run: &mut Command, job: &Job, store: &StoreChoice) -> String {
         }
     }
 
-    // If our store is Kubernetes and we have read a kubeconfig, this variable makes `tenure run` use the same cluster.
+    // This variable names our cluster. It is `None` unless our store is Kubernetes and we have read a kubeconfig.
     let kube_context = kubernetes::context_variable();
     let uses_kubeconfig = kube_context.is_some();
     // This passes our --op-timeout on, if one was given.
@@ -124,7 +126,11 @@ fn set_variables(run: &mut Command, job: &Job, store: &StoreChoice) -> String {
             run.env(name, value);
         }
     }
-    run.env("TENURE_STORE", &url).envs(kube_context);
+    // `tenure run` gets our store, and our cluster if we have one.
+    run.env("TENURE_STORE", &url);
+    if let Some((name, value)) = kube_context {
+        run.env(name, value);
+    }
 
     let mut script = String::new();
     for (name, for_command) in to_restore {
@@ -173,8 +179,7 @@ fn folder_of(job: &Job, login_variables: &BTreeMap<&str, OsString>) -> io::Resul
         folder::check().map_err(io::Error::other)?;
     }
     let Some(home) = home else { return Ok(default_folder(login_variables)) };
-    // A relative HOME begins in the present release.
-    let path = folder::join(&home);
+    let path = folder::resolve_in_present_release(&home);
     if !path.is_dir() {
         return Err(io::Error::other(format!("the crontab's HOME, {}, is no folder", home.display())));
     }
@@ -191,6 +196,6 @@ fn default_folder(login_variables: &BTreeMap<&str, OsString>) -> Option<PathBuf>
     match home.map(PathBuf::from) {
         Some(home) if is_at_root && home.is_dir() => Some(home),
         // This is the path of our working directory as the user gave it, so that a link leads to the present release.
-        _ => folder::followed().map(Path::to_owned),
+        _ => folder::followed_path().map(Path::to_owned),
     }
 }

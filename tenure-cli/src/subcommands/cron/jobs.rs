@@ -44,14 +44,14 @@ impl<'a> Jobs<'a> {
     ///
     /// A run that has begun is not disturbed.
     pub(super) fn replace(&mut self, jobs: Vec<Rc<Job>>) {
-        // The first loop takes out the jobs that have a future already, so that only the new jobs remain.
-        let mut unassigned_jobs: BTreeMap<String, _> = jobs.into_iter().map(|job| (job.name.clone(), job)).collect();
-        let mut removed = Vec::new();
         // A reload also picks up an update of the system's time zone data.
         reload_zones();
+        let mut jobs_by_name: BTreeMap<String, _> = jobs.into_iter().map(|job| (job.name.clone(), job)).collect();
+        let mut removed = Vec::new();
+        // Each existing future gets its job from `jobs_by_name`. Afterwards, that map only has the new jobs.
         for (name, line_sender) in &self.line_senders {
             // This is `None` if the crontab no longer has the job, and sending `None` ends the job's future.
-            let new_line = unassigned_jobs.remove(name);
+            let new_line = jobs_by_name.remove(name);
             // The old line is `None` if an earlier reload has removed the job already.
             if new_line.is_none()
                 && let Some(old_line) = &*line_sender.borrow()
@@ -63,7 +63,7 @@ impl<'a> Jobs<'a> {
         }
         // This future asks the store whether an operator had paused one of the removed jobs, and warns that the pause no longer applies.
         self.pause_checks.push(self.runner.warn_of_pauses(removed).boxed_local());
-        for (name, job) in unassigned_jobs {
+        for (name, job) in jobs_by_name {
             let (line_sender, latest_line) = watch::channel(Some(job));
             self.line_senders.insert(name.clone(), line_sender);
             let future = self.runner.run_job(latest_line).map(|()| name);
@@ -76,7 +76,7 @@ impl<'a> Jobs<'a> {
             "{name} has left the file. When no machine has it, run `tenure jobs forget {name}`. Otherwise it becomes \
              overdue, and catches up its latest slot if its line returns"
         );
-        self.runner.log.say("removed", Some(name), &message);
+        self.runner.log.job_event("removed", name, &message);
     }
 
     /// Starts no further run, and returns the number of those that have begun.

@@ -99,9 +99,14 @@ impl Log {
         Ok(Self { printer, writers: [message_writer, line_writer] })
     }
 
-    /// Prints a message to stderr. `name` is the job that it is about.
-    pub(super) fn say(&self, event: &str, name: Option<&str>, message: &str) {
-        self.printer.say(event, name, message);
+    /// Prints a message to stderr that is about no single job. `event` is the word that names the message in the JSON output.
+    pub(super) fn event(&self, event: &str, message: &str) {
+        self.printer.event(event, message);
+    }
+
+    /// The same for a message about the job `name`.
+    pub(super) fn job_event(&self, event: &str, name: &str, message: &str) {
+        self.printer.report(&json!({ "event": event, "name": name, "message": message }), message);
     }
 
     /// The same for an event with other fields.
@@ -144,7 +149,8 @@ impl Log {
                 // This is ordinary output. Dropping the sender tells the receiver at once that no announcement will come.
                 drop(sender);
             }
-            let output = first_line.as_slice().chain(reader);
+            // An ordinary first line goes back in front of the rest of the pipe.
+            let output = Read::chain(first_line.as_slice(), reader);
             relay(output, &name, Stream::Stdout, &printer);
         })?;
         Ok((writer, receiver))
@@ -181,8 +187,8 @@ impl Log {
 }
 
 impl Printer {
-    fn say(&self, event: &str, name: Option<&str>, message: &str) {
-        self.report(&json!({ "event": event, "name": name, "message": message }), message);
+    fn event(&self, event: &str, message: &str) {
+        self.report(&json!({ "event": event, "name": null, "message": message }), message);
     }
 
     fn report(&self, event: &Value, message: &str) {
@@ -233,12 +239,12 @@ impl Printer {
                 if !writing.has_dropped_others {
                     writing.has_dropped_others = true;
                     let message = "nobody reads our output, so the lines of jobs are dropped until it is read again";
-                    self.say("output-dropped", None, message);
+                    self.event("output-dropped", message);
                 }
                 return;
             }
             line = unsent;
-            // Nobody unparks us, so this is a short sleep before the next try.
+            // We pause before the next try. The project's lints forbid `thread::sleep`, so we park, and nobody unparks us.
             thread::park_timeout(Duration::from_millis(1));
         }
     }

@@ -9,7 +9,7 @@
 //!     ├── answer `tenure cron --reload`                  reload_socket.rs
 //!     ├── add and remove jobs                            jobs.rs
 //!     ├── for each job: wait until a slot is due         runner.rs, by the library's scheduler
-//!     ├── wait for --parallel, and for the store         room.rs, outage.rs
+//!     ├── wait for --parallel, and for the store         parallel_limit.rs, outage.rs
 //!     ├── for each alert: run --on-failure               alerts.rs
 //!     └── for each attempt: tenure run … -- sh -c CMD    process.rs, environment.rs, log.rs
 //! ```
@@ -22,10 +22,10 @@ mod environment;
 mod jobs;
 mod log;
 mod outage;
+mod parallel_limit;
 mod process;
 mod reload;
 mod reload_socket;
-mod room;
 mod runner;
 mod signals;
 
@@ -104,16 +104,17 @@ fn parse_app(name: &str) -> Result<String, String> {
         .into())
 }
 
-/// Runs `--reload` or `--check`, or else the daemon. `store` is the value of `--store`, and `root` builds clap's definition of the whole
-/// command, with which the options in a crontab's comments are parsed.
-pub(crate) async fn cron(store: Option<&str>, options: &Cron, root: fn() -> Command, out: Output) -> Result<u8> {
+/// Runs `--reload` or `--check`, or else the daemon. `store` is the value of `--store`, and `build_cli` builds clap's definition of the
+/// whole command, with which the options in a crontab's comments are parsed.
+pub(crate) async fn cron(store: Option<&str>, options: &Cron, build_cli: fn() -> Command, out: Output) -> Result<u8> {
     if options.reload {
         reload_socket::request_reload()?;
     } else if options.check {
-        let crontab = crontab::read(options, &root(), &|event, text| out.report(event, text))?;
+        let print_mistake = |event: &serde_json::Value, text: &str| out.report(event, text);
+        let crontab = crontab::read(options, &build_cli(), &print_mistake)?;
         check::print(&crontab.jobs, out)?;
     } else {
-        daemon::run(options, &root(), store, out).await?;
+        daemon::run(options, &build_cli(), store, out).await?;
     }
     Ok(0)
 }

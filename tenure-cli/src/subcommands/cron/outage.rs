@@ -33,7 +33,7 @@ impl<'a> Outage<'a> {
         if self.is_under_way() {
             return;
         }
-        self.log.say("store-down", None, &format!("waiting for the store: {error}"));
+        self.log.event("store-down", &format!("waiting for the store: {error}"));
         self.noticed_by.replace(Some(name.to_owned()));
         self.began.notify_one();
     }
@@ -53,7 +53,7 @@ impl<'a> Outage<'a> {
         let is_still_down = answer.is_err_and(|error| error.is_transient());
         if !is_still_down {
             self.noticed_by.replace(None);
-            self.log.say("store-up", None, "the store answers again");
+            self.log.event("store-up", "the store answers again");
         }
     }
 }

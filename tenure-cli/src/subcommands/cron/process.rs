@@ -61,9 +61,11 @@ pub(super) async fn run(
     // prevents an attempt. That line arrives in `announcement`.
     let (stdout, announcement) = log.stdout_of_run(&job.name)?;
     let stderr = log.pipe(&job.name, Stream::Stderr)?;
-    // The `Command` owns our copies of the pipes. It is dropped with this statement, so that the pipes close when the run ends.
-    let spawned =
-        tenure_run_command(order, store)?.stdin(stdin_with(&job.input)?).stdout(stdout).stderr(stderr).spawn();
+    let mut command = tenure_run_command(order, store)?;
+    let stdin = stdin_fed_by_thread(&job.input)?;
+    let spawned = command.stdin(stdin).stdout(stdout).stderr(stderr).spawn();
+    // `command` owns our copies of the pipes. We drop it now, so that the pipes close when the run ends.
+    drop(command);
     let child = spawned.map_err(explain_failed_start_of_helper)?;
     let status = wait_and_forward_signals(child, sigchld, signals).await?;
     match announcement.await.ok() {
@@ -131,28 +133,31 @@ async fn sleep_until_or_forever(moment: Option<Instant>) {
 pub(super) async fn hook(job: &Job, failed: &FailedAttempt, store: &StoreChoice, log: &Log) -> Result<(), String> {
     let Some(script) = &job.options.on_failure else { return Ok(()) };
     // `hook::run` creates the `Command`, and calls this closure to complete it.
-    let prepare = |hook: &mut Command| {
-        environment::remove_service_variables(hook);
-        let shell_words = set_hook_environment(hook, job, store);
-        hook.args(shell_words).arg(script);
-        hook.stdout(log.pipe(&job.name, Stream::Stdout)?);
-        hook.stderr(log.pipe(&job.name, Stream::Stderr)?);
+    let prepare = |command: &mut Command| {
+        environment::remove_service_variables(command);
+        let shell_words = set_environment_and_choose_shell(command, job, store);
+        command.args(shell_words).arg(script);
+        command.stdout(log.pipe(&job.name, Stream::Stdout)?);
+        command.stderr(log.pipe(&job.name, Stream::Stderr)?);
         Ok(())
     };
-    // `hook::run` wants a function that waits for the next signal to pass on. We pass none on, so ours waits for ever.
-    let no_signals = pending;
-    hook::run(&job.name, failed, prepare, no_signals).await
+    hook::run(&job.name, failed, prepare, no_signal_to_forward).await
+}
+
+/// The daemon forwards no signal to a hook, so this waits for ever.
+async fn no_signal_to_forward() -> Signal {
+    pending().await
 }
 
 /// Sets the folder and the variables of a hook, and returns the words that start its shell.
 ///
 /// A hook from the comment above the job's line gets the same shell, folder and variables as the job's command, if that shell and that
 /// folder exist. Otherwise, and for the `--on-failure` of `tenure cron` itself, the hook gets the daemon's environment.
-fn set_hook_environment(hook: &mut Command, job: &Job, store: &StoreChoice) -> Vec<String> {
+fn set_environment_and_choose_shell(hook: &mut Command, job: &Job, store: &StoreChoice) -> Vec<String> {
     // We can only check a shell that is given by its absolute path.
     let is_shell_missing =
         job.variable("SHELL").is_some_and(|shell| shell.starts_with('/') && !Path::new(shell).is_file());
-    if job.options.has_own_hook && !is_shell_missing {
+    if job.options.is_hook_from_crontab && !is_shell_missing {
         // If the line's folder is missing, this fails without changing `hook`, and we use the daemon's environment below.
         let shell_words = environment::set_from_line(hook, job, store);
         if let Ok(shell_words) = shell_words {
@@ -180,14 +185,14 @@ fn tenure_run_command(order: &Order, store: &StoreChoice) -> io::Result<Command>
     if job.options.name.is_none() {
         run.arg(&job.name);
     }
+    // This call gives `run` the folder and the variables of the job's line. It returns the line's shell, such as `/bin/sh -c`.
     let shell_words = environment::set_from_line(&mut run, job, store)?;
-    // The `shell_words` start a shell, as `/bin/sh -c` does.
     run.arg("--").args(shell_words).arg(&job.command);
     Ok(run)
 }
 
 /// A stdin from which the command can read `text`.
-fn stdin_with(text: &str) -> io::Result<Stdio> {
+fn stdin_fed_by_thread(text: &str) -> io::Result<Stdio> {
     if text.is_empty() {
         return Ok(Stdio::null());
     }

@@ -24,7 +24,8 @@ pub(super) fn store_of(crontab: &Crontab, store_option: Option<&str>, options: &
     let file = options.file().display();
     let configured = StoreChoice::configured(store_option)?;
     let Some(StoreVariable { url, line }) = &crontab.store else {
-        // The crontab names no store. If it has an empty TENURE_STORE, its author has meant some store, so the default would be wrong.
+        // An empty TENURE_STORE is not in `crontab.store`, but only among the variables of the jobs. The author of such a line has
+        // meant some store, so the default store would be wrong.
         let has_empty_variable = crontab.jobs.iter().any(|job| job.variable("TENURE_STORE") == Some(""));
         return match configured {
             Some(store) => Ok(store),
@@ -37,12 +38,11 @@ pub(super) fn store_of(crontab: &Crontab, store_option: Option<&str>, options: &
     let error_at_line = |message: String| Failure::usage(format!("{file}:{line}: {message}"));
     let in_crontab = StoreChoice::of(Some(url)).map_err(|failure| error_at_line(failure.message))?;
     let Some(configured) = configured else { return Ok(in_crontab) };
-    // These names are the URLs without their passwords.
-    let name_in_crontab = in_crontab.name().store;
-    if name_in_crontab != configured.name().store {
+    let url_in_crontab = in_crontab.url_without_password();
+    if url_in_crontab != configured.url_without_password() {
+        let configured_url_and_source = configured.name();
         return Err(error_at_line(format!(
-            "TENURE_STORE is {name_in_crontab}, but the store is {}. Remove one of them",
-            configured.name()
+            "TENURE_STORE is {url_in_crontab}, but the store is {configured_url_and_source}. Remove one of them"
         )));
     }
     Ok(configured)
@@ -73,19 +73,19 @@ impl Reloader<'_> {
                 self.log_success(jobs.len());
                 new_jobs = Some(jobs.into_iter().map(Rc::new).collect());
                 if let Some(problem) = &store_problem {
-                    self.log.say("store-kept", None, problem);
+                    self.log.event("store-kept", problem);
                 }
                 store_problem
             }
             Err(why) => {
                 let problem = format!("kept the old jobs: {why}");
-                self.log.say("not-reloaded", None, &problem);
+                self.log.event("not-reloaded", &problem);
                 Some(problem)
             }
         };
         // There is a warning if the jobs would stay in the folder of an old release.
         if let Some(warning) = folder::warning() {
-            self.log.say("folder-kept", None, &warning);
+            self.log.event("folder-kept", &warning);
         }
         if let Some(request) = request {
             request.answer(problem);
@@ -101,7 +101,7 @@ impl Reloader<'_> {
         // This fails if our working directory is a link that leads nowhere.
         folder::check()?;
         // If the crontab is a pipe, we have emptied it at the start. Reading it again would remove all jobs.
-        if folder::join(self.options.file()).metadata().is_ok_and(|found| !found.is_file()) {
+        if folder::resolve_in_present_release(self.options.file()).metadata().is_ok_and(|found| !found.is_file()) {
             return Err(format!("{file} is no regular file, so it cannot be read again without a restart"));
         }
         let crontab = crontab::read(self.options, self.root, &|event, text| self.log.report(event, text));
@@ -128,12 +128,14 @@ impl Reloader<'_> {
     }
 
     /// Describes the problem if the crontab has a new URL with a password that we would not use, because the configured URL of the same store
-    /// wins. `None` if that is not the case.
+    /// wins. `None` if that is not the case. Only call this after [`store_of`] has accepted the crontab and has chosen our store again.
     fn overruled_password(&self, crontab: &Crontab) -> Option<String> {
         let StoreVariable { url, line } = crontab.store.as_ref()?;
         // `url_in_crontab` is still the URL from before this reload.
         let is_new = self.url_in_crontab.as_ref() != Some(url);
-        let is_overruled = is_new && url != self.chosen_store.url() && has_secrets(url);
+        // `store_of` has found that both URLs name the same store. If they still differ, we use the configured URL, and its password.
+        let uses_configured_url = url != self.chosen_store.url();
+        let is_overruled = is_new && uses_configured_url && has_secrets(url);
         if !is_overruled {
             return None;
         }
@@ -155,11 +157,11 @@ impl Reloader<'_> {
         let mut message = format!("reloaded {}: {}", self.options.file().display(), count(jobs, "job"));
         // If we follow a link, it may lead to a new release now, so we say where it leads.
         if let Some(folder) = folder::current()
-            && folder::followed().is_some()
+            && folder::followed_path().is_some()
         {
             message += &format!("; the working directory is {}", folder.display());
         }
-        self.log.say("reloaded", None, &message);
+        self.log.event("reloaded", &message);
     }
 }
 

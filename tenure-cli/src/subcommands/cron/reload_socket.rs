@@ -51,7 +51,7 @@ impl Socket {
             Err(error) => {
                 let path = path.display();
                 let message = format!("cannot listen on {path}, so only HUP reloads: {error}. Check {VARIABLE}");
-                log.say("error", None, &message);
+                log.event("error", &message);
                 Self(None)
             }
         }
@@ -89,7 +89,8 @@ impl Request {
             follows_link: folder::follows_link(),
             store_variable_hash: store_variable_hash(),
         };
-        // The stream does not block. If the write fails, the other end reports that.
+        // The stream is non-blocking, so a stuck `tenure cron --reload` cannot hold up the daemon. If the write fails, that process
+        // gets no complete answer, and reports an error.
         let _ = self.0.write_all(output::json(&answer).as_bytes());
     }
 }
@@ -104,7 +105,7 @@ pub(super) fn request_reload() -> Result<()> {
             "--reload needs {VARIABLE}, as tenure-cron.service sets it. Run `systemctl reload tenure-cron`, or send HUP"
         ))
     })?;
-    let answer = read_answer(&path).map_err(|error| {
+    let answer = request_and_await_answer(&path).map_err(|error| {
         Failure::new(SYSTEM, format!("no `tenure cron` answers on {}: {error}. Restart the service", path.display()))
     })?;
     if let Some(problem) = answer.problem {
@@ -121,7 +122,7 @@ pub(super) fn request_reload() -> Result<()> {
     // The daemon must be in our folder, or below it. We need not check that if its working directory is a link such as `current`, because it
     // then follows that link to each new deployment.
     if !answer.follows_link
-        && let Some(our_folder) = chosen_folder()
+        && let Some(our_folder) = working_directory_unless_home()
         && !Path::new(&daemon_folder).starts_with(&our_folder)
     {
         return Err(Failure::usage(format!(
@@ -132,14 +133,15 @@ pub(super) fn request_reload() -> Result<()> {
     Ok(())
 }
 
-fn read_answer(path: &Path) -> io::Result<Answer> {
+fn request_and_await_answer(path: &Path) -> io::Result<Answer> {
+    // The connection itself is the request, so we send nothing.
     let stream = UnixStream::connect(path)?;
     Ok(serde_json::from_reader(io::BufReader::new(stream))?)
 }
 
 /// Our working directory, or `None` if that is the home. A service that starts in the home may have a script that takes the daemon to any
 /// other folder, so a comparison would say nothing.
-fn chosen_folder() -> Option<String> {
+fn working_directory_unless_home() -> Option<String> {
     if env::var_os("HOME").is_some_and(|home| folder::is_working_directory(Path::new(&home))) {
         return None;
     }

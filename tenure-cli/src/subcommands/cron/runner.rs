@@ -26,8 +26,8 @@ use super::alerts::Alerts;
 use super::crontab::Job;
 use super::log::Log;
 use super::outage::{Outage, PROBE_INTERVAL};
+use super::parallel_limit::ParallelLimit;
 use super::process::{self, Ended, Order};
-use super::room::Room;
 use crate::shared::attempt::Began;
 use crate::shared::exit::{STORE, USAGE};
 use crate::shared::hook::FailedAttempt;
@@ -53,7 +53,7 @@ pub(super) struct Runner<'a> {
     store: &'a StoreChoice,
     pub(super) log: &'a Log,
     pub(super) alerts: Alerts<'a>,
-    parallel_limit: Room<'a>,
+    parallel_limit: ParallelLimit<'a>,
     /// The names of the jobs that have a run on this machine.
     running: RefCell<BTreeSet<String>>,
     /// Each run passes each new value on to its command.
@@ -68,7 +68,7 @@ impl<'a> Runner<'a> {
             store,
             log,
             alerts: Alerts::new(store, log),
-            parallel_limit: Room::new(log, parallel),
+            parallel_limit: ParallelLimit::new(log, parallel),
             running: RefCell::default(),
             signals: watch::Sender::new(None),
             outage: Outage::new(log),
@@ -97,11 +97,12 @@ impl<'a> Runner<'a> {
             // The schedule starts no run of its own until `earlier_run_has_ended` is true.
             let mut earlier_run = unfinished_run.take();
             let earlier_run_has_ended = watch::Sender::new(earlier_run.is_none());
-            let run_schedule_or_pause = async {
+            let schedule_then_pause = async {
                 let ended = self
                     .run_schedule(&job, &mut latest_line, &mut reported_error, earlier_run_has_ended.subscribe())
                     .await;
-                // This schedule has ended, so it can no longer tell the alerts when an outage of the store ends.
+                // `alerts` reports no further outage until it learns that the last one is over. This schedule has ended, and can no
+                // longer tell it. So we forget the outage now, or the next one would raise no alert.
                 self.alerts.forget_outage(&job.name);
                 match ended {
                     Ok(run_under_way) => run_under_way,
@@ -122,12 +123,12 @@ impl<'a> Runner<'a> {
                 // This future never ends, so that only the schedule ends the `select!` below.
                 pending().await
             };
-            let new_run = tokio::select! {
-                run = run_schedule_or_pause => run,
+            let run_left_by_schedule = tokio::select! {
+                run_under_way = schedule_then_pause => run_under_way,
                 never = finish_earlier_run => never,
             };
-            // At most one of the two exists, because a new run only starts after the earlier one has ended.
-            unfinished_run = new_run.or(earlier_run);
+            // At most one of the two exists, because the schedule only starts a run after the earlier one has ended.
+            unfinished_run = run_left_by_schedule.or(earlier_run);
         }
     }
 
@@ -145,7 +146,7 @@ impl<'a> Runner<'a> {
             return;
         }
         *reported = Some(cause.clone());
-        self.log.say("error", Some(&job.name), &format!("{} {cause}", job.name));
+        self.log.job_event("error", &job.name, &format!("{} {cause}", job.name));
         // The alert uses the hook of the latest line. If the line was removed meanwhile, it uses that of `job`.
         let line_for_alert = latest_line.borrow().clone().unwrap_or(job.clone());
         self.alerts.raise(line_for_alert, cause);
@@ -173,22 +174,23 @@ impl<'a> Runner<'a> {
         self.alerts.forget_outage(&first_line.name);
         let plan = Rc::new(first_line.plan(&self.client, schedule)?);
         let mut scheduler = Scheduler::new(&plan);
-        // From now on the job's failures and missed slots raise alerts, until this sender is dropped. We send it each edit of the line, so
-        // that the alerts use the latest hook.
-        let line_for_alerts = self.alerts.follow_history(plan.clone(), first_line.clone());
-        let report = |notice| self.report_notice(&line_for_alerts.borrow(), notice);
+        // `follow_history` returns a sender. Until we drop that sender, the job's failures and missed slots raise alerts. We send each
+        // edit of the line through it, so that the alerts use the latest hook.
+        let alerts_line_sender = self.alerts.follow_history(plan.clone(), first_line.clone());
+        let report = |notice| self.report_notice(&alerts_line_sender.borrow(), notice);
 
-        // We wait until the run of an earlier line has ended. `scheduler.watch(delay, reason, …)` never ends. After the delay, it records
-        // each slot that passes as missed for that reason.
+        // We wait until the run of an earlier line has ended. Meanwhile, the scheduler records in the store which slots we miss.
+        let no_delay = Duration::ZERO;
+        let record_missed_slots = scheduler.watch(no_delay, GapReason::Busy, report);
         tokio::select! {
             biased;
             _ = earlier_run_has_ended.wait_for(|has_ended| *has_ended) => {}
-            () = forward_edits_until_timing_changes(latest_line, &timing, &line_for_alerts) => return Ok(None),
-            never = scheduler.watch(Duration::ZERO, GapReason::Busy, report) => match never {},
+            () = forward_edits_until_timing_changes(latest_line, &timing, &alerts_line_sender) => return Ok(None),
+            never = record_missed_slots => match never {},
         }
         loop {
             let Some(job) = timing.job_if_unchanged(&latest_line.borrow_and_update()) else { return Ok(None) };
-            line_for_alerts.send_replace(job.clone());
+            alerts_line_sender.send_replace(job.clone());
             // The scheduler stores the line's file, number and command, for `tenure jobs` to show.
             scheduler.describe(&job.file, job.line as u32, &job.label);
             let (slot, permit) = tokio::select! {
@@ -200,23 +202,26 @@ impl<'a> Runner<'a> {
 
             let order = Order { job, zone: zone.clone(), slot: slot.time(), is_triggered: slot.is_triggered };
             let mut run = self.run_attempt(order, permit).boxed_local();
+            // We only miss slots if the run lasts beyond the next one, so the recording begins then.
+            let record_missed_slots = scheduler.watch(slot.until_next(), GapReason::Busy, report);
             let outcome = tokio::select! {
                 biased;
                 outcome = &mut run => Some(outcome),
-                () = forward_edits_until_timing_changes(latest_line, &timing, &line_for_alerts) => None,
-                // If the run lasts beyond the next slot, this records the slots that are missed.
-                never = scheduler.watch(slot.until_next(), GapReason::Busy, report) => match never {},
+                () = forward_edits_until_timing_changes(latest_line, &timing, &alerts_line_sender) => None,
+                never = record_missed_slots => match never {},
             };
             *reported_error = None;
             let Some(outcome) = outcome else {
                 // The line was removed or got another timing during the run, so the caller has to finish the run.
-                return Ok(Some(finish_run(run, plan.clone(), line_for_alerts).boxed_local()));
+                return Ok(Some(finish_run(run, plan.clone(), alerts_line_sender).boxed_local()));
             };
-            // The scheduler needs the outcome to decide when it looks for the next attempt.
+            // Each of these calls tells the scheduler how long to pause before it looks for a due slot again.
             match outcome {
                 // Another machine had the lock, or has made the attempt.
                 Outcome::Skipped => scheduler.busy(&slot),
+                // `ended` sets the usual pause after an attempt.
                 Outcome::Succeeded => scheduler.ended(&slot),
+                // `failed` may set a longer pause, so that another machine gets the next attempt.
                 Outcome::Failed => scheduler.failed(&slot),
                 Outcome::NotStarted { reason, detail } => scheduler.not_started(&slot, reason, &detail, report),
             }
@@ -251,7 +256,7 @@ impl<'a> Runner<'a> {
             let message = format!(
                 "{name} runs in {zone}, as the store says, and not in this machine's zone, {ours}. To choose a zone, set CRON_TZ"
             );
-            self.log.say("other-zone", Some(name), &message);
+            self.log.job_event("other-zone", name, &message);
             return (zone, schedule);
         }
         (job.zone.clone(), job.schedule.clone())
@@ -261,7 +266,10 @@ impl<'a> Runner<'a> {
     ///
     /// It waits through an outage of the store, and raises an alert if the outage is long.
     async fn stored_zone(&self, job: &Rc<Job>) -> Option<String> {
-        let alert_at = clock::now() + longest_outage(&job.schedule, clock::wall());
+        let started_at = clock::now();
+        // The tolerated time depends on the present period of the schedule.
+        let tolerated_outage = longest_outage(&job.schedule, clock::wall());
+        let alert_at = started_at + tolerated_outage;
         let alert_if_long = |error: &str| {
             if clock::now() >= alert_at {
                 self.alerts.raise_outage(job.clone(), error);
@@ -285,29 +293,31 @@ impl<'a> Runner<'a> {
                     "{name} is paused, but if you have edited its line, that line is a new job and runs. To keep the pause, \
                      write `# tenure: {name}` above the line and reload, or pause the new job"
                 );
-                self.log.say("pause-left-behind", Some(name), &message);
+                self.log.job_event("pause-left-behind", name, &message);
             }
         }
     }
 
     /// Reads the job from the store. It waits through an outage, and calls `while_down` with the error again and again.
     ///
-    /// Returns `None` if the store does not have the job, and after any other error. The scheduler reports those errors.
+    /// Returns `None` if the store does not have the job, and after a permanent error. The scheduler reports those errors.
     async fn read_stored(&self, job: &Rc<Job>, while_down: impl Fn(&str)) -> Option<JobInfo> {
         loop {
-            let error = match self.client.job(job.name.as_str()).info().await {
+            let answer = self.client.job(job.name.as_str()).info().await;
+            let error = match answer {
                 Ok(stored) => return stored,
-                Err(error) => error,
+                Err(error) if error.is_transient() => {
+                    // This logs the outage, unless another job has done so.
+                    self.outage.begin(&job.name, &error);
+                    error
+                }
+                // An overloaded store is not down, but we still try again.
+                Err(error) if error.kind() == ErrorKind::Overloaded => error,
+                Err(_) => return None,
             };
-            if error.is_transient() {
-                // This logs the outage, unless another job has done so.
-                self.outage.begin(&job.name, &error);
-            } else if error.kind() != ErrorKind::Overloaded {
-                return None;
-            }
             // The store is down or overloaded, so we try again after a pause.
             clock::sleep(PROBE_INTERVAL).await;
-            // During an outage we do not ask ourselves. `probe_outage` asks the store for all jobs together, and ends the outage.
+            // During an outage this job sends no requests. `probe_outage` asks the store for all jobs together, and ends the outage.
             while self.outage.is_under_way() {
                 while_down(&error.to_string());
                 clock::sleep(PROBE_INTERVAL).await;
@@ -328,10 +338,12 @@ impl<'a> Runner<'a> {
             if let Some(permit) = self.parallel_limit.try_acquire() {
                 return Ok((slot, permit));
             }
+            // While we wait for a permit, the scheduler records in the store which slots we miss.
+            let no_delay = Duration::ZERO;
+            let record_missed_slots = scheduler.watch(no_delay, GapReason::NoRoom, &report);
             let permit = tokio::select! {
                 permit = self.parallel_limit.acquire(name) => permit,
-                // This records the slots that are missed while we wait.
-                never = scheduler.watch(Duration::ZERO, GapReason::NoRoom, &report) => match never {},
+                never = record_missed_slots => match never {},
             };
             // A later slot may have become due during the wait. If so, this moves `slot` on to the latest one.
             slot.catch_up(clock::wall())?;
@@ -341,8 +353,12 @@ impl<'a> Runner<'a> {
             let ignore_warning = |_warning: String| ();
             match slot.check(retry_for, ignore_warning).await {
                 Ok(None) => return Ok((slot, permit)),
-                // We skip the slot, or the store has failed. In both cases we give the permit back, and wait for a due slot again.
-                Ok(Some(_)) | Err(_) => scheduler.ended(&slot),
+                // We skip the slot, or the store has failed. In both cases we start no run.
+                Ok(Some(_)) | Err(_) => {
+                    // `ended` makes the scheduler pause as after an attempt, before it looks for a due slot again.
+                    scheduler.ended(&slot);
+                    drop(permit);
+                }
             }
         }
     }
@@ -358,7 +374,7 @@ impl<'a> Runner<'a> {
         let Ended { status, began, error } = match ended {
             Ok(ended) => ended,
             Err(cause) => {
-                self.log.say("error", Some(name), &format!("cannot start {name}: {cause}"));
+                self.log.job_event("error", name, &format!("cannot start {name}: {cause}"));
                 return Outcome::not_started(GapReason::CannotStart, &cause.to_string());
             }
         };
@@ -393,7 +409,7 @@ impl<'a> Runner<'a> {
         // If one of these signals has killed the command, `tenure run` reports that, and then dies of the same signal.
         let is_reported = [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP].contains(&signal);
         if !is_reported {
-            self.log.say("error", Some(name), &format!("the `tenure run` of {name} was killed by {signal}"));
+            self.log.job_event("error", name, &format!("the `tenure run` of {name} was killed by {signal}"));
         }
     }
 
@@ -419,10 +435,10 @@ impl<'a> Runner<'a> {
             Notice::Outage(error) => self.alerts.raise_outage(job.clone(), &error),
             Notice::Recovered => self.alerts.forget_outage(name),
             // The store had another schedule for this job.
-            Notice::OtherSchedule(message) => self.log.say("other-schedule", Some(name), &message),
+            Notice::OtherSchedule(message) => self.log.job_event("other-schedule", name, &message),
             // The scheduler has just begun to wait for an error to pass. An outage is logged only once for all jobs.
             Notice::Waits(error) if error.is_transient() => self.outage.begin(name, &error),
-            Notice::Waits(error) => self.log.say("waiting", Some(name), &format!("{name} waits: {error}")),
+            Notice::Waits(error) => self.log.job_event("waiting", name, &format!("{name} waits: {error}")),
         }
     }
 
@@ -437,7 +453,7 @@ impl<'a> Runner<'a> {
 
     pub(super) fn signal_runs(&self, signal: Signal) {
         for name in self.running.borrow().iter() {
-            self.log.say("signal-sent", Some(name), &format!("{name} still runs, so it gets {signal}"));
+            self.log.job_event("signal-sent", name, &format!("{name} still runs, so it gets {signal}"));
         }
         self.signals.send_replace(Some(signal));
     }
@@ -495,22 +511,22 @@ impl Outcome {
 async fn forward_edits_until_timing_changes(
     latest_line: &mut watch::Receiver<LatestLine>,
     timing: &Timing,
-    line_for_alerts: &watch::Sender<Rc<Job>>,
+    alerts_line_sender: &watch::Sender<Rc<Job>>,
 ) {
     loop {
         let Some(job) = timing.job_if_unchanged(&latest_line.borrow_and_update()) else { return };
-        line_for_alerts.send_replace(job);
+        alerts_line_sender.send_replace(job);
         let Ok(()) = latest_line.changed().await else { return };
     }
 }
 
 /// Waits for a run whose scheduler has ended.
-async fn finish_run(run: LocalBoxFuture<'_, Outcome>, plan: Rc<Plan>, line_for_alerts: watch::Sender<Rc<Job>>) {
+async fn finish_run(run: LocalBoxFuture<'_, Outcome>, plan: Rc<Plan>, alerts_line_sender: watch::Sender<Rc<Job>>) {
     if let Outcome::Failed = run.await {
         plan.alerts().look_again();
     }
     // The alerts of this plan end with the sender. So it lives until here, and a failure of this run is still reported.
-    drop(line_for_alerts);
+    drop(alerts_line_sender);
 }
 
 /// Reads the zone data again. Otherwise the schedules see an update of it only after five minutes.

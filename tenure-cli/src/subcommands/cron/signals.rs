@@ -60,7 +60,7 @@ impl Signals {
                 Signal::SIGXFSZ => {}
                 signal => {
                     let message = format!("ignored {signal}. Send HUP to reload the file, or TERM to stop");
-                    log.say("signal-ignored", None, &message);
+                    log.event("signal-ignored", &message);
                 }
             }
         }

@@ -14,7 +14,7 @@ const LONG_WAIT: Duration = Duration::from_secs(10);
 /// The least time between two such messages, of all jobs together.
 const BETWEEN_REPORTS: Duration = Duration::from_secs(60);
 
-pub(super) struct Room<'a> {
+pub(super) struct ParallelLimit<'a> {
     log: &'a Log,
     /// One permit for each run that --parallel allows.
     permits: Semaphore,
@@ -22,7 +22,7 @@ pub(super) struct Room<'a> {
     reported_at: Cell<Option<Instant>>,
 }
 
-impl<'a> Room<'a> {
+impl<'a> ParallelLimit<'a> {
     pub(super) fn new(log: &'a Log, parallel: u16) -> Self {
         Self { log, permits: Semaphore::new(usize::from(parallel)), reported_at: Cell::new(None) }
     }
@@ -50,6 +50,6 @@ impl<'a> Room<'a> {
         }
         self.reported_at.set(Some(clock::now()));
         let message = format!("{name} is due, but waits for other jobs here. To run more at once, raise --parallel");
-        self.log.say("waiting", Some(name), &message);
+        self.log.job_event("waiting", name, &message);
     }
 }
