@@ -34,7 +34,8 @@ pub(super) fn without_secrets(command: &str) -> String {
     let mut label = Label {
         main_program: main_program.as_deref(),
         shown: Vec::new(),
-        previous_file: "",
+        follows_option: false,
+        follows_python: false,
         expects_program: false,
         expects_task: false,
     };
@@ -51,8 +52,10 @@ struct Label<'a> {
     /// The program after which the job is named.
     main_program: Option<&'a str>,
     shown: Vec<&'a str>,
-    /// The [`file_name`] of the previous word.
-    previous_file: &'a str,
+    /// The next word follows an option, and so may be the value of that option.
+    follows_option: bool,
+    /// The next word follows a program such as `python3`.
+    follows_python: bool,
     /// The next word stands where a program does, as after `&&`.
     expects_program: bool,
     /// The next word names a task, as after `rake`.
@@ -69,15 +72,16 @@ impl<'a> Label<'a> {
         let has_shown_a_word = !self.shown.is_empty();
         let is_main_program = self.main_program == Some(file);
         let is_script = is_script(word);
-        // We only take a word for a task runner where a program stands. Elsewhere, `wp` or `git` may be a user's name, and we would show the
-        // password after it as a task.
-        let stands_as_program = self.expects_program || self.expects_task || is_script || is_main_program;
-        let is_task_runner = stands_as_program && TASK_RUNNERS.split(' ').any(|runner| runner == file);
+        let stands_as_task = self.expects_task;
+        // A task may be a program itself, as `rake` is in `bundle exec rake`. A script such as `manage.py` is a program too.
+        let may_be_program = self.expects_program || stands_as_task || is_script || is_main_program;
+        // Only a program can be a task runner. Elsewhere, `wp` or `git` may be a user's name, and we would show the password after it.
+        let is_task_runner = may_be_program && TASK_RUNNERS.split(' ').any(|runner| runner == file);
         // In `python -m NAME`, the name counts as a task.
-        let is_module_option = word == "-m" && self.previous_file.starts_with("python");
-        let is_task = self.expects_task && is_name(word);
+        let is_module_option = word == "-m" && self.follows_python;
+        let is_task = stands_as_task && is_name(word);
         // The word after an option may be its value, whatever it looks like. Options before the first shown word do not count.
-        let may_be_option_value = has_shown_a_word && self.previous_file.starts_with('-');
+        let may_be_option_value = has_shown_a_word && self.follows_option;
         let is_harmless_file = (is_task_runner || is_script) && !may_be_option_value;
 
         // We show a task as it is, and a program or script without its folders. Other words before the first shown one are left out.
@@ -93,10 +97,12 @@ impl<'a> Label<'a> {
         let ends_command = written.ends_with(';');
         let precedes_program = BEFORE_PROGRAM.iter().any(|start| file.starts_with(start));
         // A task may start a further program or task, as in `bundle exec rake` and `npm run build`.
-        self.expects_program = ends_command || precedes_program || self.expects_task;
-        let starts_further_task = self.expects_task && ["run", "exec"].contains(&word);
+        self.expects_program = ends_command || precedes_program || stands_as_task;
+        let starts_further_task = stands_as_task && ["run", "exec"].contains(&word);
         self.expects_task = (is_task_runner && !may_be_option_value) || is_module_option || starts_further_task;
-        self.previous_file = file;
+        // For a plain option such as `-p`, `file` is the whole word. For `--key=value`, which has its value already, `file` is empty.
+        self.follows_option = file.starts_with('-');
+        self.follows_python = file.starts_with("python");
     }
 
     /// Shows the name of a long option, and hides its value and every other argument.

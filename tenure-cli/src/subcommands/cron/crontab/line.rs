@@ -72,9 +72,9 @@ pub(super) fn resembles_options(line: &str) -> bool {
     let text = comment.trim_start_matches('#').trim_start().to_lowercase();
     let end_of_first_word = text.find(|c: char| !c.is_alphabetic()).unwrap_or(text.len());
     let (first_word, rest) = text.split_at(end_of_first_word);
+    let has_only_letters_of_tenure = first_word.chars().all(|letter| "tenure".contains(letter));
     // This is true of `tenure` itself, and of misspellings such as `tenur` and `tenrue`.
-    let resembles_tenure =
-        first_word.starts_with("te") && first_word.len() >= 5 && first_word.chars().all(|c| "tenure".contains(c));
+    let resembles_tenure = first_word.starts_with("te") && first_word.len() >= 5 && has_only_letters_of_tenure;
     // The comment might also be a sentence about tenure. So the rest must be a name alone, or have an option as its first or
     // second word.
     let words: Vec<&str> = rest.split_whitespace().filter(|word| word.contains(char::is_alphanumeric)).collect();
@@ -120,8 +120,10 @@ fn belongs_to_schedule(first_word: &str, index: usize, word: &str) -> bool {
         return word.starts_with('@') || (is_field(word) && !begins_with_name);
     }
     if first_word.eq_ignore_ascii_case("@every") {
-        // A period may have several words, such as `1h 30m`. Its first word may have any form, which the library checks.
-        return is_duration(word) || (index == 1 && is_field(word));
+        // A period may have several words, such as `1h 30m`. The word right after `@every` only has to look like a field, so that
+        // a misspelt period gets the library's error.
+        let begins_period = index == 1;
+        return is_duration(word) || (begins_period && is_field(word));
     }
     // The other schedules with `@`, such as `@daily`, are one word.
     if first_word.starts_with('@') {
@@ -190,9 +192,11 @@ pub(super) fn command_and_input(rest: &str) -> (String, Option<String>) {
 pub(super) fn is_cut_by_mistake(command: &str, input: &str) -> bool {
     // A shell cannot split the command if the cut has left a quote open.
     let Some(words) = shlex::split(command) else { return true };
-    // A cut within a shell comment does no harm. We notice that case by adding a word, which a comment would swallow.
+    // We add a word to the command. If the shell then sees the same words as before, the added word is in a comment.
     let with_further_word = shlex::split(&format!("{command} word"));
-    if with_further_word == Some(words) {
+    let ends_in_comment = with_further_word == Some(words);
+    if ends_in_comment {
+        // A cut within a comment does no harm.
         return false;
     }
     let has_open_bracket = command.matches(['(', '{']).count() > command.matches([')', '}']).count();

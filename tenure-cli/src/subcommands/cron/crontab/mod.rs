@@ -24,7 +24,7 @@ pub(super) use self::parser::StoreVariable;
 use self::parser::{Parser, Warning};
 use super::{Cron, parse_app};
 use crate::shared::exit::{Failure, Result};
-use crate::shared::output::{count, with_short_words};
+use crate::shared::output::{count, cut_long_words};
 use crate::shared::process::folder;
 
 /// The largest file, in bytes.
@@ -51,8 +51,9 @@ pub(super) type Report<'a> = &'a dyn Fn(&Value, &str);
 /// `root` is clap's definition of the whole command, with which the options in a comment `# tenure: NAME OPTIONS` are parsed.
 pub(super) fn read(cron: &Cron, root: &clap::Command, report: Report<'_>) -> Result<Crontab> {
     let file = cron.file().display();
-    // `folder::join` resolves a relative path from our working directory, which may be a link that has moved since our start.
-    let bytes = read_file(&folder::join(cron.file())).map_err(|why| Failure::usage(format!("{file}: {why}")))?;
+    // Our working directory may be a link that a deployment has moved to a new release. A relative path would still lead into the old one.
+    let path = folder::resolve_in_present_release(cron.file());
+    let bytes = read_file(&path).map_err(|why| Failure::usage(format!("{file}: {why}")))?;
     let mut parser = Parser::new(cron, given_app(cron)?, root);
     let errors = parse(&bytes, &mut parser);
 
@@ -69,11 +70,11 @@ pub(super) fn read(cron: &Cron, root: &clap::Command, report: Report<'_>) -> Res
     fail_if_any(&errors, &parser.file, report)?;
 
     // A job without a name in a comment gets a default name, which begins with the application's name or else with the file's name.
-    // The warning below is for a name that begins with a file name that many applications have, such as "crontab".
     let has_default_names = parser.jobs.iter().any(|job| job.options.name.is_none());
     if parser.jobs.is_empty() {
         warn(None, "the file has no jobs");
-    } else if has_default_names && parser.namer.has_common_prefix() {
+    } else if has_default_names && parser.namer.has_generic_prefix() {
+        // The default names begin with a file name that many applications have, such as "crontab".
         let text = "set --app or TENURE_APP, so that the names of these jobs cannot collide with those of another \
                     application on this store. This renames the jobs that have no name in a comment";
         warn(None, text);
@@ -116,8 +117,8 @@ fn parse(bytes: &[u8], parser: &mut Parser) -> Vec<String> {
             break;
         }
     }
-    // Jobs with the same default name get a number behind it, and the messages below quote those numbered names. A line with an error has
-    // got no number, so after any error they could quote the wrong names.
+    // After an error, we skip the check for repeated names. Jobs with the same default name get a number behind it, which that check
+    // quotes. A line with an error gets no number, so the numbers of the later lines would be wrong.
     if !errors.is_empty() {
         return errors;
     }
@@ -139,7 +140,7 @@ fn fail_if_any(errors: &[String], file: &str, report: Report<'_>) -> Result<()> 
         [only] => Err(Failure::usage(only)),
         several => {
             for error in several {
-                let message = with_short_words(error);
+                let message = cut_long_words(error);
                 report(&json!({ "event": "error", "code": null, "message": message }), &message);
             }
             let or_more = if several.len() == ERRORS_MAX { " or more" } else { "" };

@@ -39,13 +39,15 @@ impl Wrapper {
         while let [option, rest @ ..] = words
             && option.starts_with('-')
         {
+            // An example is `-n10`.
             let has_number_attached =
                 self.numeric_options.iter().any(|known| option.strip_prefix(known).is_some_and(is_number));
-            let has_number_behind =
+            // An example is `-n 10`.
+            let has_number_in_next_word =
                 self.numeric_options.contains(option) && rest.first().is_some_and(|next| is_number(next));
             if self.flags.contains(option) || has_number_attached {
                 words = rest;
-            } else if has_number_behind {
+            } else if has_number_in_next_word {
                 words = &rest[1..];
             } else {
                 return None;
@@ -59,27 +61,29 @@ impl Wrapper {
 pub(super) struct Namer {
     app: String,
     /// The hash of the variables so far, if the application has no name. They are then our best way to tell two applications apart.
-    variables: Option<SipHasher13>,
+    variables_hasher: Option<SipHasher13>,
 }
 
 impl Namer {
     pub(super) fn of_app(app: &str) -> Self {
-        Self { app: app.to_owned(), variables: None }
+        Self { app: app.to_owned(), variables_hasher: None }
     }
 
     pub(super) fn of_file(stem: &str) -> Self {
-        Self { app: safe_beginning(stem).unwrap_or_else(|| "crontab".to_owned()), variables: Some(SipHasher13::new()) }
+        let app = safe_beginning(stem).unwrap_or_else(|| "crontab".to_owned());
+        Self { app, variables_hasher: Some(SipHasher13::new()) }
     }
 
     /// Whether the names begin with a file name that many applications have, because no application was named.
-    pub(super) fn has_common_prefix(&self) -> bool {
-        self.variables.is_some() && ["crontab", "cron", "cronjobs", "jobs", "root"].contains(&self.app.as_str())
+    pub(super) fn has_generic_prefix(&self) -> bool {
+        let is_named_after_file = self.variables_hasher.is_some();
+        is_named_after_file && ["crontab", "cron", "cronjobs", "jobs", "root"].contains(&self.app.as_str())
     }
 
     pub(super) fn add_variable(&mut self, name: &str, value: &str) {
         // We leave out the variables that do not change what a command does. For example, two machines with different values of CRON_TZ must
         // give a job the same name, so that they notice the difference and do not both run it.
-        if let Some(hasher) = &mut self.variables
+        if let Some(hasher) = &mut self.variables_hasher
             && !["CRON_TZ", "MAILTO", "MAILFROM", "TENURE_STORE"].contains(&name)
         {
             hasher.write(format!("{name}={value}\n").as_bytes());
@@ -90,8 +94,8 @@ impl Namer {
     ///
     /// `when` is the line's schedule, `rest` is all that follows it, and `command` is `rest` without the input after a `%`.
     pub(super) fn name(&self, when: &str, rest: &str, command: &str) -> String {
-        // We go on from a copy of the variables' hash. If the application has a name, we begin with an empty hash.
-        let mut hasher = self.variables.unwrap_or_default();
+        // We go on from a copy of the variables' hasher. That hasher is `None` if the application has a name, and we then use a new one.
+        let mut hasher = self.variables_hasher.unwrap_or_default();
         hasher.write(when.to_lowercase().as_bytes());
         for word in rest.split_whitespace() {
             hasher.write(format!(" {word}").as_bytes());
@@ -107,10 +111,10 @@ impl Namer {
 /// The name becomes a part of the job's name in the store, so it must never be an argument, which may be a secret.
 pub(super) fn program(command: &str) -> Option<String> {
     let words = shlex::split(command)?;
-    // A command may have several parts, as in `cd /srv && ./backup.sh`. The main part is the first that does not only prepare another.
+    // A command may have several parts, as in `cd /srv && ./backup.sh`.
     let ends_part = |word: &String| word == "&&" || word == "||" || word.ends_with(';');
     let mut parts = words.split_inclusive(ends_part).map(program_and_arguments);
-    let main_part = parts.find(|part| part.first().is_some_and(|program| !PRELUDES.contains(program)))?;
+    let main_part = parts.find(|part| does_real_work(part))?;
 
     // Of `python3 /srv/report.py --daily`, the files are `python3` and `report.py`. We choose the first file that is no runner such as
     // `python3`. If all are runners, we choose the last.
@@ -119,6 +123,12 @@ pub(super) fn program(command: &str) -> Option<String> {
     let first_after_runners = files.iter().find(|file| !is_runner(file));
     let file = first_after_runners.or(files.last())?;
     safe_beginning(file)
+}
+
+/// Whether these words start a program, and that program is none of the [`PRELUDES`], such as `cd`.
+fn does_real_work(words: &[&str]) -> bool {
+    let Some(program) = words.first() else { return false };
+    !PRELUDES.contains(program)
 }
 
 /// The words of one command in a list such as `a && b`, without its wrappers, assignments and redirections.

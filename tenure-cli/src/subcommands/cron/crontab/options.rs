@@ -19,7 +19,7 @@ pub(crate) struct Options {
     pub(crate) zone: Option<String>,
     pub(crate) on_failure: Option<String>,
     /// The hook is from the comment, and not from the command line.
-    pub(crate) has_own_hook: bool,
+    pub(crate) is_hook_from_crontab: bool,
     pub(crate) attempts: u32,
     pub(crate) late: Option<Duration>,
     pub(super) ttl: Option<Duration>,
@@ -32,7 +32,7 @@ impl Default for Options {
             name: None,
             zone: None,
             on_failure: None,
-            has_own_hook: false,
+            is_hook_from_crontab: false,
             attempts: 1,
             late: None,
             ttl: None,
@@ -75,16 +75,16 @@ impl Reader {
         let mut words = shlex::split(comment).ok_or("a quote in the options is not closed. Close it")?;
         let matches = self.parse(&words)?;
         check(&matches)?;
-        // The words are passed on to each `tenure run`. We take two options out, because `tenure cron` runs the command of --on-failure (the
-        // hook) itself, and passes a --tz of its own.
+        // Each `tenure run` gets the words as its arguments. It must not get --on-failure, because `tenure cron` runs that command itself.
         remove_option(&mut words, "--on-failure");
+        // The value of --tz goes into the field `zone`. `tenure cron` later gives each run a --tz, and must not give it a second one.
         remove_option(&mut words, "--tz");
         let on_failure = value::<OsString>(&matches, "on_failure").map(|hook| hook.to_string_lossy().into_owned());
         Ok(Options {
             words,
             name: value(&matches, "name"),
             zone: value(&matches, "tz"),
-            has_own_hook: on_failure.is_some(),
+            is_hook_from_crontab: on_failure.is_some(),
             on_failure,
             attempts: value(&matches, "attempts").unwrap_or(1),
             late: value(&matches, "late"),

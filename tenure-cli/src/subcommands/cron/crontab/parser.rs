@@ -102,6 +102,7 @@ impl Parser {
     /// Reads the next line of the file, and adds its job, its variable or its options to the parser's state.
     pub(super) fn read_line(&mut self, bytes: &[u8]) -> Result<(), String> {
         self.line_number += 1;
+        // A `# tenure:` comment only applies to the next line. If a job is commented out, its name must not pass to a later job.
         let comment_above = self.comment.take();
         let text = String::from_utf8_lossy(bytes);
         let line = line::read(text.trim_start_matches(line::BYTE_ORDER_MARK).trim_end_matches('\r'))?;
@@ -119,7 +120,6 @@ impl Parser {
         if !is_ignored {
             check_encoding_and_length(bytes, comment_above.as_ref())?;
         }
-        // We have taken `comment_above` out, so this drops it. If a job is commented out, its name must not pass to the next job.
         if comment_above.is_some() && !may_follow_comment {
             self.warn_of_line_above("no job stands directly below this comment, so it is ignored");
         }
@@ -176,7 +176,8 @@ impl Parser {
     /// TENURE_APP also sets the beginning of further default names, and TENURE_STORE sets `self.store`.
     fn interpret_variable(&mut self, name: &str, value: &str) -> Result<(), String> {
         match name {
-            // A zone is one word. So many words mean that a job stands on the same line, as in `CRON_TZ=UTC 0 3 * * * cmd`.
+            // A zone is one word, and a job has at least two. With three words or more, a job probably follows the zone on the same
+            // line, as in `CRON_TZ=UTC @daily cmd`.
             "CRON_TZ" | "TZ" if value.split_whitespace().count() > 2 => {
                 return Err(format!("{name} needs a line of its own. Move the job to the next line"));
             }
@@ -325,7 +326,6 @@ impl Parser {
         }
         // In a system crontab, a user's name stands before the command. That is only possible if a second word follows that is no option.
         // And some users have the name of a program, such as `mail` and `node`, so the word must not be a program too.
-        // `mail` and `node`.
         let may_have_user_column = words.next().is_some_and(|second| !second.starts_with('-'));
         if may_have_user_column && is_user(first) && !self.is_program(first) {
             return Err(format!(
