@@ -12,11 +12,9 @@ use crate::shared::{clock, duration};
 
 /// How often a server is asked. The fastest answer counts.
 const TRIES: usize = 5;
-/// A larger difference is a note, in microseconds.
-const NOTE: i64 = 100_000;
-/// A larger difference is a warning, in microseconds. Of two servers that differ by twice as much, at least one is that far from this
-/// machine.
-const WARNING: i64 = 500_000;
+const NOTE_ABOVE_MICROS: i64 = 100_000;
+/// If two servers differ by twice this much, at least one of them is this far from our machine.
+const WARN_ABOVE_MICROS: i64 = 500_000;
 
 /// One comparison of the two clocks, in microseconds.
 struct Reading {
@@ -61,11 +59,14 @@ fn judge(Reading { offset, uncertainty }: Reading, findings: &mut Findings) {
     let side = if offset < 0 { "behind" } else { "ahead of" };
     let found = format!("{} {side} this machine's clock, ± {}", text(offset), text(uncertainty));
     let least_difference = offset.abs() - uncertainty;
-    if least_difference <= NOTE {
+    let level = if least_difference > WARN_ABOVE_MICROS {
+        Level::Warning
+    } else if least_difference > NOTE_ABOVE_MICROS {
+        Level::Note
+    } else {
         findings.ok("clock", found);
         return;
-    }
-    let level = if least_difference <= WARNING { Level::Note } else { Level::Warning };
+    };
     let why = "Locks expire correctly anyway. But after a failover or a loss of data, fences only keep rising if the clocks \
                of the servers differ by less than the failover took.";
     let fix = ["run NTP on all machines: `chronyc tracking` or `timedatectl timesync-status` shows its state"];

@@ -34,8 +34,7 @@ pub(super) async fn check(seeds: &[Server], findings: &mut Findings) -> Vec<Serv
 async fn connect<'a>(seeds: &'a [Server], findings: &mut Findings) -> Option<(&'a Server, Session)> {
     let mut first = None;
     for seed in seeds {
-        // `op_timeout::connect` tries a silent server again for the user's --op-timeout.
-        match op_timeout::connect(|| seed.connect()).await {
+        match op_timeout::retry_if_slow(|| seed.connect()).await {
             Ok(session) if first.is_none() => first = Some((seed, session)),
             Ok(_) => {}
             Err(error) => {

@@ -1,6 +1,6 @@
 //! Checks whether a server keeps the locks that it granted: when memory is full, after a restart, and after a failover.
 
-use super::finding::{Findings, Level};
+use super::finding::{Findings, Level, with_remark};
 use super::server::{Facts, Role};
 use crate::shared::duration;
 
@@ -54,7 +54,8 @@ fn check_memory(facts: &Facts, findings: &mut Findings) {
     if limit == 0 {
         let why =
             "If the machine runs out of memory, the kernel kills the server, and data that is not on disk is lost.";
-        findings.note("memory", "there is no maxmemory", why, &["maxmemory 512mb    or what this server may use"]);
+        let fix = with_remark("maxmemory 512mb", "or what this server may use");
+        findings.note("memory", "there is no maxmemory", why, &[&fix]);
         return;
     }
     let percent = facts.number("used_memory").saturating_mul(100) / limit;
@@ -65,7 +66,8 @@ fn check_memory(facts: &Facts, findings: &mut Findings) {
     }
     let level = if percent < 100 { Level::Warning } else { Level::Error };
     let why = "When it is full, locks can still be renewed and released, but no new one can be taken.";
-    findings.add(level, "memory", found, why, &["maxmemory 512mb    or more than now; or move other data elsewhere"]);
+    let fix = with_remark("maxmemory 512mb", "or more than now; or move other data elsewhere");
+    findings.add(level, "memory", found, why, &[&fix]);
 }
 
 fn check_persistence(facts: &Facts, role: Role, findings: &mut Findings) {
@@ -117,6 +119,7 @@ fn check_persistence(facts: &Facts, role: Role, findings: &mut Findings) {
 fn check_replicas(facts: &Facts, role: Role, wanted: u64, findings: &mut Findings) {
     let count = facts.number("connected_slaves");
     if wanted > count {
+        // If too few replicas acknowledge a grant, the client gives the lock back to the server.
         let why = "A grant that too few replicas acknowledge is returned, so no lock can be taken.";
         let fix = format!("replicas={count} in the URL, or start the missing replicas");
         findings.error("replicas", format!("replicas={wanted} in the URL, but {count} connected"), why, &[&fix]);
@@ -133,8 +136,8 @@ fn check_replicas(facts: &Facts, role: Role, wanted: u64, findings: &mut Finding
         let level = if role == Role::FailsOver { Level::Warning } else { Level::Note };
         let why = "A replica that takes over may lack the last grants, and others get those locks. A master that is cut off \
                    keeps granting locks that will be lost. Fences keep rising if the clocks are right.";
-        let url = format!("and replicas={count} in the URL");
-        let fix = ["min-replicas-to-write 1", "min-replicas-max-lag 2", &url];
+        let fix_in_url = format!("and replicas={count} in the URL");
+        let fix = ["min-replicas-to-write 1", "min-replicas-max-lag 2", &fix_in_url];
         findings.add(level, "replicas", format!("{count} connected, but min-replicas-to-write is 0"), why, &fix);
     } else {
         findings.ok("replicas", format!("{count} connected"));

@@ -2,7 +2,7 @@
 
 use tenure::internals::EtcdHealth;
 
-use super::finding::Findings;
+use super::finding::{Findings, NO_FIX};
 use super::server;
 
 use crate::shared::store::op_timeout;
@@ -13,13 +13,13 @@ pub(super) async fn check(url: &str, findings: &mut Findings) -> bool {
         server::warn_of_insecure_tls(findings);
     }
     let waits_for_all_members = true;
-    // `op_timeout::connect` tries a silent server again for the user's --op-timeout.
-    let health = match op_timeout::connect(|| EtcdHealth::of(url, waits_for_all_members)).await {
+    let health = match op_timeout::retry_if_slow(|| EtcdHealth::of(url, waits_for_all_members)).await {
         Ok(health) => health,
         Err(error) => {
             // A permanent error, such as a wrong password, does not mean that the cluster is down.
             let is_up = !error.is_transient();
-            findings.error("open", op_timeout::with_advice(error, op_timeout::ADVICE), server::CANNOT_OPEN, &[]);
+            let found = op_timeout::message_with_hint_if_slow(error, op_timeout::HINT);
+            findings.error("open", found, server::CANNOT_OPEN, NO_FIX);
             return is_up;
         }
     };
@@ -31,9 +31,10 @@ pub(super) async fn check(url: &str, findings: &mut Findings) -> bool {
     }
     match health.alarm {
         None if !health.sees_alarms => {
+            let found = "this user may not list the alarms";
             let why = "In etcd 3.5.28 and 3.6.9, only root may. Locks do not need it.";
             let fix = ["etcdctl --user root alarm list    or update etcd"];
-            findings.note("skipped", "this user may not list the alarms", why, &fix);
+            findings.note("skipped", found, why, &fix);
         }
         None => findings.ok("alarm", "there is none"),
         Some(alarm) => {

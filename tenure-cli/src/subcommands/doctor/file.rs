@@ -8,7 +8,7 @@ use std::path::Path;
 use rustix::fs::{Access, access, statvfs};
 use rustix::io::Errno;
 
-use super::finding::Findings;
+use super::finding::{Findings, NO_FIX};
 
 const MIB: u64 = 1 << 20;
 /// The least free space, in bytes. The write-ahead log grows to 8 MiB.
@@ -39,7 +39,6 @@ const WRITABLE_BY_ALL: u32 = 0o002;
 pub(super) fn check(path: &Path, is_default: bool, findings: &mut Findings) {
     let folder = path.parent().unwrap_or(Path::new("/"));
     let shown = folder.display();
-    let will_be_created = is_default && !folder.exists();
     if folder.is_dir() {
         check_folder(folder, findings);
         check_file_system(folder, findings);
@@ -54,7 +53,9 @@ pub(super) fn check(path: &Path, is_default: bool, findings: &mut Findings) {
             &[&command_to_give_rights(forbidden_folder, "x")],
         );
         return;
-    } else if !will_be_created {
+    } else if is_default && !folder.exists() {
+        // This is no fault, because the first `tenure run` creates the folder of the default store.
+    } else {
         let why = "The file cannot be created.";
         findings.error("folder", format!("{shown} does not exist"), why, &[&format!("mkdir -p {shown}")]);
         return;
@@ -63,7 +64,7 @@ pub(super) fn check(path: &Path, is_default: bool, findings: &mut Findings) {
         check_mode(path, findings);
         check_log(path, findings);
     } else {
-        findings.note("file", "it does not exist yet, so no lock was tried", FIRST_RUN, &[]);
+        findings.note("file", "it does not exist yet, so no lock was tried", FIRST_RUN, NO_FIX);
     }
 }
 

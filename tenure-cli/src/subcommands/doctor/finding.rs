@@ -18,6 +18,14 @@ pub(super) enum Level {
     Error,
 }
 
+/// The `fix` of a finding for which we have no advice.
+pub(super) const NO_FIX: &[&str] = &[];
+
+/// A line of a fix. Four spaces part the text that the user can copy from our remark about it.
+pub(super) fn with_remark(to_copy: &str, remark: &str) -> String {
+    format!("{to_copy}    {remark}")
+}
+
 #[derive(Debug, Serialize)]
 pub(super) struct Finding {
     pub(super) level: Level,
@@ -60,10 +68,9 @@ pub(super) struct Findings {
 }
 
 impl Findings {
-    /// The next findings are about this place.
-    pub(super) fn at(&mut self, place: &str) -> &mut Self {
+    /// The next findings are about this place, and are printed under its name.
+    pub(super) fn set_heading(&mut self, place: &str) {
         place.clone_into(&mut self.place);
-        self
     }
 
     /// Reports how the tables differ from the expected ones, if they do.

@@ -27,8 +27,8 @@ pub(super) async fn check_quorum(
     servers: &[CheckedServer],
     findings: &mut Findings,
 ) {
-    // `op_timeout::connect` tries a silent server again for the user's --op-timeout. Most checks also work if this fails.
-    let quorum = op_timeout::connect(|| Quorum::connect(url)).await;
+    // We go on if we cannot connect, because most checks below need no connection.
+    let quorum = op_timeout::retry_if_slow(|| Quorum::connect(url)).await;
     // The URL may ask for more votes than a majority. Without a connection, we assume a majority.
     let votes_needed = match &quorum {
         Ok(quorum) => quorum.votes(),
@@ -62,7 +62,7 @@ pub(super) async fn check_quorum(
 pub(super) async fn check_ring(url: &str, nodes: &[Node], servers: &[CheckedServer], findings: &mut Findings) {
     let why_duplicates_matter = "The locks are spread over names, but not over servers.";
     check_for_duplicates(Level::Warning, why_duplicates_matter, nodes.len(), servers, findings);
-    match op_timeout::connect(|| Quorum::connect(url)).await {
+    match op_timeout::retry_if_slow(|| Quorum::connect(url)).await {
         Ok(ring) => {
             findings.ok("size", format!("{} nodes, each with a part of the locks", nodes.len()));
             check_members(ring.members().await, nodes, findings);
@@ -75,7 +75,7 @@ pub(super) async fn check_ring(url: &str, nodes: &[Node], servers: &[CheckedServ
 }
 
 /// Warns if a server that is used alone belongs to a quorum.
-pub(super) async fn check_single(session: &Session, server: &Server, findings: &mut Findings) {
+pub(super) async fn warn_if_in_quorum(session: &Session, server: &Server, findings: &mut Findings) {
     // A quorum writes this key on each of its nodes.
     let marker = format!("{}:quorum", server.prefix());
     let Ok(answer) = session.ask(&["MGET", &marker]).await else { return };
@@ -94,18 +94,18 @@ pub(super) fn has_other_members(findings: &[Finding]) -> bool {
 
 /// Opens a quorum or a ring, and reads its members. Until then it only knows the nodes of the URL.
 pub(super) async fn open(url: &str) -> tenure::Result<Arc<dyn Store>> {
-    let group = op_timeout::connect(|| Quorum::connect(url)).await?;
+    let group = op_timeout::retry_if_slow(|| Quorum::connect(url)).await?;
     group.members().await?;
     Ok(Arc::new(group))
 }
 
 /// The advice after an error. It is the `usual` one, unless the error is a timeout.
 fn fix_for(error: &tenure::Error, usual: &str) -> String {
-    if crate::shared::exit::is_silent(error) { fix_for_silence() } else { usual.to_owned() }
+    if crate::shared::exit::is_unanswered(error) { fix_for_silence() } else { usual.to_owned() }
 }
 
 fn fix_for_silence() -> String {
-    format!("nodes that do not answer are down or slow; if they run, {}", op_timeout::GROUP_ADVICE)
+    format!("nodes that do not answer are down or slow; if they run, {}", op_timeout::HINT_FOR_NODES)
 }
 
 fn majority_of(nodes: usize) -> usize {
@@ -131,6 +131,9 @@ fn check_size(nodes: usize, votes_needed: usize, findings: &mut Findings) {
 ///
 /// `nodes` is the number of all nodes. A server's `run_id` identifies its process, and is `None` if the server has not told us.
 fn check_for_duplicates(level: Level, why: &str, nodes: usize, servers: &[CheckedServer], findings: &mut Findings) {
+    /// The output names this check after its question, whether the nodes run apart from each other.
+    const CHECK_NAME: &str = "apart";
+
     let identified: Vec<&CheckedServer> = servers.iter().filter(|server| server.run_id.is_some()).collect();
     let mut has_duplicate = false;
     for (index, server) in identified.iter().enumerate() {
@@ -138,12 +141,12 @@ fn check_for_duplicates(level: Level, why: &str, nodes: usize, servers: &[Checke
         if let Some(same) = earlier_servers.iter().find(|earlier| earlier.run_id == server.run_id) {
             has_duplicate = true;
             let found = format!("{} and {} are the same server", same.name, server.name);
-            findings.add(level, "apart", found, why, &["run each node on its own server and machine"]);
+            findings.add(level, CHECK_NAME, found, why, &["run each node on its own server and machine"]);
         }
     }
     let are_all_identified = identified.len() == nodes;
     if are_all_identified && !has_duplicate {
-        findings.ok("apart", "each node is a server of its own");
+        findings.ok(CHECK_NAME, "each node is a server of its own");
     }
 }
 
@@ -153,7 +156,7 @@ fn check_votes(nodes: &[NodeStatus], votes_needed: usize, longest_ttl: Duration,
         nodes.iter().filter(|node| is_chosen(node)).map(|node| node.name.as_str()).collect()
     };
     let voting = names_of(|node| node.up && node.votes);
-    // A node that is up has no vote only for some time after its start.
+    // A node that is up only lacks its vote for some time after its start. A node that hides its uptime counts as just started.
     let just_started = names_of(|node| node.up && !node.votes);
     // A silent node has not answered in time, so it may only be slow.
     let down = names_of(|node| !node.up && !is_silent(node));
@@ -172,13 +175,15 @@ fn check_votes(nodes: &[NodeStatus], votes_needed: usize, longest_ttl: Duration,
             "start the nodes that are down; wait for those that were just started",
             "tenure quorum init    if nobody has used the quorum yet",
             "appendfsync always    so that a node can vote right after a restart",
+            // With these rights, a client can ask a node for its uptime and its appendfsync.
             "ACL SETUSER USER +info +config|get    if the clients' user may not ask",
         ]);
     }
-    let for_silence = fix_for_silence();
+    // `fix` borrows this text, so the text must outlive the `if`.
+    let fix_for_silent_nodes = fix_for_silence();
     if !silent.is_empty() {
         found += &format!("; down or slow: {}", silent.join(", "));
-        fix.push(&for_silence);
+        fix.push(&fix_for_silent_nodes);
     }
     if voting.len() == nodes.len() {
         findings.ok("votes", found);

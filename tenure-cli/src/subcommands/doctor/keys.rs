@@ -4,7 +4,7 @@ use tenure::Error;
 use tenure::internals::{RedisValue, Server, Session};
 
 use super::finding::{Findings, Level};
-use super::names::{Names, is_record};
+use super::names::{NamingConflicts, begins_like_lock};
 use super::server::{Skipped, is_denied};
 use crate::shared::output::count;
 
@@ -30,27 +30,28 @@ pub(super) async fn check(
     // The state of a job is stored as a note, which is a value that never expires. Its key looks like `tenure:note:{name}`.
     let note_prefix = format!("{}:note:{{", server.prefix());
     let mut has_notes = false;
-    // This looks for signs of clients that give the same locks other keys, because they have another value of the URL option `names`.
-    let mut other_clients = Names::default();
+    // The URL option `names` decides under which key a lock is stored. A client with a different value than ours is a conflict.
+    let mut naming_conflicts = NamingConflicts::default();
     let mut tally = Tally::default();
     let mut cursor = START_CURSOR.to_owned();
     let mut scanned = 0;
     // The loop ends with a remark for the findings, which is empty if we have scanned all keys.
     let scope_remark = loop {
-        let page = session.ask(&["SCAN", &cursor, "COUNT", &page_size.to_string()]).await?;
-        if let RedisValue::Refused(_) = page {
+        let answer = session.ask(&["SCAN", &cursor, "COUNT", &page_size.to_string()]).await?;
+        if let RedisValue::Refused(_) = answer {
             let why = "Locks do not need it. `tenure ls`, `tenure jobs`, the exporter and a change of members do.";
             let unchecked = "keys without an expiry, values of other programs, and the option names";
-            Skipped { command: "SCAN", is_denied: is_denied(&page), unchecked }.report(Level::Note, why, findings);
+            let skipped = Skipped { command: "SCAN", is_denied: is_denied(&answer), unchecked };
+            skipped.report(Level::Note, why, findings);
             return Ok(has_notes);
         }
-        // A page has the next cursor, and a list of keys.
-        cursor = page.items().first().map(RedisValue::text).unwrap_or_default();
-        let keys = page.items().get(1).map(RedisValue::items).unwrap_or_default();
+        // The answer has the next cursor, and a list of keys.
+        cursor = answer.items().first().map(RedisValue::text).unwrap_or_default();
+        let keys = answer.items().get(1).map(RedisValue::items).unwrap_or_default();
         let (lock_keys, other_keys): (Vec<String>, Vec<String>) =
             keys.iter().map(RedisValue::text).partition(|key| server.is_lock(key.as_bytes()));
         has_notes |= other_keys.iter().any(|key| key.starts_with(&note_prefix));
-        other_clients.look(session, server, &lock_keys, &other_keys).await?;
+        naming_conflicts.look(session, server, &lock_keys, &other_keys).await?;
 
         let answers = ask_expiries_and_types(session, &lock_keys).await?;
         if answers.iter().any(|answer| matches!(answer, RedisValue::Refused(_))) {
@@ -72,7 +73,7 @@ pub(super) async fn check(
         }
     };
     tally.report(&scope_remark, server.prefix(), findings);
-    other_clients.report(findings);
+    naming_conflicts.report(findings);
     Ok(has_notes)
 }
 
@@ -107,8 +108,8 @@ impl Tally {
             "string" => self.locks += 1,
             // Earlier versions of tenure store some locks as a hash. Its field `h` shows whether a hash is such a lock.
             "hash" => {
-                let head = session.ask(&["HGET", &key, "h"]).await?;
-                if is_record(&head) {
+                let field_h = session.ask(&["HGET", &key, "h"]).await?;
+                if begins_like_lock(&field_h) {
                     self.locks += 1;
                 } else {
                     self.foreign.push(key);

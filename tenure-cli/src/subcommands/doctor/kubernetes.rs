@@ -7,7 +7,7 @@ use std::time::Duration;
 use tenure::internals::KubernetesHealth;
 use tenure::{Error, ErrorKind};
 
-use super::finding::{Findings, Level};
+use super::finding::{Findings, Level, NO_FIX, with_remark};
 use super::server;
 use super::trial::{self, Denial};
 use crate::shared::store::{kubernetes, op_timeout};
@@ -15,15 +15,17 @@ use crate::shared::{clock, duration};
 
 /// The time for all questions together.
 const LIMIT: Duration = Duration::from_secs(30);
+/// The time for deleting the Lease of our own lock.
+const DELETE_LIMIT: Duration = Duration::from_secs(10);
 /// Replies have their time in whole seconds, so two clocks may be this much further apart than they seem.
 const UNSEEN_DIFFERENCE: Duration = Duration::from_secs(2);
 
 /// Adds the findings about the namespace, and returns whether an API server answers.
 pub(super) async fn check(url: &str, findings: &mut Findings) -> bool {
-    let store = match op_timeout::connect(|| kubernetes::open(url)).await {
+    let store = match op_timeout::retry_if_slow(|| kubernetes::open(url)).await {
         Ok(store) => store,
         Err(error) => {
-            findings.error("open", error.to_string(), server::CANNOT_OPEN, &[]);
+            findings.error("open", error.to_string(), server::CANNOT_OPEN, NO_FIX);
             // A permanent error, such as a missing right, does not mean that the server is down.
             return !error.is_transient();
         }
@@ -35,10 +37,10 @@ pub(super) async fn check(url: &str, findings: &mut Findings) -> bool {
             check_rights(&health, findings);
             check_clocks(health.clocks_apart, health.skew, health.connections, findings);
         }
-        Some(Err(error)) => findings.warning("skipped", error.to_string(), why_skipped, &[]),
+        Some(Err(error)) => findings.warning("skipped", error.to_string(), why_skipped, NO_FIX),
         None => {
             let error = Error::new(ErrorKind::NoReply, format!("no answer within {}", duration::text(LIMIT)));
-            findings.warning("skipped", error.to_string(), why_skipped, &[]);
+            findings.warning("skipped", error.to_string(), why_skipped, NO_FIX);
         }
     }
     true
@@ -47,18 +49,19 @@ pub(super) async fn check(url: &str, findings: &mut Findings) -> bool {
 /// Takes and releases a lock, and then deletes its Lease. Otherwise a health check that runs the doctor again and again would fill the
 /// namespace.
 pub(super) async fn try_lock(url: &str, findings: &mut Findings) {
-    let store = match op_timeout::connect(|| kubernetes::open(url)).await {
+    let store = match op_timeout::retry_if_slow(|| kubernetes::open(url)).await {
         Ok(store) => store,
         Err(error) => {
             trial::report_failure(&error, findings);
             return;
         }
     };
-    // The lock's ttl is `trial::LIMIT`. The rights have been checked before, so a denial is an error.
-    let keys = trial::check(&store, trial::LIMIT, Denial::IsError, findings).await;
-    for key in keys {
+    // The rights have been checked before, so a denial is an error.
+    let used_keys = trial::take_and_release_locks(&store, trial::TTL, Denial::IsError, findings).await;
+    // A trial takes one lock for each server that has locks of its own. Here that is a single lock.
+    for key in used_keys {
         // We ignore the result. A missing right has its own finding, and after any other error the clients delete the Lease later.
-        clock::timeout(trial::LIMIT, KubernetesHealth::delete_trial(&store, &key)).await;
+        clock::timeout(DELETE_LIMIT, KubernetesHealth::delete_trial(&store, &key)).await;
     }
 }
 
@@ -110,8 +113,9 @@ fn check_clocks(apart: Duration, skew: Duration, connections: usize, findings: &
     let found = format!("the clocks of the API servers are at least {:.1}s apart; {allowed}", apart.as_secs_f64());
     let why = "Locks expire by these clocks. If they differ by more than skew, a lock can have two holders.";
     let mut fix = vec!["synchronize the clocks of the control plane and of its proxies, for example with NTP"];
-    // We propose the next whole second above the possible difference.
-    let raise_skew = format!("?skew={}s    in the URL of all clients, until then", at_most_apart.as_secs() + 1);
+    // Until the clocks are synchronized, a higher skew keeps the locks safe. We propose the next whole second above the difference.
+    let skew_option = format!("?skew={}s", at_most_apart.as_secs() + 1);
+    let raise_skew = with_remark(&skew_option, "in the URL of all clients, until then");
     if level != Level::Note {
         fix.push(&raise_skew);
     }

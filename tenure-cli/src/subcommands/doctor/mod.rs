@@ -11,8 +11,8 @@
 //! It takes no lock but its own, and changes no setting. Taking and releasing that lock is called the trial.
 //!
 //! A `Layout` says what kind of store a URL names, and which servers it has. A quorum and a ring consist of several nodes, each with a
-//! layout of its own. A `Role` says whether another server can stand in for a Redis server. Each finding is printed under a heading, and
-//! `Findings::at` sets the heading for all further findings.
+//! layout of its own. A `Role` says whether another server can stand in for a Redis server. Each finding is printed under the heading
+//! that was set last.
 
 mod clocks;
 mod cluster;
@@ -39,7 +39,7 @@ use tenure::Error;
 use tenure::internals::{Layout, Node, Server, Session};
 use tenure::store::Store;
 
-use self::finding::{Finding, Findings, Level};
+use self::finding::{Finding, Findings, Level, NO_FIX};
 use self::server::{Facts, Role};
 use self::trial::Denial;
 use crate::shared::exit::{FOUND, Failure, Result, STORE};
@@ -87,7 +87,8 @@ pub(crate) async fn doctor(store: &StoreChoice, options: &Options, out: Output) 
 impl<'a> Doctor<'a> {
     /// Warns if all users can read the store's password, and notes if no store was chosen.
     fn check_choice_of_store(&mut self) {
-        let findings = self.findings.at("the choice of the store");
+        let findings = &mut self.findings;
+        findings.set_heading("the choice of the store");
         if let Some(path) = self.store.public_password() {
             let found = format!("every user can read the password in {path}");
             let fix = format!("chmod o-r {path}    and use a group for the other users who need it");
@@ -139,24 +140,24 @@ impl<'a> Doctor<'a> {
                 let Some(session) = self.check_server(server, role).await else { return };
                 server::check_permissions(server, &mut self.findings).await;
                 if is_whole_store {
-                    // This warns if the server also belongs to a quorum.
-                    group::check_single(&session, server, &mut self.findings).await;
+                    group::warn_if_in_quorum(&session, server, &mut self.findings).await;
                 }
             }
             Layout::File(path) => self.check_file(path, node).await,
             Layout::Quorum { nodes, longest_ttl } => {
                 let servers = self.check_nodes(nodes, Role::QuorumNode(*longest_ttl)).await;
-                let findings = self.findings.at("the quorum");
-                group::check_quorum(url, nodes, *longest_ttl, &servers, findings).await;
+                self.findings.set_heading("the quorum");
+                group::check_quorum(url, nodes, *longest_ttl, &servers, &mut self.findings).await;
             }
             Layout::Ring(nodes) => {
                 let servers = self.check_nodes(nodes, Role::Single).await;
-                group::check_ring(url, nodes, &servers, self.findings.at("the ring")).await;
+                self.findings.set_heading("the ring");
+                group::check_ring(url, nodes, &servers, &mut self.findings).await;
             }
             // `master` is the master's name among the Sentinels. `data_server` has the login and the options for it, but not its address.
             Layout::Sentinels { sentinels, master, data: data_server } => {
-                let findings = self.findings.at(&format!("the Sentinels of {master}"));
-                let master_address = sentinel::check(sentinels, master, findings).await;
+                self.findings.set_heading(&format!("the Sentinels of {master}"));
+                let master_address = sentinel::check(sentinels, master, &mut self.findings).await;
                 server::check_permissions(data_server, &mut self.findings).await;
                 if let Some((host, port)) = master_address {
                     self.check_server(&data_server.at(&host, port), Role::FailsOver).await;
@@ -164,30 +165,37 @@ impl<'a> Doctor<'a> {
             }
             Layout::Cluster(seeds) => self.check_cluster(seeds).await,
             Layout::Postgres(location) => {
-                let has_answered = postgres::check(url, self.findings.at(location)).await;
+                self.findings.set_heading(location);
+                let has_answered = postgres::check(url, &mut self.findings).await;
                 self.has_reached_store |= has_answered;
             }
             #[cfg(feature = "etcd")]
-            Layout::Etcd if is_whole_store => self.has_reached_store = etcd::check(url, self.findings.at("etcd")).await,
-            #[cfg(feature = "etcd")]
             Layout::Etcd => {
-                // The URL names etcd as a node of a quorum or ring.
-                let why = "etcd is a quorum itself.";
-                self.findings.at("etcd").error("open", "it cannot be a node", why, &["use etcd:// as the store"]);
+                self.findings.set_heading("etcd");
+                if is_whole_store {
+                    let has_answered = etcd::check(url, &mut self.findings).await;
+                    self.has_reached_store |= has_answered;
+                } else {
+                    let why = "etcd is a quorum itself.";
+                    self.findings.error("open", "it cannot be a node", why, &["use etcd:// as the store"]);
+                }
             }
             Layout::Kubernetes => {
-                let has_answered = kubernetes::check(url, self.findings.at("Kubernetes")).await;
+                self.findings.set_heading("Kubernetes");
+                let has_answered = kubernetes::check(url, &mut self.findings).await;
                 self.has_reached_store |= has_answered;
             }
             Layout::Memory => {
                 self.has_reached_store = true;
                 let why = "Each process has a store of its own, so its locks exclude nobody.";
                 let found = "it is in the memory of one process";
-                self.findings.at("memory:").error("open", found, why, &["use sqlite:PATH or a Redis server"]);
+                self.findings.set_heading("memory:");
+                self.findings.error("open", found, why, &["use sqlite:PATH or a Redis server"]);
             }
             _ => {
                 let why = "This command has no checks for that kind of store.";
-                self.findings.at("the store").error("open", "it was not checked", why, &["try `tenure ls`"]);
+                self.findings.set_heading("the store");
+                self.findings.error("open", "it was not checked", why, &["try `tenure ls`"]);
             }
         }
     }
@@ -202,17 +210,20 @@ impl<'a> Doctor<'a> {
         }
         if let Layout::Cluster(_) = layout {
             // The heading is still that of the last master that was checked, but the trial is about the whole cluster.
-            self.findings.at("the cluster");
+            self.findings.set_heading("the cluster");
         }
+        // `Ok(None)` stands for a SQLite file that no client has set up yet.
         let opened = match layout {
             Layout::Quorum { .. } | Layout::Ring(_) => group::open(url).await.map(Some),
             _ => self.open(node).await,
         };
         match opened {
             Ok(Some(store)) => {
-                trial::check(&*store, trial_ttl(layout), denial_in(layout), &mut self.findings).await;
+                trial::take_and_release_locks(&*store, trial_ttl(layout), denial_in(layout), &mut self.findings).await;
             }
-            Ok(None) => self.findings.note("lock", "none was tried, because the file is empty", file::FIRST_RUN, &[]),
+            Ok(None) => {
+                self.findings.note("lock", "none was tried, because the file is empty", file::FIRST_RUN, NO_FIX)
+            }
             Err(error) => trial::report_failure(&error, &mut self.findings),
         }
     }
@@ -228,7 +239,7 @@ impl<'a> Doctor<'a> {
     /// Checks one Redis server under its own heading, and adds it to `self.servers`. Returns the connection, or `None` if the server does
     /// not answer.
     async fn check_server(&mut self, server: &Server, role: Role) -> Option<Session> {
-        self.findings.at(server.name());
+        self.findings.set_heading(server.name());
         let mut checked = CheckedServer { name: server.name().to_owned(), run_id: None };
         let asked = self.ask_server(server, role, &mut checked.run_id).await;
         self.servers.push(checked);
@@ -248,8 +259,7 @@ impl<'a> Doctor<'a> {
     ///
     /// It sets `run_id`, the id of the server's process, as soon as it knows it. So the caller has that id even if a later question fails.
     async fn ask_server(&mut self, server: &Server, role: Role, run_id: &mut Option<String>) -> Result<Session, Error> {
-        // `op_timeout::connect` tries a silent server again for the user's --op-timeout.
-        let session = op_timeout::connect(|| server.connect()).await?;
+        let session = op_timeout::retry_if_slow(|| server.connect()).await?;
         let facts = Facts::of(&session).await?;
         *run_id = facts.info("run_id").map(str::to_owned);
         let findings = &mut self.findings;
@@ -271,7 +281,8 @@ impl<'a> Doctor<'a> {
     async fn check_file(&mut self, path: &Path, node: Option<&Node>) {
         // A file needs no server, so it always counts as reached.
         self.has_reached_store = true;
-        file::check(path, self.store.is_default(), self.findings.at(&path.display().to_string()));
+        self.findings.set_heading(&path.display().to_string());
+        file::check(path, self.store.is_default(), &mut self.findings);
         if !path.exists() {
             return;
         }
@@ -288,7 +299,7 @@ impl<'a> Doctor<'a> {
         }
         match opened {
             Ok(_) => self.findings.ok("open", "it contains locks and can be read"),
-            Err(error) => self.findings.error("open", Failure::from(error).message, server::CANNOT_OPEN, &[]),
+            Err(error) => self.findings.error("open", Failure::from(error).message, server::CANNOT_OPEN, NO_FIX),
         }
     }
 
@@ -302,7 +313,8 @@ impl<'a> Doctor<'a> {
     }
 
     async fn check_cluster(&mut self, seeds: &[Server]) {
-        let masters = cluster::check(seeds, self.findings.at("the cluster")).await;
+        self.findings.set_heading("the cluster");
+        let masters = cluster::check(seeds, &mut self.findings).await;
         server::check_permissions(&seeds[0], &mut self.findings).await;
         for master in &masters {
             self.check_server(master, Role::FailsOver).await;
@@ -323,8 +335,8 @@ fn needs_trial(layout: &Layout, findings: &[Finding]) -> bool {
     match layout {
         // If the file is missing, its own note says that no lock was tried.
         Layout::File(path) => path.exists(),
-        // Each node in the URL has had its own trial. So the whole store only needs one if its stored members are not those nodes. In a
-        // new quorum, a trial would even do harm, because it would store the nodes of our URL as the members.
+        // At its first lock, a quorum or ring records its nodes, which are called its members. So a new one must get no trial, or it
+        // would record the nodes of our URL. Those nodes have each had a trial already. We only need another if the members differ.
         Layout::Quorum { .. } | Layout::Ring(_) => group::has_other_members(findings),
         _ => true,
     }
@@ -333,9 +345,9 @@ fn needs_trial(layout: &Layout, findings: &[Finding]) -> bool {
 /// The ttl must not exceed the `longest_ttl` of a quorum or a ring. The layout of a ring does not have that option, so its ttl is short.
 fn trial_ttl(layout: &Layout) -> Duration {
     match layout {
-        Layout::Quorum { longest_ttl, .. } => trial::LIMIT.min(*longest_ttl),
+        Layout::Quorum { longest_ttl, .. } => trial::TTL.min(*longest_ttl),
         Layout::Ring(_) => Duration::from_secs(1),
-        _ => trial::LIMIT,
+        _ => trial::TTL,
     }
 }
 

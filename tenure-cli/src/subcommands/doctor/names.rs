@@ -18,14 +18,14 @@ const MAX_VALUES: usize = 100_000;
 const CLOCKS_AT_ONCE: usize = 100;
 
 #[derive(Default)]
-pub(super) struct Names {
+pub(super) struct NamingConflicts {
     /// The first sign of such a client.
     found: Option<String>,
     /// How many values of other programs have been looked at.
     values_read: usize,
 }
 
-impl Names {
+impl NamingConflicts {
     /// Looks through one page of a scan for a sign of a client with the other value of `names`, and keeps the first sign in `self.found`.
     ///
     /// `prefixed_keys` are the keys that have the form of a prefixed lock, and `other_keys` are the rest.
@@ -74,7 +74,7 @@ impl Names {
         let commands = candidates.iter().map(|key| ["GETRANGE", key, "0", "63"]).collect();
         let heads = ask_each(session, commands).await?;
         for (key, head) in candidates.into_iter().zip(&heads) {
-            if is_record(head) {
+            if begins_like_lock(head) {
                 return Ok(Some(key));
             }
         }
@@ -90,10 +90,15 @@ impl Names {
     }
 }
 
-/// Whether a clock among these keys has a recent grant to a client with this `option` as the value of `names`.
+/// Whether a clock among these keys has a recent grant to a client whose value of `names` is `wanted_value`.
 ///
 /// The id of a clock's entry begins with the time of the grant in milliseconds.
-async fn has_recent_grant(session: &Session, server: &Server, keys: &[String], option: &str) -> Result<bool, Error> {
+async fn has_recent_grant(
+    session: &Session,
+    server: &Server,
+    keys: &[String],
+    wanted_value: &str,
+) -> Result<bool, Error> {
     let clock_prefix = format!("{}:clock", server.prefix());
     let clocks: Vec<&String> = keys.iter().filter(|key| key.starts_with(&clock_prefix)).collect();
     for batch in clocks.chunks(CLOCKS_AT_ONCE) {
@@ -102,8 +107,8 @@ async fn has_recent_grant(session: &Session, server: &Server, keys: &[String], o
         // This asks for all entries from that time to the newest, which is `+`.
         let commands = batch.iter().map(|clock| ["XRANGE", clock, &since, "+"]).collect();
         let answers = ask_each(session, commands).await?;
-        let mut options = answers.iter().flat_map(RedisValue::items).filter_map(option_of_grant);
-        if options.any(|of_grant| of_grant == option) {
+        let grants = answers.iter().flat_map(RedisValue::items);
+        if grants.filter_map(names_value_of).any(|value| value == wanted_value) {
             return Ok(true);
         }
     }
@@ -118,7 +123,7 @@ async fn server_time(session: &Session) -> Result<Duration, Error> {
 }
 
 /// An entry of a clock has an id and a list of fields. The name of the first field is the client's value of `names`.
-fn option_of_grant(entry: &RedisValue) -> Option<String> {
+fn names_value_of(entry: &RedisValue) -> Option<String> {
     let [_id, fields, ..] = entry.items() else { return None };
     fields.items().first().map(RedisValue::text)
 }
@@ -128,6 +133,7 @@ async fn ask_each(session: &Session, commands: Vec<[&str; 4]>) -> Result<Vec<Red
     session.ask_many(&commands).await
 }
 
-pub(super) fn is_record(head: &RedisValue) -> bool {
+/// Whether `head`, which is the beginning of a stored value, has the form of a lock of tenure.
+pub(super) fn begins_like_lock(head: &RedisValue) -> bool {
     matches!(head, RedisValue::Text(head) if Server::is_record(head))
 }

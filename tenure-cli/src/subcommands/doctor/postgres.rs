@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use tenure::internals::{Cause, LockTables, PostgresServer, cause};
 use tenure::store::PostgresClient;
 
-use super::finding::Findings;
+use super::finding::{Findings, NO_FIX};
 use super::server::CANNOT_OPEN;
 
 use crate::shared::schema;
@@ -16,14 +16,14 @@ const OLDEST: u32 = 120_000;
 
 /// Runs all checks of the database, and returns whether the server answers.
 pub(super) async fn check(url: &str, findings: &mut Findings) -> bool {
-    // `op_timeout::connect` tries a silent server again for the user's --op-timeout.
-    let client = match op_timeout::connect(|| tenure::open(url)).await {
+    let client = match op_timeout::retry_if_slow(|| tenure::open(url)).await {
         Ok(client) => client,
         Err(error) => {
             // A permanent error, such as a missing table, does not mean that the server is down.
             let is_up = !error.is_transient();
-            let fix: &[&str] = if cause(&error) == Cause::NeedsMigration { &["tenure migrate"] } else { &[] };
-            findings.error("open", op_timeout::with_advice(error, op_timeout::ADVICE), CANNOT_OPEN, fix);
+            let fix: &[&str] = if cause(&error) == Cause::NeedsMigration { &["tenure migrate"] } else { NO_FIX };
+            let found = op_timeout::message_with_hint_if_slow(error, op_timeout::HINT);
+            findings.error("open", found, CANNOT_OPEN, fix);
             return is_up;
         }
     };
@@ -33,7 +33,7 @@ pub(super) async fn check(url: &str, findings: &mut Findings) -> bool {
     match schema::postgres::differences(&server).await {
         // This reports how the tables differ from the expected ones, if they do.
         Ok(differences) => findings.tables(&differences),
-        Err(error) => findings.warning("skipped", error.to_string(), "So the tables were not checked.", &[]),
+        Err(error) => findings.warning("skipped", error.to_string(), "So the tables were not checked.", NO_FIX),
     }
     check_primaries(&server, findings).await;
     check_standbys(&mut server, findings).await;
@@ -100,7 +100,8 @@ async fn check_lock_tables(server: &PostgresServer, findings: &mut Findings) {
     let LockTables { chosen: table, others } = match server.lock_tables().await {
         Ok(tables) => tables,
         Err(error) => {
-            findings.error("open", op_timeout::with_advice(error, op_timeout::ADVICE), CANNOT_OPEN, &[]);
+            let found = op_timeout::message_with_hint_if_slow(error, op_timeout::HINT);
+            findings.error("open", found, CANNOT_OPEN, NO_FIX);
             return;
         }
     };
@@ -138,7 +139,10 @@ async fn check_primaries(server: &PostgresServer, findings: &mut Findings) {
     let statement = "SELECT extract(epoch FROM pg_postmaster_start_time())::text WHERE current_setting('transaction_read_only') = 'off'";
     let mut start_times = BTreeSet::new();
     for mut host in hosts {
-        start_times.extend(host.query(statement, &[]).await.unwrap_or_default());
+        // We leave out a host that we cannot ask.
+        let Ok(rows) = host.query(statement, &[]).await else { continue };
+        // A primary returns one row, and a standby returns none.
+        start_times.extend(rows);
     }
     if start_times.len() > 1 {
         let found = format!("{} servers of the URL accept writes", start_times.len());
@@ -149,11 +153,19 @@ async fn check_primaries(server: &PostgresServer, findings: &mut Findings) {
 
 /// Checks whether a standby confirms grants.
 async fn check_standbys(server: &mut PostgresServer, findings: &mut Findings) {
-    // The statement returns four rows, which are named below. It counts the synchronous standbys, and also those whose state is NULL,
-    // because a user without the role pg_read_all_stats sees no standby's state.
-    let statement = "SELECT unnest(ARRAY[current_setting('synchronous_standby_names'), current_setting('synchronous_commit'), \
-                     count(*) FILTER (WHERE sync_state IN ('sync', 'quorum') OR state IS NULL)::text, \
-                     pg_has_role('pg_read_all_stats', 'USAGE')::text]) FROM pg_stat_replication HAVING NOT pg_is_in_recovery()";
+    // The statement returns each of four values as a row of its own.
+    let statement = concat!(
+        "SELECT unnest(ARRAY[",
+        "current_setting('synchronous_standby_names'), ",
+        "current_setting('synchronous_commit'), ",
+        // This is `connected_standbys`. A state of NULL counts too, because only the role pg_read_all_stats sees a standby's state.
+        "count(*) FILTER (WHERE sync_state IN ('sync', 'quorum') OR state IS NULL)::text, ",
+        // This is `may_see_states`.
+        "pg_has_role('pg_read_all_stats', 'USAGE')::text",
+        "]) FROM pg_stat_replication ",
+        // A server is in recovery if it is a standby itself.
+        "HAVING NOT pg_is_in_recovery()",
+    );
     let rows = server.query(statement, &[]).await.unwrap_or_default();
     // There are no rows if the server is a standby itself, or the statement has failed.
     let [standby_names, synchronous_commit, connected_standbys, may_see_states] = rows.as_slice() else { return };

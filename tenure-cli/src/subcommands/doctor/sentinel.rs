@@ -65,7 +65,7 @@ pub(super) async fn check(sentinels: &[Server], master: &str, findings: &mut Fin
 }
 
 async fn ask(sentinel: &Server, master: &str) -> tenure::Result<Answers> {
-    let session = op_timeout::connect(|| sentinel.connect()).await?;
+    let session = op_timeout::retry_if_slow(|| sentinel.connect()).await?;
     Ok(Answers {
         master: session.ask(&["SENTINEL", "MASTER", master]).await?,
         quorum: session.ask(&["SENTINEL", "CKQUORUM", master]).await?,
@@ -126,7 +126,8 @@ fn check_agreement(views: &[View], findings: &mut Findings) -> Option<(String, u
         let why = "A failover is in progress, or some Sentinels are cut off. No lock can be taken until enough of them agree.";
         findings.error("agreement", found, why, &["check again in some seconds; then read their logs"]);
     } else {
-        findings.ok("agreement", format!("all name {}", shown.concat()));
+        let only_master = shown.first().map(String::as_str).unwrap_or_default();
+        findings.ok("agreement", format!("all name {only_master}"));
     }
     let votes_for = |candidate: &(String, u16)| addresses.iter().filter(|address| *address == candidate).count();
     distinct.into_iter().max_by_key(|address| votes_for(address)).cloned()

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tenure::Error;
 use tenure::internals::{Cause, LackingRights, RedisValue, Server, Session, cause};
 
-use super::finding::{Findings, Level};
+use super::finding::{Findings, Level, NO_FIX};
 use crate::shared::store::op_timeout;
 use crate::shared::{clock, duration};
 
@@ -157,10 +157,10 @@ pub(super) fn report_unreachable(error: &Error, findings: &mut Findings) {
     };
     // The message of a permanent error already says what to do. So does that of a server with too many connections, which is `Full`.
     let needs_advice = error.is_transient() && cause(error) != Cause::Full;
-    let fix: &[&str] = if needs_advice { &[advice] } else { &[] };
+    let fix: &[&str] = if needs_advice { &[advice] } else { NO_FIX };
+    let found = op_timeout::message_with_hint_if_slow(error.clone(), op_timeout::HINT);
     let why = "Locks on it cannot be taken, renewed or released. Those that are held expire.";
-    // If the server was silent, `with_advice` adds to the error's message that the user can raise --op-timeout.
-    findings.error("connection", op_timeout::with_advice(error.clone(), op_timeout::ADVICE), why, fix);
+    findings.error("connection", found, why, fix);
 }
 
 /// Checks the server's speed, its version and whether it is a master, and reports the checks that it does not allow.
@@ -190,11 +190,13 @@ fn report_refused_commands(facts: &Facts, role: Role, findings: &mut Findings) {
     };
     if facts.info.is_none() {
         let unchecked = "eviction, memory, persistence, replicas, and whether two names are the same server";
-        Skipped { command: "INFO", is_denied: facts.is_info_denied, unchecked }.report(level, why, findings);
+        let skipped = Skipped { command: "INFO", is_denied: facts.is_info_denied, unchecked };
+        skipped.report(level, why, findings);
     }
     if facts.config.is_none() {
         let unchecked = "appendfsync, save and min-replicas-to-write";
-        Skipped { command: "CONFIG GET", is_denied: facts.is_config_denied, unchecked }.report(level, why, findings);
+        let skipped = Skipped { command: "CONFIG GET", is_denied: facts.is_config_denied, unchecked };
+        skipped.report(level, why, findings);
     }
 }
 
@@ -341,11 +343,13 @@ pub(super) fn check_connection(server: &Server, session: &Session, findings: &mu
     }
 }
 
-/// Checks the user's permissions by opening the store, which fails if a necessary one is missing. Then it reports the optional ones.
+/// Reports the permissions that the user lacks, both necessary and optional ones.
 pub(super) async fn check_permissions(server: &Server, findings: &mut Findings) {
     // If the URL has no user, our advice proposes one with the name "locks".
     let user = server.user().unwrap_or("locks");
-    let LackingRights { lacks_ranges, lacks_common_clock } = match server.lacking_rights().await {
+    // This call opens the store. It fails if a necessary right is missing, and otherwise says which optional rights are missing.
+    let opened = server.lacking_rights().await;
+    let LackingRights { lacks_ranges, lacks_common_clock } = match opened {
         Ok(lacking) => lacking,
         Err(error) => {
             report_failure_to_open(server, user, &error, findings);
@@ -387,7 +391,7 @@ fn report_failure_to_open(server: &Server, user: &str, error: &Error, findings: 
         }
         // The check of the version has reported it.
         Cause::TooOld => {}
-        _ => findings.error("open", error.to_string(), CANNOT_OPEN, &[]),
+        _ => findings.error("open", error.to_string(), CANNOT_OPEN, NO_FIX),
     }
 }
 

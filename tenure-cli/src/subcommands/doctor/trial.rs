@@ -8,12 +8,14 @@ use tenure::record::{Acquire, Op, Outcome, Permits, Release, RequestId};
 use tenure::store::Store;
 use tenure::{Error, ErrorKind, Key};
 
-use super::finding::Findings;
+use super::finding::{Findings, NO_FIX};
 use crate::shared::store::op_timeout;
 use crate::shared::{clock, duration};
 
-/// The time limit for one lock. It is also the ttl, which ends the lock if its release fails.
-pub(super) const LIMIT: Duration = Duration::from_secs(10);
+/// The usual ttl of our lock. It ends the lock if the release fails.
+pub(super) const TTL: Duration = Duration::from_secs(10);
+/// The store gets at least this long to grant and release one lock.
+const SHORTEST_LIMIT: Duration = Duration::from_secs(10);
 /// We look among this many names for one on each server. That finds each server that has at least a thousandth of all locks.
 const NAMES: u32 = 10_000;
 
@@ -26,7 +28,12 @@ pub(super) enum Denial {
 }
 
 /// Tries a lock on each server among which the store spreads its locks, and adds the findings. Returns the names of those locks.
-pub(super) async fn check(store: &dyn Store, ttl: Duration, denial: Denial, findings: &mut Findings) -> Vec<Key> {
+pub(super) async fn take_and_release_locks(
+    store: &dyn Store,
+    ttl: Duration,
+    denial: Denial,
+    findings: &mut Findings,
+) -> Vec<Key> {
     let keys = one_key_for_each_server(store);
     let trials = join_all(keys.iter().map(|key| take_and_release(store, key, ttl))).await;
     // The store may still be sending releases in the background, and our process ends soon.
@@ -71,7 +78,7 @@ fn one_key_for_each_server(store: &dyn Store) -> Vec<Key> {
 
 pub(super) fn report_failure(error: &Error, findings: &mut Findings) {
     let why = "The doctor could not take and release a lock here, so clients cannot either.";
-    findings.error("lock", error.to_string(), why, &[]);
+    findings.error("lock", error.to_string(), why, NO_FIX);
 }
 
 /// Warns if the slowest answer took more than half of the time that a client waits for one.
@@ -110,8 +117,8 @@ async fn take_and_release(store: &dyn Store, key: &Key, ttl: Duration) -> Result
         let release_took = clock::now() - granted;
         Ok(acquire_took.max(release_took))
     };
-    // Each of the two operations may take as long as the user's --op-timeout, or its default.
-    let limit = LIMIT.max(2 * op_timeout::given_or(op_timeout::DEFAULT));
+    let time_for_two_operations = 2 * op_timeout::given_or(op_timeout::DEFAULT);
+    let limit = time_for_two_operations.max(SHORTEST_LIMIT);
     let Some(ended) = clock::timeout(limit, trial).await else {
         let limit = duration::text(limit);
         let message = format!("lock {key:?}: no answer within {limit}. Look for what blocks the server's writes");
