@@ -41,8 +41,8 @@ impl Cache {
             let (sample, refusal) = tokio::join!(reader.read(), refusal::find(url, limit_per_server));
             let has_refused_before = self.refuses_locks.swap(refusal.is_some(), Relaxed);
             match refusal {
-                Some(why) if !has_refused_before => out.error(&format!("the store grants no locks: {why}"), None),
-                // A store that is down shows no refusal either, so the read must have succeeded.
+                Some(why) if !has_refused_before => out.error(&format!("the store grants no locks: {why}")),
+                // A store that is down shows no refusal either. So we only print this line if the read has succeeded.
                 None if has_refused_before && sample.contents.is_ok() => out.say("the store grants locks again"),
                 _ => {}
             }
@@ -67,11 +67,11 @@ impl Cache {
         }
         let refuses_locks = self.refuses_locks.load(Relaxed);
         let latest = latest.borrow();
-        let sample = match &*latest {
-            // If the store were still down, the new read would have failed by now. So we do not show the previous read's failure.
-            Some(sample) if has_timed_out && sample.contents.is_err() => None,
-            sample => sample.as_ref(),
-        };
-        Text::of(sample, refuses_locks, options)
+        let has_last_read_failed = latest.as_ref().is_some_and(|sample| sample.contents.is_err());
+        // If the store were still down, the new read would have failed by now. A read that still runs shows that the store is only slow.
+        let is_failure_outdated = has_last_read_failed && has_timed_out;
+        // Without a sample, the metrics say that the store is up, and have no figures.
+        let shown_sample = if is_failure_outdated { None } else { latest.as_ref() };
+        Text::of(shown_sample, refuses_locks, options)
     }
 }

@@ -97,12 +97,11 @@ fn prefix(text: &str) -> Result<String, &'static str> {
 /// Serves the metrics until the process is interrupted.
 pub(crate) async fn exporter(store: &StoreChoice, options: &Exporter, out: Output) -> Result<u8> {
     let server = Server::bind(options.listen).await?;
-    let max_read = options.max_read.unwrap_or(usize::MAX);
     // The plan says what the reader reads, and how often.
     let plan = Plan {
         pattern: &options.pattern,
-        // `None` means that the locks are not even listed.
-        max_locks: if options.exports(Group::Locks) { Some(max_read) } else { None },
+        locks: options.exports(Group::Locks),
+        most_locks_to_read: options.max_read.unwrap_or(usize::MAX),
         jobs: options.exports(Group::Jobs),
         // This is the shortest pause between two reads.
         pause: options.cache,
@@ -118,9 +117,11 @@ pub(crate) async fn exporter(store: &StoreChoice, options: &Exporter, out: Outpu
         out.say("anybody who can reach this address can read the names of the locks and jobs");
     }
     let cache = Cache::default();
-    // This future never ends. `serve` runs it beside the requests, and gives each answer as long as --timeout.
+    let answer_request = async |request: Request| answer(&request, &cache, options).await;
+    let time_for_answer = options.timeout;
+    // This future never ends. `serve` runs it beside the requests.
     let keep_cache_filled = cache.fill(reader, store.url(), options.timeout, out);
-    server.serve(async |request| answer(&request, &cache, options).await, options.timeout, keep_cache_filled).await;
+    server.serve(answer_request, time_for_answer, keep_cache_filled).await;
     Ok(0)
 }
 

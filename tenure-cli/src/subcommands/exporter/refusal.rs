@@ -175,11 +175,14 @@ async fn refusal_of_etcd(url: &str) -> Option<String> {
 }
 
 async fn refusal_of_postgres(url: &str) -> Option<String> {
-    // A setting of the exporter's own user or connection says nothing about the clients.
-    let statement = "SELECT 'is a standby. Connect to the primary' WHERE pg_is_in_recovery() UNION ALL \
-                     SELECT 'accepts no writes. Set default_transaction_read_only = off' FROM pg_settings \
-                     WHERE name = 'default_transaction_read_only' AND setting = 'on' \
-                     AND source IN ('configuration file', 'command line', 'database')";
+    // The statement returns one message for each problem that it finds.
+    let statement = concat!(
+        "SELECT 'is a standby. Connect to the primary' WHERE pg_is_in_recovery() UNION ALL ",
+        "SELECT 'accepts no writes. Set default_transaction_read_only = off' FROM pg_settings ",
+        "WHERE name = 'default_transaction_read_only' AND setting = 'on' ",
+        // The setting only counts if it applies to all clients, and not just to the exporter's own user or connection.
+        "AND source IN ('configuration file', 'command line', 'database')",
+    );
     let mut server = PostgresServer::new(url).ok()?;
     let problems = server.query(statement, &[]).await.ok()?;
     let problem = problems.first()?;

@@ -230,8 +230,9 @@ impl<'a> Text<'a> {
         }
     }
 
-    /// Writes the metrics of all locks together, and of single locks. `skipped` is the number of further locks that were not read.
-    fn write_locks(&mut self, all: &[Figures], skipped: usize) {
+    /// Writes the metrics of all locks together, and of single locks. `beyond_max_read` is the number of further locks that were not
+    /// read because of --max-read.
+    fn write_locks(&mut self, all: &[Figures], beyond_max_read: usize) {
         let mut locks: Vec<&Figures> = all.iter().filter(|lock| lock.is_readable).collect();
         let unreadable = all.len() - locks.len();
         // Only --max-locks locks get metrics of their own: those with the most waiters, and then those that are held longest.
@@ -239,7 +240,8 @@ impl<'a> Text<'a> {
         let listed = &locks[..locks.len().min(self.options.max_locks)];
         self.write_value("store_locks", "Locks that are held or waited for.", locks.len() as f64);
         let help = "Locks that could not be read, because their record is invalid. No other metric counts them.";
-        self.write_value("store_locks_unread", help, (unreadable + skipped) as f64);
+        // The help does not mention the locks beyond --max-read, because that option is hidden. Without the option there are none.
+        self.write_value("store_locks_unread", help, (unreadable + beyond_max_read) as f64);
         let help = "Locks beyond --max-locks, without metrics of their own.";
         self.write_value("store_locks_unlisted", help, (locks.len() - listed.len()) as f64);
         // Each metric is written twice. `value` first gets all locks for `store_NAME`, and then each single lock for `lock_NAME`.
