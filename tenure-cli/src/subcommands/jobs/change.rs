@@ -36,19 +36,24 @@ pub(super) async fn retry(client: &Client, name: &str, after: Option<u64>, out: 
         let text = format!("the latest attempt of {name} has another fence, so nothing was changed");
         return report(&json!({ "name": name, "allowed": false }), &text, out);
     }
-    // Even without --after we pass the fence, so that the retry does nothing if another attempt has begun since we read the job.
     match latest_fence {
-        Some(fence) => job.retry_after(Fence::new(fence)).await.map_err(|error| with_advice_to_repeat(error, fence))?,
+        Some(fence) => {
+            // Another attempt may have begun since we read the job. So even without --after we use `retry_after`, which does nothing
+            // unless the latest attempt still has this fence.
+            let retried = job.retry_after(Fence::new(fence)).await;
+            retried.map_err(|error| with_advice_to_repeat(error, fence))?;
+        }
         // The job has never run.
         None => job.retry().await?,
     }
-    let when_it_begins = match info.paused {
+    // In both texts, "it" is the new attempt.
+    let when_attempt_begins = match info.paused {
         Some(_) => "The job is paused, so it begins after `tenure jobs resume`",
         None => "`tenure cron` or a program makes it within 5s; otherwise start the job's `tenure run` line",
     };
     let slot = latest_slot(&info);
     let text = format!(
-        "the latest slot of {name} may have one more attempt. {}. {when_it_begins}",
+        "the latest slot of {name} may have one more attempt. {}. {when_attempt_begins}",
         describe_slot(slot, &info)
     );
     report(&json!({ "name": name, "allowed": true, "slot": slot.map(clock::timestamp) }), &text, out)
@@ -130,5 +135,5 @@ pub(super) async fn forget(client: &Client, name: &str, out: Output) -> Result<(
 /// JSON goes to stdout, and a text to stderr.
 fn report(json: &Value, text: &str, out: Output) -> Result<()> {
     out.say(text);
-    if out.json { out.print(json, "") } else { Ok(()) }
+    if out.json { out.print_json_or_text(json, "") } else { Ok(()) }
 }

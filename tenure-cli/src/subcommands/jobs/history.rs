@@ -28,7 +28,7 @@ pub(super) async fn history(client: &Client, name: &str, out: Output) -> Result<
     if text.is_empty() && !out.json {
         return Ok(());
     }
-    out.print(&HistoryJson::new(&info, &history), &text)
+    out.print_json_or_text(&HistoryJson::new(&info, &history), &text)
 }
 
 /// The history for people: where the job comes from, whether it is overdue, a table of its runs and gaps, and its latest failure.
@@ -65,14 +65,15 @@ fn rows(history: &History) -> Vec<Vec<String>> {
 
 /// A gap only fills the columns SLOT and RESULT.
 fn gap_row(gap: &Gap) -> Vec<String> {
-    let slots = match gap.slots {
+    let skipped_or_missed = gap_result(gap);
+    let cause = gap.cause();
+    let result = match gap.slots {
         // The column SLOT already shows the only slot.
-        Some(1) => String::new(),
-        Some(slots) => format!(" {slots} slots, up to {}", exact_time(gap.last)),
+        Some(1) => format!("{skipped_or_missed}: {cause}"),
+        Some(slots) => format!("{skipped_or_missed} {slots} slots, up to {}: {cause}", exact_time(gap.last)),
         // There were too many slots to count.
-        None => format!(" many slots, up to {}", exact_time(gap.last)),
+        None => format!("{skipped_or_missed} many slots, up to {}: {cause}", exact_time(gap.last)),
     };
-    let result = format!("{}{slots}: {}", gap_result(gap), gap.cause());
     let dash = || "-".to_owned();
     vec![exact_time(gap.first), dash(), dash(), dash(), dash(), result]
 }

@@ -44,7 +44,7 @@ pub(super) async fn check(client: &Client, out: Output) -> Result<u8> {
     let jobs: Vec<JobInfo> = client.jobs().await?.into_iter().filter(is_troubled).collect();
     let line = |job: &JobInfo| printable(&format!("{}: {}", job.name, trouble(job))) + "\n";
     let text = if out.json { jobs_json(&jobs) + "\n" } else { jobs.iter().map(line).collect() };
-    // The exit code is the answer. `Output::print` would exit with 0 if nobody reads the lines.
+    // The exit code is the answer. `Output::print_json_or_text` would exit with 0 if nobody reads the lines.
     let _ = stdout().write_all(text.as_bytes());
     Ok(if jobs.is_empty() { 0 } else { FOUND })
 }
@@ -150,7 +150,7 @@ fn outcome_text(job: &JobInfo, run: &RunInfo) -> String {
     let cause = if let Some(cause) = run.cause() {
         format!(": {cause}")
     } else if let Some(cause) = &job.previous_failure {
-        // The run is still going on, and the attempt before it has failed.
+        // `previous_failure` is only set while an attempt runs. It says why the attempt before that one has failed.
         format!(", after a failure: {cause}")
     } else {
         String::new()

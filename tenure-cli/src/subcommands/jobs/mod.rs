@@ -13,7 +13,7 @@ use crate::shared::duration;
 use crate::shared::exit::{Failure, Result};
 use crate::shared::help::help;
 use crate::shared::output::Output;
-use crate::shared::store::{StoreChoice, open_to_read};
+use crate::shared::store::{StoreChoice, open_without_creating};
 
 /// The most names that are suggested for an unknown one.
 const SUGGESTIONS: usize = 3;
@@ -88,12 +88,11 @@ pub(crate) async fn jobs(store: &StoreChoice, options: &Jobs, out: Output) -> Re
         out.say(&format!("using {}", store.name()));
     }
     if options.check {
-        // This fails if a SQLite file is missing. `open_to_read` would take that for a store without jobs, which looks healthy.
+        // This fails if a SQLite file is missing. A missing file must not look like a healthy store without jobs.
         let client = store.open_to_monitor().await?;
         return list::check(&client, out).await;
     }
-    // This client can also change jobs. `open_to_read` only means that a missing SQLite file is not created.
-    let client = open_to_read(store, out).await?;
+    let client = open_without_creating(store, out).await?;
     match &options.action {
         None => list::list(&client, out).await?,
         Some(Action::History { name }) => history::history(&client, name, out).await?,
