@@ -53,8 +53,9 @@ pub(crate) struct Lead {
 
 impl Lead {
     pub(super) fn supervision(&self) -> Result<Supervision> {
-        // The program is stopped when only the grace is left of the ttl. A renewal must have had its chance before that.
         let grace = self.grace.unwrap_or_else(|| (self.ttl / 5).min(Duration::from_secs(10)));
+        // Without a renewal, the program gets TERM when only the grace is left of the ttl. That must be well after the first renewal,
+        // which comes after a third of the ttl.
         if grace > self.ttl / 2 {
             return Err(Failure::usage(
                 "--grace is more than half of --ttl, so the program would be stopped between two renewals: give less, or a \

@@ -22,7 +22,7 @@ use self::report::{Change, Report};
 use crate::shared::clock::{self, ms};
 use crate::shared::exit::{End, Failure, LOST, Result};
 use crate::shared::identity;
-use crate::shared::locking::acquire::{self, Stop, queue_ttl};
+use crate::shared::locking::acquire::{self, Stop};
 use crate::shared::locking::report::{Reporter, start_writer};
 use crate::shared::locking::waiting::{fail_if_outer_tenure_holds, report_outages};
 use crate::shared::output::Output;
@@ -43,8 +43,9 @@ const LATE_CTRL_C: Duration = Duration::from_millis(500);
 pub(crate) async fn lead(store: &StoreChoice, options: &Lead, out: Output) -> Result<End> {
     let supervision = options.supervision()?;
     // Our working directory may be a link such as `current`. From now on, each term starts the program where that link leads then.
-    // We get the same store back, with absolute paths in its URL.
-    let store = &folder::follow_from_now_on(store);
+    folder::follow_link_if_safe_for(store);
+    // The URL must still name the same store when that link has moved.
+    let store = &store.with_absolute_paths(folder::followed_path());
     // From now on, orphans become our children, so that we can end them after each term.
     orphans::adopt();
     let mut signals =
@@ -71,27 +72,30 @@ async fn campaign_and_withdraw(
     signals: &mut Signals,
 ) -> Result<End, Stop> {
     let Report { reporter, options } = report;
+    // The first `?` returns after a signal, and the second after an error of the store.
     let client = unless_told_to_end(signals, open(store, options, reporter)).await??;
     let end = lead_repeatedly(&client, store, supervision, report, signals).await;
-    // `withdraw` closes the client and leaves the lock's queue, so that the lock is not granted to a process that is gone. It also
-    // repeats a release that has failed, so that the standby need not wait for the ttl. That gets extra time if we have just led,
-    // which is the only case in which `lead_repeatedly` returns `Ok`.
+    // `lead_repeatedly` only returns `Ok` if a signal has come while we led.
     let has_just_led = end.is_ok();
+    // The release of that term may have failed. `withdraw` then needs time to repeat it, so that no standby has to wait for the ttl.
     let extra_time = if has_just_led { acquire::RELEASE_LIMIT } else { Duration::ZERO };
+    // We close the client and leave the lock's queue, so that the lock is not granted to a process that is gone.
     acquire::withdraw(&client, options.ttl, extra_time, reporter, signals).await;
     end
 }
 
 /// Opens the store, and waits for it however long it is down. Returns a client with the settings of this candidate.
 async fn open(store: &StoreChoice, options: &Lead, reporter: Reporter<'_>) -> Result<Client> {
-    let opened = acquire::open(store, Some(Duration::MAX), reporter).await?;
-    // We build a second client on the same store. Its entry in the lock's queue expires no later than its hold would.
-    let mut builder = op_timeout::client_builder(opened.store().clone()).queue_ttl(queue_ttl(&opened, options.ttl));
+    let first_client = acquire::open(store, Some(Duration::MAX), reporter).await?;
+    // Our entry in the lock's queue must expire no later than our hold would.
+    let queue_ttl = acquire::queue_ttl(&first_client, options.ttl);
+    // The queue ttl and the purpose are settings of a client. So we build a second client on the same store.
+    let mut builder = op_timeout::client_builder(first_client.store().clone()).queue_ttl(queue_ttl);
     if let Some(purpose) = identity::purpose(options.purpose.as_deref()) {
         builder = builder.purpose(purpose);
     }
     // This fails if we run inside another `tenure` that holds the same lock, because we could never lead then.
-    fail_if_outer_tenure_holds(&opened, &options.name).await?;
+    fail_if_outer_tenure_holds(&first_client, &options.name).await?;
     Ok(builder.build()?)
 }
 
@@ -134,13 +138,13 @@ async fn lead_repeatedly(
         let grace_of_orphans = supervision.grace.min(guard.remaining() / 2);
         orphans::stop(grace_of_orphans).await;
         // The program may have exited because of a Ctrl-C that has not reached us yet. We must not start it again then. So we wait
-        // briefly for that signal, which sets `signals.told_to_end`.
+        // briefly for that signal, which sets `signals.signal_to_end`.
         if matches!(ending, Ok(Ending::Exited(_))) && has_terminal() {
             clock::timeout(LATE_CTRL_C, signals.wait_until_told_to_end()).await;
         }
 
         let cause = cause(&ending);
-        if signals.told_to_end.is_some() {
+        if signals.signal_to_end.is_some() {
             report.say(&Change::TermEnded { failed: false, cause, pause_ms: None });
             release(client, guard, KnownLoss::ReportIfVerbose, supervision, reporter).await;
             return Ok(ending?.end());

@@ -7,7 +7,7 @@ use serde::Serialize;
 use super::Lead;
 use crate::shared::duration;
 use crate::shared::locking::report::Reporter;
-use crate::shared::view::lock::by_holders;
+use crate::shared::view::lock::holders_text;
 
 #[derive(Serialize)]
 #[serde(tag = "event", rename_all = "kebab-case")]
@@ -38,7 +38,7 @@ impl Report<'_> {
         }
         let text = match change {
             Change::FolderKept { message } => message.clone(),
-            Change::StandingBy { held_by } => format!("standing by: {name} is led{}", by_holders(held_by)),
+            Change::StandingBy { held_by } => format!("standing by: {name} is led by {}", holders_text(held_by)),
             Change::Leading { fence } => format!("leading {name} with fence {fence}"),
             Change::TermEnded { cause, pause_ms: None, .. } => format!("no longer leading {name}: {cause}; exiting"),
             Change::TermEnded { cause, pause_ms: Some(0), .. } => {
