@@ -8,7 +8,7 @@ use futures_util::TryStreamExt;
 use crate::shared::exit::Result;
 use crate::shared::help::help;
 use crate::shared::output::{Output, json, print};
-use crate::shared::store::{StoreChoice, open_to_read};
+use crate::shared::store::{StoreChoice, open_without_creating};
 use crate::shared::view::lock::{LockJson, list_of_rows, row};
 
 /// List all locks that are held or waited for
@@ -22,7 +22,7 @@ pub(crate) struct Ls;
 pub(crate) async fn ls(store: &StoreChoice, out: Output) -> Result<u8> {
     let store_name = store.name();
     out.say(&format!("using {store_name}"));
-    let client = open_to_read(store, out).await?;
+    let client = open_without_creating(store, out).await?;
     let mut locks = pin!(client.list_matching(|_name| true));
     if out.json {
         let mut array = String::from("[");
