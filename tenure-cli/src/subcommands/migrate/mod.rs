@@ -51,7 +51,7 @@ pub(crate) async fn migrate(
         _ => ("tenure_lock", create_tables(&store, options).await?),
     };
     if !differences.after.is_empty() {
-        report_unrepaired(&store, &differences.after, out)?;
+        fail_unless_only_slow(&store, &differences.after, out)?;
         return Ok(0);
     }
     if !differences.before.is_empty() {
@@ -66,8 +66,8 @@ pub(crate) async fn migrate(
     Ok(0)
 }
 
-/// Reports the differences that are left: as a message if they only make locks slow, and otherwise as an error.
-fn report_unrepaired(store: &StoreChoice, differences: &[Difference], out: Output) -> Result<()> {
+/// Fails with the differences that are left. If they only make locks slow, it prints them and succeeds.
+fn fail_unless_only_slow(store: &StoreChoice, differences: &[Difference], out: Output) -> Result<()> {
     let fixes = schema::fixes(differences).join("; and ");
     let message = format!("{} was not repaired: {}. To repair it, {fixes}", store.name(), schema::text(differences));
     if differences.iter().all(|difference| difference.is_only_slow) {
