@@ -47,12 +47,11 @@ pub(crate) enum Action {
 
 /// Carries out the `action`, and then prints the status of the members.
 pub(crate) async fn quorum(store: &StoreChoice, action: &Action, out: Output) -> Result<u8> {
-    let is_quorum_or_ring = store.is_group();
-    if !is_quorum_or_ring {
+    if !store.is_quorum_or_ring() {
         return Err(Failure::usage("only a redlock: or ring: store has members: give its URL with --store"));
     }
-    // The type `Quorum` serves for a ring too. `op_timeout::connect` tries a silent server again for the user's --op-timeout.
-    let quorum = op_timeout::connect(|| Quorum::connect(store.url())).await?;
+    // The type `Quorum` serves for a ring too.
+    let quorum = op_timeout::retry_if_slow(|| Quorum::connect(store.url())).await?;
     let report = |step: ChangeStep| out.report(&step, &step_text(&step));
     match action {
         // The status is printed below, after every action.
@@ -94,8 +93,8 @@ fn new_members(stored: Members, action: &Action, url: &str) -> Result<Option<Vec
         }
         // Without an interrupted change, this is `None`, and nothing is to do.
         Action::Finish => return Ok(becoming),
-        // We return `members` as they are, because a change to the old list undoes the interrupted change.
-        Action::Undo if becoming.is_some() => {}
+        // Changing back to the old list undoes the interrupted change.
+        Action::Undo if becoming.is_some() => return Ok(Some(members)),
         Action::Undo | Action::Status | Action::Init | Action::SetOptions => return Ok(None),
     }
     Ok(Some(members))
@@ -109,9 +108,9 @@ fn member_name(node: &str, url: &str) -> Result<String> {
              redlock://user:password@host,host, whose login is for all nodes",
         ));
     }
-    // A store's URL lists either hosts, as in `redlock://r1,r2`, or URLs, as in `redlock:?node=redis://r1`. Only the second form has
-    // a `?` before its first `://`.
-    let url_lists_hosts = url.split_once("://").is_some_and(|(scheme, _)| !scheme.contains('?'));
+    // A store's URL lists either hosts, as in `redlock://r1,r2`, or URLs, as in `redlock:?node=redis://r1`. The text before the
+    // slashes is `redlock` in the first form, and `redlock:?node=redis` in the second.
+    let url_lists_hosts = url.split_once("://").is_some_and(|(before_slashes, _)| !before_slashes.contains('?'));
     let has_port = node.rsplit(':').next().is_some_and(|port| port.parse::<u16>().is_ok());
     if url_lists_hosts && !has_port { Ok(format!("{node}:6379")) } else { Ok(node.to_owned()) }
 }
@@ -160,7 +159,7 @@ async fn print_status(quorum: &Quorum, out: Output) -> Result<()> {
             "a change from {old} to {new} is in progress or was interrupted. `tenure quorum finish` or `undo` ends it"
         ));
     }
-    out.print(&Status { members, nodes }, &text)
+    out.print_json_or_text(&Status { members, nodes }, &text)
 }
 
 /// The message for a step that a change of the members or of the options has reached.
