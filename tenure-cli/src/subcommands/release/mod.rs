@@ -45,7 +45,7 @@ pub(crate) async fn release(store: &StoreChoice, options: &Release, out: Output)
     if out.json {
         let result = json!({ "name": ticket.name(), "fence": ticket.fence().get(), "already_released": !was_held });
         let no_text = "";
-        out.print(&result, no_text)?;
+        out.print_json_or_text(&result, no_text)?;
     }
     Ok(0)
 }
