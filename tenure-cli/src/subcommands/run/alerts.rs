@@ -114,7 +114,7 @@ impl<'a> Hook<'a> {
     ///
     /// `earlier_signal` is a signal that has told the run to end before this call.
     pub(super) async fn finish(&self, earlier_signal: Option<Signal>, signals: &mut Signals) {
-        // A hook that runs gets a signal each time we set `end_signal`. So we only set it if its value changes.
+        // Each write to `end_signal` makes `run_hook` signal a running hook, even a write of `None`. So we only write a new value.
         let is_change = *self.end_signal.borrow() != earlier_signal;
         if is_change {
             self.end_signal.send_replace(earlier_signal);
@@ -155,10 +155,13 @@ impl<'a> Hook<'a> {
             self.is_round_requested.set(false);
             self.is_busy.send_replace(true);
 
-            // If the store could not record our own failure, it has no alert for it, and a round would not find it. So we skip the
-            // round. With `Incomplete`, the next step then runs the hook for that failure directly.
             let has_unrecorded_failure = self.own_failure.borrow().as_ref().is_some_and(|own| !own.is_recorded);
-            let round = if has_unrecorded_failure { Round::Incomplete } else { self.do_round(&followed.plan).await };
+            let round = if has_unrecorded_failure {
+                // The store has no alert for our own failure, so a round would not find that failure. The next step runs its hook.
+                Round::Skipped
+            } else {
+                self.do_round(&followed.plan).await
+            };
             // If a further round was requested meanwhile, we leave our own failure to that one.
             if !self.is_round_requested.get() {
                 self.run_hook_for_own_failure(round, &followed.job).await;
@@ -178,10 +181,10 @@ impl<'a> Hook<'a> {
     async fn run_hook_for_own_failure(&self, round: Round, job: &Job) {
         let Some(own) = self.own_failure.take() else { return };
         if round == Round::Complete {
-            // The round has seen all due alerts, and ours was not among them. So another process has taken it, and runs the hook.
-            // The exception is a job that somebody has removed from the store, or a store that we cannot ask.
-            let job_exists = matches!(job.info().await, Ok(Some(_)));
-            if job_exists {
+            // The round has seen all due alerts, and ours was not among them. If the job still exists, another process has taken our
+            // alert, and runs the hook. If the job was removed, or the store does not answer, we run the hook ourselves.
+            let job_surely_exists = matches!(job.info().await, Ok(Some(_)));
+            if job_surely_exists {
                 return;
             }
         }
@@ -194,12 +197,12 @@ impl<'a> Hook<'a> {
         let give_up_at = clock::now() + ROUND_LIMIT;
         let mut end_signal = self.end_signal.subscribe();
         while clock::now() < give_up_at {
-            // A signal only ends the round after the hook has run for our own failure. The same signal may have ended the command,
-            // and the user still wants that failure reported.
-            let may_end_at_signal = self.own_failure.borrow().is_none();
+            // A signal must not end the round while our own failure still waits for its hook. The same signal may have ended the
+            // command, and the user still wants that failure reported.
+            let is_own_failure_pending = self.own_failure.borrow().is_some();
             let next = tokio::select! {
                 biased;
-                _ = end_signal.wait_for(Option::is_some), if may_end_at_signal => return Round::Incomplete,
+                _ = end_signal.wait_for(Option::is_some), if !is_own_failure_pending => return Round::Incomplete,
                 // This takes the next due alert from the store, so that no other machine gets it.
                 next = alerts.next() => next,
             };
@@ -241,7 +244,7 @@ impl<'a> Hook<'a> {
         };
         // The hook only gets the signals that come from now on.
         let mut end_signal = self.end_signal.subscribe();
-        // This waits until `finish` sets a new signal. TERM stands in if there is none, or if the sender is gone.
+        // This closure waits until `finish` writes to `end_signal`. It gives TERM if `None` was written, or if the sender is gone.
         let next_signal = async || match end_signal.changed().await {
             Ok(()) => end_signal.borrow().unwrap_or(Signal::SIGTERM),
             Err(_) => Signal::SIGTERM,
@@ -263,6 +266,8 @@ enum Round {
     Complete,
     /// Alerts may still be due.
     Incomplete,
+    /// We have not looked at the alerts.
+    Skipped,
 }
 
 /// `$SHELL`, unless that can run nothing. The account of a service often has `nologin`, and its alerts must still arrive.

@@ -70,7 +70,11 @@ impl<'a> Due<'a> {
 
     /// Returns `Ok` if the slot is still to be run, and this machine can run it. Otherwise it reports why not, and returns how the run
     /// must end.
-    pub(super) async fn check(&mut self, retry_for: Duration, reporter: Reporter<'_>) -> Result<(), Stop> {
+    pub(super) async fn stop_unless_runnable(
+        &mut self,
+        retry_for: Duration,
+        reporter: Reporter<'_>,
+    ) -> Result<(), Stop> {
         // If the store has another schedule for the job, `check` replaces it with ours, and passes a warning to the closure.
         let mut other_schedule = None;
         let checked = self.slot.check(retry_for, |message| other_schedule = Some(message)).await;
@@ -113,7 +117,7 @@ impl<'a> Due<'a> {
     async fn report_skip(&self, skipped: Skipped, reporter: Reporter<'_>) -> Stop {
         let slot = slot_name(self.slot.time());
         // Skipping is normal, so it only shows with `--verbose`. But after a warning about the schedule, the user should also learn
-        // that nothing has run.
+        // that nothing has run. That warning shows even with `--quiet`, and only the level `Error` does the same.
         let level = if self.has_warned_of_schedule { Level::Error } else { Level::Info };
         reporter.say_at(level, &Event::Skipped { slot: slot.clone(), reason: skipped.skip.to_string() });
         if skipped.skip == Skip::TooLate {
@@ -208,21 +212,20 @@ pub(super) async fn record_end(
     signals: &mut Signals,
 ) -> Option<OwnFailure> {
     let Outcome { exit_code, cause } = Outcome::of(ending);
-    let mut failed = None;
+    let mut failed_attempt = None;
     if let Some(cause) = &cause {
         report_failure(&attempt, cause.clone(), reporter);
-        failed = Some(FailedAttempt {
+        failed_attempt = Some(FailedAttempt {
             slot: attempt.slot(),
             attempt: attempt.number(),
             attempts: attempt.last_number(),
             cause: cause.clone(),
         });
     }
-    // This future only starts in `wait_for_record`.
+    // `end` writes the result, and then a separate entry in the job's history. It only fails if it cannot write the result. If the
+    // store only refuses the entry, `end` returns `Ok(Some(error))`.
     let recording = attempt.end(cause.as_deref(), Some(exit_code), output.as_deref());
-    let recorded = wait_for_record(recording, reporter, signals).await;
-    let is_recorded = match recorded {
-        // The store has the result. It may still have refused the separate entry in the job's history.
+    let is_recorded = match wait_for_record(recording, reporter, signals).await {
         Ok(history_error) => {
             if let Some(error) = history_error {
                 reporter.say(&Event::NoHistory { error: error.to_string() });
@@ -234,7 +237,7 @@ pub(super) async fn record_end(
             false
         }
     };
-    failed.map(|attempt| OwnFailure { attempt, is_recorded })
+    failed_attempt.map(|failed| OwnFailure { attempt: failed, is_recorded })
 }
 
 fn report_failure(attempt: &Attempt<'_>, cause: String, reporter: Reporter<'_>) {

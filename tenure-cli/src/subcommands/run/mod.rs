@@ -38,7 +38,7 @@ use self::tail::Tail;
 use crate::shared::clock::{self, ms, unix_ms};
 use crate::shared::exit::{End, Failure, LOST, Result};
 use crate::shared::identity;
-use crate::shared::locking::acquire::{self, Stop, lock_with_time_left, unless_signalled};
+use crate::shared::locking::acquire::{self, Stop, lock_and_renew_if_short, unless_signalled};
 use crate::shared::locking::report::{self, Event, Reporter};
 use crate::shared::locking::waiting::fail_if_outer_tenure_holds;
 use crate::shared::output::Output;
@@ -146,7 +146,7 @@ impl Timing {
             None => None,
         };
         // Unless the user says otherwise, a job waits for one period at most, so that waiters do not pile up.
-        let wait_of_user = options.request.wait();
+        let wait_of_user = options.request.wait_limit();
         let wait = wait_of_user.or(period);
         // For a store that is down, a job by default waits for one period too, but at most for `job::OUTAGE`.
         let default_wait_for_store = period.map(|period| period.min(job::OUTAGE));
@@ -181,7 +181,7 @@ struct Cleanup {
     /// Whether we have told `tenure cron` that the attempt has begun.
     has_announced: bool,
     /// The failure to run `--on-failure` for.
-    failure: Option<OwnFailure>,
+    failed_attempt: Option<OwnFailure>,
     /// With `--keep-output`, the threads that may still be copying the command's output to ours.
     tail: Option<Tail>,
 }
@@ -207,13 +207,14 @@ impl Steps<'_> {
                 // From now on, the hook can run for this job's alerts.
                 hook.follow(plan.clone(), client.job(name));
             }
-            due = Some(self.find_slot(plan).await?);
+            due = Some(self.find_slot_or_stop(plan).await?);
         }
         // With `--keep-output`, the command writes into pipes. `Tail` copies them to our own output, and keeps the last bytes.
-        let kept_output = if self.options.job.keep_output { Some(Tail::start().map_err(cannot_start)?) } else { None };
+        let tail_and_pipes =
+            if self.options.job.keep_output { Some(Tail::start().map_err(cannot_start)?) } else { None };
         let guard = self.acquire(&client, &lock, due.as_ref()).await?;
         let ending = match due {
-            Some(due) => self.run_attempt(&client, &guard, due, kept_output).await,
+            Some(due) => self.run_attempt(&client, &guard, due, tail_and_pipes).await,
             None => self.run_without_job(&client, &guard).await,
         };
         // `finish` releases the lock, also after an error.
@@ -231,16 +232,18 @@ impl Steps<'_> {
         }
         let verdict = self.release().await;
         if let Some(hook) = self.hook {
-            if let Some(failure) = self.cleanup.failure.take() {
+            if let Some(failure) = self.cleanup.failed_attempt.take() {
                 hook.report_own_failure(failure);
             }
-            let signal_that_stopped_us = match end {
+            // A signal that comes while we wait, as for the store or the lock, ends `work` with an error.
+            let signal_during_wait = match end {
                 Err(Stop::End(End::Signal(number))) => Signal::try_from(number).ok(),
                 _ => None,
             };
-            let earlier_signal = signal_that_stopped_us.or(self.signals.told_to_end);
+            // A signal that comes while the command runs gives no such error, but `signals` remembers it.
+            let signal_to_end = signal_during_wait.or(self.signals.signal_to_end);
             // We wait until the hook is done. It handles fewer alerts if a signal has told us to end.
-            hook.finish(earlier_signal, &mut self.signals).await;
+            hook.finish(signal_to_end, &mut self.signals).await;
         }
         if let Some(tail) = &self.cleanup.tail
             && !tail.is_passed_on()
@@ -274,7 +277,7 @@ impl Steps<'_> {
         let request = &self.options.request;
         let program = &self.supervision.command[0];
         let metadata = identity::metadata(program, request.purpose.as_deref());
-        Ok(acquire::lock(client, request, self.options.ttl).meta(metadata).build()?)
+        Ok(acquire::lock_builder(client, request, self.options.ttl).meta(metadata).build()?)
     }
 
     /// `None` if the command is no job.
@@ -286,18 +289,21 @@ impl Steps<'_> {
     }
 
     /// Chooses the job's slot. It stops the run if that slot must be skipped, as when another machine has run it.
-    async fn find_slot<'p>(&mut self, plan: &'p Plan) -> Result<Due<'p>, Stop> {
+    async fn find_slot_or_stop<'p>(&mut self, plan: &'p Plan) -> Result<Due<'p>, Stop> {
         let job = &self.options.job;
+        // For a job, `wait_for_store` is always set.
         let retry_for = self.timing.wait_for_store.unwrap_or_default();
-        let mut due =
-            unless_signalled(&mut self.signals, Due::find(plan, job, self.timing.wall_start, retry_for)).await??;
-        let checked = unless_signalled(&mut self.signals, due.check(retry_for, self.reporter)).await?;
-        // Each run lets the hook handle the alerts that earlier runs have left, even if it skips its slot. So we ask for that before
-        // we return the result of the check.
+        let finding = Due::find(plan, job, self.timing.wall_start, retry_for);
+        // The first `?` returns after a signal, and the second after an error of the store.
+        let mut due = unless_signalled(&mut self.signals, finding).await??;
+        // This `?` only returns after a signal. The decision to stop has to wait, because even a run that skips its slot lets the hook
+        // handle the alerts that earlier runs have left.
+        let go_on_or_stop =
+            unless_signalled(&mut self.signals, due.stop_unless_runnable(retry_for, self.reporter)).await?;
         if let Some(hook) = self.hook {
             hook.request_round();
         }
-        checked?;
+        go_on_or_stop?;
         Ok(due)
     }
 
@@ -314,7 +320,7 @@ impl Steps<'_> {
             let acquiring = async {
                 match due {
                     Some(due) => acquire_for_slot(lock, wait, least_remaining, &due.slot).await,
-                    None => lock_with_time_left(lock, wait, least_remaining).await,
+                    None => lock_and_renew_if_short(lock, wait, least_remaining).await,
                 }
             };
             acquire::wait_for(acquiring, client, &self.options.request, ttl, self.reporter, &mut self.signals).await?
@@ -338,32 +344,32 @@ impl Steps<'_> {
 
     /// Begins an attempt at the job's slot, runs the command, and records its result in the store.
     ///
-    /// With `--keep-output`, `kept_output` has the copier of the command's output, and the pipes that the command must write to.
+    /// With `--keep-output`, `tail_and_pipes` has the copier of the command's output, and the pipes that the command must write to.
     async fn run_attempt(
         &mut self,
         client: &Client,
         guard: &Guard,
         mut due: Due<'_>,
-        kept_output: Option<(Tail, Streams)>,
+        tail_and_pipes: Option<(Tail, Streams)>,
     ) -> Result<Ending, Stop> {
         let attempt = unless_signalled(&mut self.signals, due.begin(guard, self.reporter)).await??;
         if self.options.job.from_cron {
             job::announce_attempt(&attempt);
             self.cleanup.has_announced = true;
         }
-        let (tail, streams) = kept_output.unzip();
+        let (tail, streams) = tail_and_pipes.unzip();
         let signal_before_start = self.report_interrupted(&attempt).await;
         let mut ending = match signal_before_start {
             // We do not start the command, and record the attempt as if that signal had killed it.
-            Some(signal) => Ok(Ending::Signalled { signal: signal as i32, is_passed_on: true }),
+            Some(signal) => Ok(Ending::Signalled { signal: signal as i32, was_sent_to_us: true }),
             None => self.supervise(client, guard, Setup { environment: job::environment(&attempt), streams }).await,
         };
         let output = match tail {
             Some(tail) => Some(self.collect_output(tail, &mut ending).await),
             None => None,
         };
-        // `finish` runs the hook if this returns a failure.
-        self.cleanup.failure = job::record_end(attempt, &ending, output, self.reporter, &mut self.signals).await;
+        // If the attempt has failed, `record_end` returns the details, and `finish` later runs the hook with them.
+        self.cleanup.failed_attempt = job::record_end(attempt, &ending, output, self.reporter, &mut self.signals).await;
         Ok(ending?)
     }
 
@@ -401,15 +407,16 @@ impl Steps<'_> {
     /// Returns the end of the command's output, for the job's history. If some output could not be written, this also changes a
     /// success in `ending` into a failure.
     async fn collect_output(&mut self, tail: Tail, ending: &mut Result<Ending>) -> String {
-        // If the command has ended by itself, `finish` waits until all its output is passed on. If it was stopped, as by a signal to
+        // If the command has ended by itself, `finish` waits until all its output is copied. If it was stopped, as by a signal to
         // us or by --max-hold, the run must end even if nobody reads its output.
-        let must_pass_on_all = matches!(ending, Ok(Ending::Exited(_) | Ending::Signalled { is_passed_on: false, .. }));
+        let must_copy_all_output =
+            matches!(ending, Ok(Ending::Exited(_) | Ending::Signalled { was_sent_to_us: false, .. }));
         let text = tail.finish_and_get_text().await;
         let has_succeeded = matches!(ending, Ok(Ending::Exited(0)));
         if has_succeeded && let Some(error) = tail.write_error() {
             *ending = Err(Failure::system("cannot write the command's output", error));
         }
-        if must_pass_on_all {
+        if must_copy_all_output {
             self.cleanup.tail = Some(tail);
         }
         text
@@ -425,10 +432,10 @@ impl Steps<'_> {
         if has_expired_afterwards {
             return Verdict::KeepExitCode;
         }
-        // If the lock turns out to be lost, we must not report that twice. The supervisor has reported each loss that it has noticed,
-        // and with `--on-lost kill` it has then stopped the command. So if the command has ended by itself, it has reported none.
-        let is_any_loss_unreported = self.cleanup.has_ended_by_itself && self.supervision.on_lost == OnLost::Kill;
-        let known_loss = if is_any_loss_unreported { KnownLoss::ReportAsError } else { KnownLoss::ReportIfVerbose };
+        // We must not report a loss twice. With `--on-lost kill`, the supervisor stops the command whenever it reports a loss. So a
+        // command that has ended by itself shows that no loss was reported.
+        let would_loss_be_news = self.cleanup.has_ended_by_itself && self.supervision.on_lost == OnLost::Kill;
+        let known_loss = if would_loss_be_news { KnownLoss::ReportAsError } else { KnownLoss::ReportIfVerbose };
         let verdict = release(&client, guard, known_loss, &self.supervision, self.reporter).await;
         if verdict == Verdict::FailAsLost {
             self.explain_loss(&client).await;
@@ -456,19 +463,21 @@ async fn acquire_for_slot(
     least_remaining: Duration,
     slot: &Slot<'_>,
 ) -> tenure::Result<Option<Guard>> {
+    let keep_recording_holder = slot.wait_for_lock();
     let acquired = tokio::select! {
         biased;
-        acquired = lock_with_time_left(lock, wait, least_remaining) => acquired,
-        // This arm only writes that record from time to time. It acquires nothing, and never ends.
-        never = slot.wait_for_lock() => match never {},
+        acquired = lock_and_renew_if_short(lock, wait, least_remaining) => acquired,
+        never = keep_recording_holder => match never {},
     };
     let is_busy = match &acquired {
         Ok(guard) => guard.is_none(),
         Err(error) => error.is_timeout(),
     };
     if is_busy {
-        // We record the cause a last time. With `None` instead of an error, `give_up` names the lock's holder.
-        clock::timeout(RECORD_CAUSE_LIMIT, slot.give_up(None)).await;
+        // This machine has had no error, so the store records the lock's holder as the cause.
+        let own_error = None;
+        let record_cause = slot.give_up(own_error);
+        clock::timeout(RECORD_CAUSE_LIMIT, record_cause).await;
     }
     acquired
 }
@@ -476,7 +485,7 @@ async fn acquire_for_slot(
 /// Prints that a signal has killed the command, because such a command says nothing itself. It prints nothing for a signal that we
 /// have forwarded.
 fn report_kill(ending: &Ending, supervision: &Supervision, reporter: Reporter<'_>) {
-    let Ending::Signalled { signal, is_passed_on: false } = *ending else { return };
+    let Ending::Signalled { signal, was_sent_to_us: false } = *ending else { return };
     // As in a shell, Ctrl-C and a closed pipe need no message.
     if signal == Signal::SIGINT as i32 || signal == Signal::SIGPIPE as i32 {
         return;

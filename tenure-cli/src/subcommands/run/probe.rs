@@ -21,15 +21,19 @@ pub(super) async fn probe(store: &StoreChoice, request: &Request, out: Output) -
     let is_free = is_free(&info, request)?;
     let event =
         if is_free { Event::Free } else { Event::Busy { held_by: info.holders.iter().map(describe_holder).collect() } };
-    // With --json, the answer is a result, so it goes to stdout. The reporter would write it to stderr.
-    if out.json && !request.quiet {
+    let exit_code = if is_free { 0 } else { request.busy_code };
+    if request.quiet {
+        return Ok(exit_code);
+    }
+    if out.json {
+        // The JSON is a result, so it goes to stdout. The reporter would write it to stderr.
         let mut answer = json!(event);
         answer["name"] = json!(request.name);
         print(&output::json(&answer))?;
     } else {
         reporter.say(&event);
     }
-    Ok(if is_free { 0 } else { request.busy_code })
+    Ok(exit_code)
 }
 
 /// Whether the store would grant the request now. Fails if the request disagrees with the lock's users about `--slots`.

@@ -98,8 +98,9 @@ impl Tail {
         self.shared.has_command_ended.store(true, Ordering::SeqCst);
         clock::timeout(SLOW_READER, self.until_passed_on()).await;
         // A thread may still be blocked, because the program that reads our own output is slow. The true end of the command's output
-        // is then still in that thread's pipe, so we read it here. The pipe of a thread that has ended is gone, and is skipped.
+        // is then still in that thread's pipe, so we read it here. `read_rest` saves those bytes, so the thread still passes them on.
         let mut last_bytes = self.shared.last_bytes.lock();
+        // The pipe of a thread that has ended is gone, so `upgrade` skips it.
         for source in self.sources.iter().filter_map(Weak::upgrade) {
             match source.stream {
                 Stream::Stderr => {
