@@ -7,7 +7,7 @@ use crate::shared::exit::Result;
 use crate::shared::help::help;
 use crate::shared::lock_names::lock_names;
 use crate::shared::output::Output;
-use crate::shared::store::{StoreChoice, open_to_read};
+use crate::shared::store::{StoreChoice, open_without_creating};
 use crate::shared::view::lock::{LockJson, details};
 
 /// Show one lock with its holders and waiters
@@ -21,7 +21,7 @@ pub(crate) struct Show {
 
 pub(crate) async fn show(store: &StoreChoice, Show { name }: &Show, out: Output) -> Result<u8> {
     out.say(&format!("using {}", store.name()));
-    let lock = open_to_read(store, out).await?.info(name).await?;
-    out.print(&LockJson::new(&lock, store.name()), &details(&lock))?;
+    let lock = open_without_creating(store, out).await?.info(name).await?;
+    out.print_json_or_text(&LockJson::new(&lock, store.name()), &details(&lock))?;
     Ok(0)
 }
