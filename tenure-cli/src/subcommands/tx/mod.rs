@@ -16,7 +16,7 @@ use tenure_transactions::participant::PostgresParticipant;
 use tenure_transactions::{Coordinator, TransactionId};
 
 use self::recover::{Recovery, recover};
-use self::summary::{Summary, list, summaries};
+use self::summary::{Summary, summaries, summary_table};
 use crate::shared::duration;
 use crate::shared::exit::{self, Failure, Result};
 use crate::shared::help::help;
@@ -103,7 +103,7 @@ pub(crate) async fn tx(options: &Tx, out: Output) -> Result<u8> {
             if found.is_empty() && !out.json {
                 out.say(&format!("nothing is undone in {}", journal.location()));
             } else {
-                out.print(&found, &list(&found))?;
+                out.print_json_or_text(&found, &summary_table(&found))?;
             }
         }
         Action::Show { id } => {
@@ -113,7 +113,7 @@ pub(crate) async fn tx(options: &Tx, out: Output) -> Result<u8> {
             let Some(summary) = entry.as_ref().and_then(Summary::of_entry) else {
                 return Err(no_record(&*journal, id));
             };
-            out.print(&summary, &summary.details())?;
+            out.print_json_or_text(&summary, &summary.details())?;
         }
         Action::Recover { id, older, participant, moved } => {
             let journal = open_chosen_journal(url).await?;

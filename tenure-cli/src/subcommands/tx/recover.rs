@@ -13,7 +13,7 @@ use tenure_transactions::journal::Journal;
 use tenure_transactions::participant::{PostgresParticipant, RedisParticipant};
 use tenure_transactions::{Coordinator, TransactionId};
 
-use super::summary::{Summary, list};
+use super::summary::{Summary, summary_table};
 use crate::shared::exit::{Failure, Result, STORE};
 use crate::shared::output::Output;
 
@@ -34,7 +34,7 @@ pub(super) async fn recover(journal: Arc<dyn Journal>, options: Recovery<'_>, ou
     let mut coordinator = Coordinator::new(journal).await?;
     let participants = find_participants(&coordinator, options.id, options.participants).await?;
     coordinator = with_participants(coordinator, participants, out).await;
-    // A participant only gets the decision on a transaction that recorded another URL for it if we say that it has moved.
+    // A record may have a former URL of a participant. The coordinator then leaves that participant out, unless --moved names the URL.
     for text in options.moved {
         let (name, former_url) = name_and_url(text, "--moved")?;
         coordinator = coordinator.moved(name, former_url);
@@ -75,12 +75,12 @@ async fn with_participants(mut coordinator: Coordinator, participants: Participa
                 "{name} is at {url} in one record and at {other_url} in another, so none of them was asked: settle each \
                  transaction with `tenure tx recover ID`, or choose one with --participant"
             );
-            out.error(&message, None);
+            out.error(&message);
             continue;
         }
         match with_participant(&coordinator, &name, &url).await {
             Ok(extended) => coordinator = extended,
-            Err(error) => out.error(&format!("cannot reach {name}: {error}"), None),
+            Err(error) => out.error(&format!("cannot reach {name}: {error}")),
         }
     }
     coordinator
@@ -152,7 +152,7 @@ fn variable_of(name: &str) -> String {
 fn report(recovered: &Recovered, out: Output) -> Result<()> {
     let settled: Vec<Summary> = recovered.outcomes.iter().map(Summary::of_outcome).collect();
     if !settled.is_empty() || out.json {
-        out.print(&settled, &list(&settled))?;
+        out.print_json_or_text(&settled, &summary_table(&settled))?;
     } else if recovered.is_complete() {
         out.say("there is nothing to settle");
     }
@@ -160,7 +160,7 @@ fn report(recovered: &Recovered, out: Output) -> Result<()> {
         match outcome {
             TransactionOutcome::Committed { id, pending, .. } | TransactionOutcome::RolledBack { id, pending, .. } => {
                 for (name, error) in pending {
-                    out.error(&format!("{id} is decided, but {name} does not know yet: {error}"), None);
+                    out.error(&format!("{id} is decided, but {name} does not know yet: {error}"));
                 }
             }
             // The table above already shows this outcome.
@@ -173,16 +173,16 @@ fn report(recovered: &Recovered, out: Output) -> Result<()> {
             "{name} has work of {} under the lock {}, which another journal must have recorded",
             branch.id, branch.lock
         );
-        out.error(&message, None);
+        out.error(&message);
     }
     for (name, error) in &recovered.away {
-        out.error(&format!("cannot ask {name}: {error}"), None);
+        out.error(&format!("cannot ask {name}: {error}"));
     }
     for (id, error) in &recovered.unreadable {
         let message = format!(
             "{id} cannot be read and was left alone: {error}. `tenure tx forget --force {id}` removes the record"
         );
-        out.error(&message, None);
+        out.error(&message);
     }
     Ok(())
 }

@@ -146,7 +146,7 @@ impl Summary {
         self.open = !pending.is_empty() || !heuristics.is_empty();
     }
 
-    /// The cells of a row of [`list`].
+    /// The cells of a row of [`summary_table`].
     fn row(&self) -> Vec<String> {
         let or_dash = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".to_owned());
         let part_text = |part: &Part| match &part.state {
@@ -185,7 +185,7 @@ impl Summary {
     }
 }
 
-pub(super) fn list(summaries: &[Summary]) -> String {
+pub(super) fn summary_table(summaries: &[Summary]) -> String {
     let rows: Vec<_> = summaries.iter().map(Summary::row).collect();
     table(&["ID", "KIND", "STATE", "LOCK", "SINCE", "PARTS"], &rows)
 }
