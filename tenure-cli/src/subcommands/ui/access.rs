@@ -112,8 +112,9 @@ impl Access {
         is_ip_address || is_given_name || host.eq_ignore_ascii_case("localhost")
     }
 
-    /// Checks the site and the token of a request for data or for a change, and then counts it against the limit per second.
-    pub(super) fn check_call(&self, headers: &HeaderMap, now: Instant) -> Result<(), Refusal> {
+    /// A request for data or for a change must pass this in addition to [`check_site`](Self::check_site). It checks the header
+    /// Sec-Fetch-Site and the token, and then counts the request against the limit per second.
+    pub(super) fn check_api_request(&self, headers: &HeaderMap, now: Instant) -> Result<(), Refusal> {
         // If another site makes the browser load our URL as an image, the request has no `Origin`, but it has this header. Its value is
         // "same-origin" for our own page, and "none" if the user has typed the URL. Programs do not send the header.
         let is_from_other_site =
@@ -190,7 +191,7 @@ mod tests {
         {
             let matches = Ui::augment_args(Command::new("ui")).get_matches_from(["ui", option]);
             let access = Access::new(&Ui::from_arg_matches(&matches).unwrap()).unwrap();
-            assert_eq!(access.check_call(&HeaderMap::new(), clock::now()).unwrap_err().status, 401, "{option}");
+            assert_eq!(access.check_api_request(&HeaderMap::new(), clock::now()).unwrap_err().status, 401, "{option}");
         }
     }
 
@@ -201,7 +202,9 @@ mod tests {
             Access { token: Token::Given("t".into()), hosts: Vec::new(), second: Cell::new(Second::beginning(start)) };
         let answered = |authorization: &str, millis| {
             let headers = HeaderMap::from_iter([(AUTHORIZATION, authorization.parse().unwrap())]);
-            (0..150).filter(|_| access.check_call(&headers, start + Duration::from_millis(millis)).is_ok()).count()
+            (0..150)
+                .filter(|_| access.check_api_request(&headers, start + Duration::from_millis(millis)).is_ok())
+                .count()
         };
         assert_eq!(answered("Bearer u", 0), 0);
         assert_eq!([1, 999, 1_000].map(|millis| answered("Bearer t", millis)), [100, 0, 100]);

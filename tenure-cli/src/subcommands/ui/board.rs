@@ -25,8 +25,8 @@ const WHO_MAX: usize = 120;
 #[derive(Default)]
 pub(super) struct Board {
     pub(super) picture: Option<Picture>,
-    /// The store has been read, and the reader has not stopped since for lack of a browser.
-    pub(super) is_current: bool,
+    /// Each read of the store sets this, even one that fails. It is false again while the reader rests for lack of a browser.
+    pub(super) is_being_updated: bool,
     /// Why the last read failed.
     pub(super) down: Option<String>,
     /// The reader's client, while the store is up.
@@ -65,9 +65,8 @@ impl Board {
     pub(super) fn add(&mut self, sample: Sample<Lock>, histories: Vec<(String, Entry)>, client: Option<Client>) {
         self.down = sample.contents.as_ref().err().map(|failure| failure.message.clone());
         self.client = client;
-        // `is_current` was false if the reading had stopped, because no browser asked for data.
-        let was_current = self.is_current;
-        self.is_current = true;
+        let was_being_updated = self.is_being_updated;
+        self.is_being_updated = true;
         let Ok(mut contents) = sample.contents else { return };
         if let Ok(locks) = &mut contents.locks {
             // The locks with the most waiters come first. Among equal ones, those that cannot be read come first.
@@ -84,8 +83,8 @@ impl Board {
         }
         let picture = Picture { contents, at: sample.began, interval: sample.next_read - sample.began };
         let previous = self.picture.take();
-        // We only compare two pictures in a row. If the reading had stopped, we do not know what has happened between them.
-        if was_current && let Some(previous) = previous {
+        // The updates stop while no browser asks for data. After such a time, we do not know what has happened between the pictures.
+        if was_being_updated && let Some(previous) = previous {
             self.remember_ended_holds(&previous, &picture);
             self.remember_waits(&previous, &picture);
         }

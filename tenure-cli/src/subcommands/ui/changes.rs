@@ -13,9 +13,9 @@ use crate::shared::view::lock::describe_holder;
 use crate::shared::{clock, duration, identity};
 
 /// How long a change may take. A trigger waits about 10 s for a machine. The page waits a little longer.
-pub(super) const LIMIT: Duration = Duration::from_secs(20);
+pub(super) const TIME_LIMIT: Duration = Duration::from_secs(20);
 
-pub(super) const GONE: &str = "Nothing was broken: this holder no longer has the lock.";
+pub(super) const HOLDER_IS_GONE_MESSAGE: &str = "Nothing was broken: this holder no longer has the lock.";
 
 /// The status, and a message for the page's user.
 pub(super) type Answer = (StatusCode, String);
@@ -23,9 +23,9 @@ pub(super) type Answer = (StatusCode, String);
 pub(super) enum Change {
     Break(Holder),
     Trigger,
-    /// `after` is the fence of the last run that the user saw, so that a second click cannot allow a second attempt.
+    /// `shown_fence` is the fence of the last run that the user saw, so that a second click cannot allow a second attempt.
     Retry {
-        after: Option<Fence>,
+        shown_fence: Option<Fence>,
     },
     Pause {
         reason: String,
@@ -46,7 +46,7 @@ impl Change {
     ///
     /// Returns the HTTP status and the message for the page, also if the change has failed.
     pub(super) async fn make(&self, client: &Client, name: &str, out: Output) -> Answer {
-        let made = clock::timeout(LIMIT, self.apply(client, name)).await;
+        let made = clock::timeout(TIME_LIMIT, self.apply(client, name)).await;
         let error = match made {
             Some(Ok(Applied::Done(text))) => {
                 self.log(name, out);
@@ -77,13 +77,13 @@ impl Change {
     async fn apply(&self, client: &Client, name: &str) -> tenure::Result<Applied> {
         match self {
             Self::Break(holder) => {
-                // The holder gets a notification that names the `purpose` of the breaking client. So we build a second client, with the
-                // user's --op-timeout, whose purpose says who we are.
+                // The holder learns who has broken its lock from the setting `purpose` of the breaking client. So we build a second
+                // client, with our name in that setting.
                 let purpose = format!("tenure ui of {}", identity::user());
                 let client = op_timeout::client_builder(client.store().clone()).purpose(purpose).build()?;
                 let is_broken = client.break_holder(name, holder).await?;
                 if !is_broken {
-                    return Ok(Applied::Conflict(GONE));
+                    return Ok(Applied::Conflict(HOLDER_IS_GONE_MESSAGE));
                 }
                 Ok(Applied::Done(format!("Took the lock “{name}” away from {}.", describe_holder(holder))))
             }
@@ -91,7 +91,7 @@ impl Change {
                 let run = client.job(name).trigger().await?;
                 Ok(Applied::Done(format!("“{name}” has begun on {}.", run.host)))
             }
-            Self::Retry { after } => retry(&client.job(name), name, *after).await,
+            Self::Retry { shown_fence } => retry(&client.job(name), name, *shown_fence).await,
             Self::Pause { reason, length } => {
                 client.job(name).pause(reason, *length).await?;
                 let end = match length {
@@ -131,17 +131,17 @@ impl Change {
 
 /// Allows the job one more attempt, unless it has run again since the page showed it.
 ///
-/// Each run has its own fence, which is a number that rises. `after` is the fence of the last run that the page showed, or `None` if the
-/// page showed no run.
-async fn retry(job: &Job, name: &str, after: Option<Fence>) -> tenure::Result<Applied> {
+/// Each run has its own fence, which is a number that rises. `shown_fence` is the fence of the last run that the page showed, or `None`
+/// if the page showed no run.
+async fn retry(job: &Job, name: &str, shown_fence: Option<Fence>) -> tenure::Result<Applied> {
     let info = job.info().await?;
     let last_run = info.as_ref().and_then(|info| info.last_run.as_ref());
     let last_fence = last_run.map(|run| run.fence);
-    if last_fence != after {
+    if last_fence != shown_fence {
         return Ok(Applied::Conflict("Nothing was changed: the job has run again since the page showed it."));
     }
-    match after {
-        // The store compares the fence again, in case a run has begun just now.
+    match shown_fence {
+        // A run may have begun just now. So we use `retry_after`, which does nothing unless the last run still has this fence.
         Some(fence) => job.retry_after(fence).await?,
         None => job.retry().await?,
     }

@@ -37,6 +37,7 @@ use crate::shared::reader::{Plan, Reader};
 use crate::shared::store::StoreChoice;
 use crate::shared::{clock, duration};
 
+const DEFAULT_INTERVAL: Duration = Duration::from_secs(1);
 /// The store is read for this long after the last request for data.
 const IDLE_AFTER: Duration = Duration::from_secs(10);
 /// After reading histories, we leave the store alone for this many times as long as that took. The reader does the same for a sample.
@@ -77,8 +78,7 @@ pub(crate) struct Ui {
 
 /// Serves the page until the process is interrupted.
 pub(crate) async fn ui(store: &StoreChoice, options: &Ui, out: Output) -> Result<u8> {
-    // `read_interval` returns its argument, or a longer time if the store is Kubernetes.
-    let interval = options.interval.unwrap_or_else(|| store.read_interval(Duration::from_secs(1)));
+    let interval = options.interval.unwrap_or_else(|| store.lengthened_on_kubernetes(DEFAULT_INTERVAL));
     if interval.is_zero() {
         return Err(Failure::usage("--interval must not be zero: give 1s or so"));
     }
@@ -89,7 +89,8 @@ pub(crate) async fn ui(store: &StoreChoice, options: &Ui, out: Output) -> Result
     // The plan says what the reader reads, and how often.
     let plan = Plan {
         pattern: &options.pattern,
-        max_locks: Some(usize::MAX),
+        locks: true,
+        most_locks_to_read: usize::MAX,
         jobs: true,
         pause: interval,
         timeout: options.timeout,
@@ -107,7 +108,9 @@ pub(crate) async fn ui(store: &StoreChoice, options: &Ui, out: Output) -> Result
     let routes = Routes { access, board, asked, store: store_without_password, options, changed, out };
     // This future never ends. `serve` runs it beside the requests.
     let keep_reading = read_again_and_again(reader, board_sender, last_asked, changed, options.timeout);
-    server.serve(async |request| routes.answer(&request).await, changes::LIMIT, keep_reading).await;
+    // A change is the slowest kind of request, so each answer gets as much time as a change.
+    let time_for_answer = changes::TIME_LIMIT;
+    server.serve(async |request| routes.answer(&request).await, time_for_answer, keep_reading).await;
     Ok(0)
 }
 
@@ -131,7 +134,8 @@ async fn read_again_and_again(
             Ok(contents) => contents.jobs.as_deref().unwrap_or_default(),
             Err(_) => &[],
         };
-        // This chooses the jobs whose histories we read now, and resets the record of which jobs the pages have shown.
+        // Each request marks on the board which jobs its page shows. `take_due` uses those marks to choose the histories that we
+        // read now, and clears the marks. They are in a `RefCell`, so `borrow` is enough for that.
         let due_jobs = board.borrow().runs.take_due(jobs);
         let histories = match &client {
             Some(client) => runs::read(client, due_jobs, timeout).await,
@@ -146,13 +150,13 @@ async fn read_again_and_again(
             () = clock::sleep_until(next_read) => {}
             // A page has changed a lock or a job.
             () = changed.notified() => {}
-            // This never ends. It only works during the pause.
-            never = fill_in_runs(&board, timeout) => match never {},
+            // During the pause, this arm reads the histories that a page still lacks. It never ends.
+            never = read_missing_histories(&board, timeout) => match never {},
         }
         let idle_at = *last_asked.borrow_and_update() + IDLE_AFTER;
         if clock::now() > idle_at {
             // No browser shows the page, so we read nothing until the next request.
-            board.send_modify(|board| board.is_current = false);
+            board.send_modify(|board| board.is_being_updated = false);
             let _ = last_asked.changed().await;
         }
     }
@@ -161,7 +165,7 @@ async fn read_again_and_again(
 /// Twice a second, reads the histories of the jobs that a page shows and that were never read, and puts them on the board.
 ///
 /// That happens once for each job, however many browsers show it.
-async fn fill_in_runs(board: &watch::Sender<Board>, timeout: Duration) -> Infallible {
+async fn read_missing_histories(board: &watch::Sender<Board>, timeout: Duration) -> Infallible {
     loop {
         clock::sleep(Duration::from_millis(500)).await;
         let Some((client, jobs)) = board.borrow().missing_runs() else { continue };

@@ -15,7 +15,7 @@ use tokio::sync::{Notify, watch};
 use super::Ui;
 use super::access::{Access, Refusal};
 use super::board::{Board, handle};
-use super::changes::{Change, GONE};
+use super::changes::{Change, HOLDER_IS_GONE_MESSAGE};
 use super::view::{self, Filter, MAX_ROWS};
 use crate::shared::http::{Request, Response, message, respond, wrong_method};
 use crate::shared::output::Output;
@@ -101,7 +101,7 @@ impl Routes<'_> {
         self.access.check_site(request.headers())?;
         if path.starts_with("/api/") {
             // This checks the access token, and counts the request against the rate limit.
-            self.access.check_call(request.headers(), clock::now())?;
+            self.access.check_api_request(request.headers(), clock::now())?;
             self.wait_for_current_board().await;
         }
 
@@ -130,7 +130,7 @@ impl Routes<'_> {
     async fn wait_for_current_board(&self) {
         self.asked.send_replace(clock::now());
         let mut board = self.board.clone();
-        clock::timeout(FIRST_READ, board.wait_for(|board| board.is_current)).await;
+        clock::timeout(FIRST_READ, board.wait_for(|board| board.is_being_updated)).await;
     }
 
     /// The JSON for the page. The parameter `lock` chooses the page of one lock or job, and otherwise `q` is the text of a search.
@@ -178,8 +178,9 @@ impl Routes<'_> {
         }
         let name = parameter(request, "lock");
         // The page names a holder by its handle, which is a hash of the holder's secret id.
-        let Some(holder) = self.holder(&name, &parameter(request, "handle")) else {
-            return Err(Refusal::new(StatusCode::CONFLICT, GONE));
+        let wanted_handle = parameter(request, "handle");
+        let Some(holder) = self.find_holder_in_last_picture(&name, &wanted_handle) else {
+            return Err(Refusal::new(StatusCode::CONFLICT, HOLDER_IS_GONE_MESSAGE));
         };
         Ok((name, Change::Break(holder)))
     }
@@ -196,7 +197,7 @@ impl Routes<'_> {
         }
         let change = match path {
             "/api/trigger" => Change::Trigger,
-            "/api/retry" => Change::Retry { after: fence_of_retry(request)? },
+            "/api/retry" => Change::Retry { shown_fence: fence_of_retry(request)? },
             "/api/pause" => {
                 let reason = parameter(request, "reason").trim().to_owned();
                 Change::Pause { reason, length: length_of_pause(request)? }
@@ -214,11 +215,11 @@ impl Routes<'_> {
         picture.jobs().iter().any(|job| job.name == name)
     }
 
-    /// The holder with that handle in the last picture.
-    fn holder(&self, name: &str, wanted: &str) -> Option<Holder> {
+    /// The holder of the lock `name` that has this handle.
+    fn find_holder_in_last_picture(&self, name: &str, wanted_handle: &str) -> Option<Holder> {
         let board = self.board.borrow();
         let lock = board.picture.as_ref()?.locks().iter().find(|lock| lock.info.name == name)?;
-        lock.info.holders.iter().find(|holder| handle(holder) == wanted).cloned()
+        lock.info.holders.iter().find(|holder| handle(holder) == wanted_handle).cloned()
     }
 }
 

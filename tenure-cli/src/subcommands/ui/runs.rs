@@ -89,8 +89,9 @@ impl Runs {
             let read_at = self.of(job).map(|entry| entry.read_at);
             (Reverse(is_shown), read_at)
         });
-        // In a large store, the histories may take about as many reads as listing all jobs did.
-        due.truncate(PER_SAMPLE.max(jobs.len() / READS_PER_HISTORY));
+        // We read at most `PER_SAMPLE` histories. In a large store we allow more: as many as cost the same as listing all jobs.
+        let histories_for_cost_of_listing = jobs.len() / READS_PER_HISTORY;
+        due.truncate(PER_SAMPLE.max(histories_for_cost_of_listing));
         due
     }
 

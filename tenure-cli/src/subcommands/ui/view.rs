@@ -75,6 +75,16 @@ pub(super) fn picture(board: &Board, filter: &Filter, rows: usize) -> Option<Val
         all_jobs.iter().filter(|job| filter.matches(&job.name, &job_words(job, &board.runs))).collect();
     // On the page of one name, the filter has matched one job at most.
     let opened_job = if is_overview { None } else { jobs.first().copied() };
+    for job in jobs.iter().take(rows) {
+        board.runs.mark_as_shown(job);
+    }
+    if let Some(job) = opened_job {
+        // The history of a job is read again and again while its own page is open.
+        board.runs.mark_as_opened(job);
+    }
+
+    let locks_error = picture.contents.locks.as_ref().err();
+    let jobs_error = picture.contents.jobs.as_ref().err();
     Some(json!({
         "age": ms(clock::now() - picture.at),
         "interval": ms(picture.interval),
@@ -87,9 +97,9 @@ pub(super) fn picture(board: &Board, filter: &Filter, rows: usize) -> Option<Val
             "leaders": all_locks.iter().filter(|lock| lock.leader.is_some()).count(),
             "troubled": all_jobs.iter().filter(|job| is_troubled(job)).count(),
         },
-        "locks": list_or_error(&locks, rows, picture.contents.locks.as_ref().err(), lock_row),
+        "locks": list_or_error(&locks, rows, locks_error, lock_row),
         "leaders": list(&leaders, rows, lock_row),
-        "jobs": list_or_error(&jobs, rows, picture.contents.jobs.as_ref().err(), |job| job_json(job, &board.runs)),
+        "jobs": list_or_error(&jobs, rows, jobs_error, |job| job_json(job, &board.runs)),
         "history": opened_job.and_then(|job| history_json(job, &board.runs)),
         // This is the scheduled time that a retry would run.
         "latest_slot": opened_job.and_then(latest_slot).map(timestamp),
@@ -120,9 +130,12 @@ fn job_words<'a>(job: &'a JobInfo, runs: &'a Runs) -> Vec<&'a str> {
         words.push(run.host.as_str());
     }
     if let Some(failure) = runs.last_failure(job) {
-        // Both texts are optional.
-        words.extend(failure.cause());
-        words.extend(failure.output.as_deref());
+        if let Some(cause) = failure.cause() {
+            words.push(cause);
+        }
+        if let Some(output) = failure.output.as_deref() {
+            words.push(output);
+        }
     }
     if let Some(pause) = &job.paused {
         // A search for this word finds all paused jobs.
@@ -132,9 +145,8 @@ fn job_words<'a>(job: &'a JobInfo, runs: &'a Runs) -> Vec<&'a str> {
     words
 }
 
-/// The row of a job. It also marks the job as shown, so that its history is read before those of other jobs.
+/// The row of a job.
 fn job_json(job: &JobInfo, runs: &Runs) -> Value {
-    runs.mark_as_shown(job);
     let mut row = json!(JobJson::from(job));
     // The fence is a text, because JavaScript would round a large number.
     row["fence"] = json!(job.last_run.as_ref().map(|run| run.fence.to_string()));
@@ -148,9 +160,8 @@ fn job_json(job: &JobInfo, runs: &Runs) -> Value {
     row
 }
 
-/// The history for a job's own page; `None` until it was read. It also marks the job as opened, so that its history is read again.
+/// The history for a job's own page; `None` until it was read.
 fn history_json(job: &JobInfo, runs: &Runs) -> Option<Value> {
-    runs.mark_as_opened(job);
     let history = &runs.of(job)?.history;
     // A gap is a series of scheduled times at which the job did not run.
     let gaps = history.as_ref().map(GapJson::all).unwrap_or_default();
@@ -175,10 +186,11 @@ fn lock_json(lock: &Lock, entries: usize) -> Value {
             "fence": entry.fence.map(|fence| fence.to_string()),
         })
     };
+    // Other subcommands show a semaphore as "2 of 5 slots". On the page, a slot is a job's scheduled time, so we write "2 of 5 permits".
+    let unit_of_semaphore = "permits";
     json!({
         "name": info.name,
-        // A semaphore is shown as "2 of 5 permits". Other commands say "slots", but on the page that word means the times of jobs.
-        "kind": kind_text(info, "permits"),
+        "kind": kind_text(info, unit_of_semaphore),
         "address": leader.as_ref().and_then(|leader| leader.address.as_ref()),
         "unreadable": info.unreadable.as_deref().map(cut_if_long),
         "holders": list(&info.holders, entries, entry_json),
