@@ -17,8 +17,10 @@ use crate::shared::exit::{Failure, Result};
 use crate::shared::help::help;
 use crate::shared::lock_names::lock_names;
 use crate::shared::output::{Output, print, printable, unwrapped};
-use crate::shared::store::{StoreChoice, open_to_read};
+use crate::shared::store::{StoreChoice, open_without_creating};
 use crate::shared::view::lock::{HolderJson, describe_holder, details, list};
+
+const DEFAULT_INTERVAL: Duration = Duration::from_millis(500);
 
 // Control sequences for the terminal.
 const GO_TO_TOP_LEFT: &str = "\x1b[H";
@@ -40,14 +42,13 @@ pub(crate) struct Watch {
 /// Follows the store until the process is interrupted. If the store goes down, says so once and waits.
 pub(crate) async fn watch(store: &StoreChoice, options: &Watch, out: Output) -> Result<u8> {
     let name = options.name.as_deref();
-    // `read_interval` returns its argument, or a longer time if the store is Kubernetes.
-    let interval = options.interval.unwrap_or_else(|| store.read_interval(Duration::from_millis(500)));
+    let interval = options.interval.unwrap_or_else(|| store.lengthened_on_kubernetes(DEFAULT_INTERVAL));
     if interval.is_zero() {
         return Err(Failure::usage("--interval must not be zero: give 500ms or so"));
     }
     // We open the store once only to check it, so that a wrong URL ends the command. The loop opens its own client, and waits
     // through transient errors.
-    open_to_read(store, out).await?;
+    open_without_creating(store, out).await?;
     let redraws_screen = !out.json && stdout().is_terminal();
     let mut client = None;
     let mut before = Entries::new();
@@ -70,7 +71,7 @@ pub(crate) async fn watch(store: &StoreChoice, options: &Watch, out: Output) -> 
             Err(error) if error.is_transient() => {
                 if !is_store_down {
                     is_store_down = true;
-                    out.error(&Failure::from(error).message, None);
+                    out.error(&Failure::from(error).message);
                 }
             }
             Err(error) => return Err(Failure::from(error)),
@@ -191,6 +192,6 @@ impl Entry {
         let at = &timestamp(at);
         let fence = self.holder.fence.map(|fence| format!(", fence {fence}")).unwrap_or_default();
         let text = printable(&format!("{at} {name} {change}: {}{fence}", describe_holder(&self.holder)));
-        out.print(&Change { change, at, name, holder: HolderJson::from(&self.holder) }, &text)
+        out.print_json_or_text(&Change { change, at, name, holder: HolderJson::from(&self.holder) }, &text)
     }
 }
