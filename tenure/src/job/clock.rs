@@ -48,7 +48,8 @@ impl Clock {
             return Ok(fallback);
         }
         // We read the job's lock only because the reply has the store's time.
-        let snapshot = ask::for_job(store, key, client.options.op_timeout, |store, key| store.read(key)).await?;
+        let snapshot =
+            ask::for_job_with_timeout(store, key, client.options.op_timeout, |store, key| store.read(key)).await?;
         let clock = Self::at(&store.env, snapshot.now);
         if store.properties.wall_clock == WallClock::Common {
             // All locks of this store have the same clock, so we keep the reading for the client's other jobs. They get it from `recent`.

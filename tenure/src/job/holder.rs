@@ -21,7 +21,7 @@ const WAIT_FOR_HOLDER: Duration = Duration::from_secs(5);
 /// The job's lock, also from a slow store.
 pub(super) async fn lock_info(client: &Client, key: &Key) -> Result<LockInfo> {
     let limit = client.options.op_timeout;
-    let snapshot = ask::for_job(&client.core.store, key, limit, |store, key| store.read(key)).await?;
+    let snapshot = ask::for_job_with_timeout(&client.core.store, key, limit, |store, key| store.read(key)).await?;
     Ok(LockInfo::new(key, snapshot, Freshness::Current))
 }
 

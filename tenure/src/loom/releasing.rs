@@ -32,8 +32,8 @@ fn take_due_releases(world: &World) -> usize {
     let mut schedule = world.client().holds.schedule();
     let only_node = 0;
     let window = 10;
-    schedule.take_due(world.now(), |_key| only_node);
-    schedule.next_work(window).iter().map(|work| work.releases.len()).sum()
+    schedule.queue_due_work_and_take_expired(world.now(), |_key| only_node);
+    schedule.take_work_and_reserve_room(window).iter().map(|work| work.releases.len()).sum()
 }
 
 #[test]
@@ -64,7 +64,7 @@ fn model_closing_a_client_waits_for_every_release() {
     World::model(|world| {
         let releases = [pending_release(world), pending_release(world)];
         world.client().holds.schedule().pending_releases = releases.len();
-        world.client().holds.schedule().releases_expire = releases[0].expires;
+        world.client().holds.schedule().wait_for_releases_until = releases[0].expires;
         let threads = releases.map(|release| {
             let client = world.client().clone();
             let reply = Reply { outcome: Outcome::NotHeld { was: Role::Holder }, now: 1_000_000_000 };

@@ -83,7 +83,7 @@ pub(crate) async fn read(store: &Arc<ClientStore>, key: &Key, limit: Duration) -
 }
 
 /// Reads or writes for a job. It may call `operation` twice.
-pub(crate) fn for_job<'a, T: Send + 'static>(
+pub(crate) fn for_job_with_timeout<'a, T: Send + 'static>(
     store: &'a Arc<ClientStore>,
     key: &'a Key,
     limit: Duration,

@@ -76,7 +76,7 @@ pub(crate) fn is_private(file: &Metadata) -> bool {
 }
 
 /// The same for a private key. If root owns it, libpq also lets its group read it.
-pub(crate) fn is_private_key(file: &Metadata) -> bool {
+pub(crate) fn has_safe_key_permissions(file: &Metadata) -> bool {
     let is_owned_by_root = file.uid() == 0;
     let rights = file.mode() & RIGHTS_OF_GROUP_AND_OTHERS;
     rights == 0 || (is_owned_by_root && rights == GROUP_MAY_READ)

@@ -55,7 +55,7 @@ pub(crate) fn is_private(_: &Metadata) -> bool {
 }
 
 /// The same for a private key.
-pub(crate) fn is_private_key(_: &Metadata) -> bool {
+pub(crate) fn has_safe_key_permissions(_: &Metadata) -> bool {
     true
 }
 

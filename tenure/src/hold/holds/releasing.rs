@@ -99,8 +99,8 @@ pub(crate) fn release(holds: &Arc<Holds>, mut release: PendingRelease) {
     // The store may have the request for longer than the client knows. So the release gets the time for one attempt, even if the
     // request seems to have expired.
     let worth_waiting_until = release.expires.max(now + release.terms.op_timeout);
-    // A closing client waits for its pending releases, but not beyond `schedule.releases_expire`.
-    schedule.releases_expire = schedule.releases_expire.max(worth_waiting_until);
+    // A closing client waits for its pending releases, but not beyond `schedule.wait_for_releases_until`.
+    schedule.wait_for_releases_until = schedule.wait_for_releases_until.max(worth_waiting_until);
     holds.ensure_task_runs(&mut schedule);
     match runtime_to_send_at_once(&schedule) {
         Some(runtime) => {
@@ -146,7 +146,7 @@ pub(crate) async fn all_released(holds: &Arc<Holds>) {
         let released = holds.all_released.notified();
         let left = {
             let mut schedule = holds.schedule();
-            let left = schedule.releases_expire - holds.store.env.now();
+            let left = schedule.wait_for_releases_until - holds.store.env.now();
             if schedule.pending_releases == 0 || left.is_zero() {
                 return;
             }
@@ -223,7 +223,7 @@ pub(super) fn handle_reply(holds: &Holds, mut release: PendingRelease, reply: Re
     schedule.pending_releases -= 1;
     if schedule.pending_releases == 0 {
         // Nothing is left that `all_released` would have to wait for.
-        schedule.releases_expire = now;
+        schedule.wait_for_releases_until = now;
         holds.all_released.notify_waiters();
     }
 }

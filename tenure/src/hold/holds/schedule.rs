@@ -37,7 +37,7 @@ pub(crate) struct Schedule {
     /// How many releases are not answered yet, waiting or under way.
     pub(crate) pending_releases: usize,
     /// By this time, everything that those releases are for has expired in the store anyway.
-    pub(crate) releases_expire: Moment,
+    pub(crate) wait_for_releases_until: Moment,
     /// When the task looks at the schedule next.
     pub(crate) wakes_at: Moment,
     pub(super) task: Option<Running>,
@@ -160,7 +160,11 @@ impl Schedule {
 
     /// Moves the releases and renewals that are due to the lists of their nodes. Returns the holds whose time is over,
     /// which the caller has to end.
-    pub(crate) fn take_due(&mut self, now: Moment, node_of: impl Fn(&Key) -> usize) -> Vec<Arc<SharedHold>> {
+    pub(crate) fn queue_due_work_and_take_expired(
+        &mut self,
+        now: Moment,
+        node_of: impl Fn(&Key) -> usize,
+    ) -> Vec<Arc<SharedHold>> {
         while let Some(first) = self.releases.first_entry()
             && first.key().time <= now
         {
@@ -208,7 +212,7 @@ impl Schedule {
 
     /// Takes the most urgent operations that are due at each node, until `window` of each kind are under way there.
     /// They count as under way from here on.
-    pub(crate) fn next_work(&mut self, window: usize) -> Vec<Work> {
+    pub(crate) fn take_work_and_reserve_room(&mut self, window: usize) -> Vec<Work> {
         // Idle nodes are forgotten.
         self.nodes.retain(|_, node| node.has_work_under_way() || node.has_work_due());
         let mut all_work = Vec::new();

@@ -58,16 +58,16 @@ async fn send_what_is_due(holds: &Arc<Holds>) {
     let store = &holds.store;
     let mut under_way = UnderWay::new();
     loop {
-        // `take_due` moves the renewals and releases that are due into one waiting list for each node. It sends nothing yet.
+        // `queue_due_work_and_take_expired` moves the renewals and releases that are due into one waiting list for each node. It sends nothing yet.
         // It returns the holds whose time is over, and `TimePassed` ends them.
-        let expired = holds.schedule().take_due(store.env.now(), |key| store.inner.node_of(key));
+        let expired = holds.schedule().queue_due_work_and_take_expired(store.env.now(), |key| store.inner.node_of(key));
         for hold in &expired {
             holds.handle(hold, Event::TimePassed);
         }
 
         let max_under_way = store.properties.load.renewals;
-        // `next_work` takes from those lists as much as each node has room for, and reserves that room. Each batch frees its part later.
-        let work_to_send = holds.schedule().next_work(max_under_way);
+        // `take_work_and_reserve_room` takes from those lists as much as each node has room for, and reserves that room. Each batch frees its part later.
+        let work_to_send = holds.schedule().take_work_and_reserve_room(max_under_way);
         let estimate = store.health.estimate();
         // A node that cannot keep up with the renewals gets no new requests for locks for a while. `allowed_silence` is how long
         // a working node may take without answering anything.

@@ -343,7 +343,7 @@ async fn refuse_exposed_key(key_file: &Path) -> Result<()> {
     let metadata = env::run_blocking_work(move || Ok(path.metadata())).await?;
     // A file whose metadata cannot be read is not refused here.
     let Ok(metadata) = metadata else { return Ok(()) };
-    let has_safe_permissions = system::is_private_key(&metadata);
+    let has_safe_permissions = system::has_safe_key_permissions(&metadata);
     if !has_safe_permissions {
         let how = "Its owner has to run chmod 600 on it, or chmod 640 if that is root";
         let message = format!("option sslkey={}: other users can use this private key. {how}", key_file.display());
