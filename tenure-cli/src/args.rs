@@ -52,7 +52,7 @@ pub(crate) fn explain(mut error: clap::Error) -> ExitCode {
     // clap also returns an error for `--help` and `--version`, but prints those to stdout.
     let is_mistake = error.use_stderr();
     if is_mistake && asks_for_json() {
-        Output { json: true }.error(short_text.trim_end(), Some(USAGE));
+        Output { json: true }.error_with_exit_code(short_text.trim_end(), USAGE);
     } else if short_text == whole_text {
         // Nothing was cut, so clap can print the text itself, with its colors.
         let _ = error.print();

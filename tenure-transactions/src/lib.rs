@@ -29,7 +29,7 @@ pub struct TransactionId(u128);
 
 impl TransactionId {
     fn new(env: &Env) -> Self {
-        Self(env.bits())
+        Self(env.random_bits())
     }
 }
 

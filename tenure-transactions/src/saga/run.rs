@@ -42,7 +42,7 @@ pub(super) fn entry_id(saga: &str, id: &str) -> String {
 
 /// 128 random bits, as 32 hex digits.
 fn random_run_id(env: &Env) -> String {
-    format!("{:032x}", env.bits())
+    format!("{:032x}", env.random_bits())
 }
 
 /// What the caller of a run has asked for.

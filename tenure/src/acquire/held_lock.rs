@@ -62,7 +62,7 @@ impl HeldLock {
     pub(crate) fn unlocked(client: Arc<ClientCore>, terms: Arc<Terms>) -> Self {
         let env = &client.store.env;
         let granted = Granted {
-            id: RequestId::new(env.bits()),
+            id: RequestId::new(env.random_bits()),
             fence: Fence::NONE,
             now: env.now(),
             deadline: NEVER,

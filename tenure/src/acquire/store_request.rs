@@ -103,7 +103,7 @@ pub(crate) enum Answer {
 impl StoreRequest {
     pub(crate) fn new(holds: Arc<Holds>, request: Arc<Request>, now: Moment, span: Trace) -> Self {
         Self {
-            id: RequestId::new(holds.store.env.bits()),
+            id: RequestId::new(holds.store.env.random_bits()),
             holds,
             request,
             state: State::Due,

@@ -204,8 +204,14 @@ impl Env {
         tokio::time::timeout(duration, future).map(Result::ok)
     }
 
-    /// 128 random bits that nobody can guess. In a simulation they depend on the seed.
+    /// The name of [`random_bits`](Self::random_bits) in the tests of released versions, which `cargo xtask compat api` compiles.
+    #[cfg(feature = "internals")]
     pub fn bits(&self) -> u128 {
+        self.random_bits()
+    }
+
+    /// 128 random bits that nobody can guess. In a simulation they depend on the seed.
+    pub fn random_bits(&self) -> u128 {
         let mut bytes = [0; 16];
         match &self.0 {
             Kind::System => fill_randomly(&mut bytes),
@@ -218,7 +224,7 @@ impl Env {
 
     /// `duration` times a random factor from 0.5 to 1, so that clients which failed together do not all retry together.
     pub fn jitter(&self, duration: Duration) -> Duration {
-        let random = self.bits() as u32;
+        let random = self.random_bits() as u32;
         let from_zero_to_one = f64::from(random) / f64::from(u32::MAX);
         duration.mul_f64(0.5 + from_zero_to_one / 2.0)
     }

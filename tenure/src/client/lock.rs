@@ -440,5 +440,5 @@ fn valid_owner(owner: Owner) -> Result<Owner> {
 }
 
 fn random_owner(client: &ClientCore) -> Owner {
-    Owner::new(RequestId::new(client.store.env.bits()).to_string())
+    Owner::new(RequestId::new(client.store.env.random_bits()).to_string())
 }

@@ -273,11 +273,11 @@ fn expired_while_held_up(op: &Op, took: Duration) -> bool {
 
 /// A name that nobody has used. It begins with `start`.
 pub(super) fn new_key(start: &str) -> Key {
-    Key::new(format!("{start}{:016x}", Env::system().bits() as u64)).expect("it is short")
+    Key::new(format!("{start}{:016x}", Env::system().random_bits() as u64)).expect("it is short")
 }
 
 pub(super) fn new_id() -> RequestId {
-    RequestId::new(Env::system().bits())
+    RequestId::new(Env::system().random_bits())
 }
 
 /// A new request for `count` of a lock's `limit` permits. Its ttl is [`LONG`], and it does not queue.

@@ -239,7 +239,7 @@ impl Alerts {
         }
 
         let reporter = Reporter { host: host_name(), has_failed: self.has_failed.load(Relaxed) };
-        let random_number = self.env().bits() as Micros;
+        let random_number = self.env().random_bits() as Micros;
         let random_delay = random_number % RANDOM_DELAY_LIMIT;
         let claim_in = |marks: &mut Marks| {
             reading.update_marks(marks);

@@ -39,7 +39,7 @@ impl World {
 
     /// A machine whose clock is so many seconds ahead, and its link to the store.
     pub(crate) fn builder(&self, ahead: i64) -> (ClientBuilder, FaultyStore) {
-        let env = Env::steady(self.env.bits() as u64);
+        let env = Env::steady(self.env.random_bits() as u64);
         env.skew((self.env.wall() - env.wall()) as i64 + ahead * 1_000_000);
         let link = FaultyStore::remote(self.memory.clone());
         (Client::builder(Arc::new(link.clone())).env(env), link)
@@ -59,7 +59,7 @@ impl World {
     }
 
     pub(crate) fn below(&self, limit: usize) -> usize {
-        (self.env.bits() % limit as u128) as usize
+        (self.env.random_bits() % limit as u128) as usize
     }
 }
 

@@ -143,7 +143,7 @@ impl Line {
         let (mut processes, period) = (JoinSet::new(), self.period * 1_000_000);
         loop {
             let env = &self.world.env;
-            let delay = period - (env.wall() - 1_000_000) % period + env.bits() as u64 % 2_000_000;
+            let delay = period - (env.wall() - 1_000_000) % period + env.random_bits() as u64 % 2_000_000;
             tokio::time::sleep(Duration::from_micros(delay)).await;
             let line = self.clone();
             processes.spawn(async move { line.run().await });

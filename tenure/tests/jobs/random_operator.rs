@@ -81,7 +81,7 @@ impl Site {
         let job = self.late.into_iter().fold(job, Job::late);
         let (starts, env) = (self.starts.clone(), self.world.env.clone());
         let work = move |run: Run| {
-            let (runs, luck) = (starts.begin((run.slot(), run.attempt())), env.bits() % 12);
+            let (runs, luck) = (starts.begin((run.slot(), run.attempt())), env.random_bits() % 12);
             async move {
                 sleep(if luck == 0 { 50 } else { 2 }).await;
                 drop(runs);

@@ -140,7 +140,7 @@ impl Transaction {
         }
         // The id says until when, by the store's clock, the transaction may be committed. Random bits make the id unique.
         let until = latest_store_time(store, first_hold) + micros(DEFAULT_RETENTION);
-        let txid = Txid { lock: first_hold.key().clone(), until, bits: store.env.bits() };
+        let txid = Txid { lock: first_hold.key().clone(), until, bits: store.env.random_bits() };
         Ok(Self { txid, client, holds, guards: Vec::new(), steps: Vec::new(), retention: DEFAULT_RETENTION })
     }
 

@@ -132,7 +132,7 @@ impl Etcd {
     fn new(connection: Connection) -> Self {
         let store = Self(Arc::new(Inner {
             connection: Arc::new(connection),
-            inbox: Inbox::from(format!("{:032x}", Env::system().bits())),
+            inbox: Inbox::from(format!("{:032x}", Env::system().random_bits())),
             hub: Hub::new(),
             delivery: Mutex::default(),
         }));

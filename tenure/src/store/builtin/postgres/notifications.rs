@@ -54,7 +54,7 @@ impl Listener {
         }
         let env = Env::system();
         let connector = Connector::new(options);
-        let random_id = env.bits();
+        let random_id = env.random_bits();
         let inbox = Inbox::from(format!("tenure_{random_id:032x}"));
         let Some(mut session) = connect_unless_pooled(&connector, database).await? else { return Ok(None) };
         subscribe(&connector, &session, &inbox).await?;

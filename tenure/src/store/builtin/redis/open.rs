@@ -65,7 +65,7 @@ impl Redis {
             // A connection of the program works on the program's runtime. Our own connections work on tenure's thread.
             let executor = if user_connection.is_some() { Executor::Caller } else { Executor::OwnThread };
             // The inbox is the channel on which this client gets its notifications. Random bits make its name unique.
-            let inbox = Arc::<str>::from(keys.inbox(env.bits()));
+            let inbox = Arc::<str>::from(keys.inbox(env.random_bits()));
             let connect_to_master = {
                 let env = env.clone();
                 let hub = hub.clone();

@@ -193,7 +193,7 @@ mod tests {
 
     /// A random number below `end`.
     fn below(env: &Env, end: u64) -> u64 {
-        env.bits() as u64 % end
+        env.random_bits() as u64 % end
     }
 
     /// An operation of one of twelve requests.

@@ -35,7 +35,7 @@ pub(super) struct Receiver {
 impl Receiver {
     /// Delivers notifications to `hub` until it is dropped.
     pub(super) fn new(hub: Hub) -> Result<Self> {
-        let random_bits = Env::system().bits();
+        let random_bits = Env::system().random_bits();
         let name = Inbox::from(format!("tenure/{random_bits:032x}"));
         let socket = UnixDatagram::bind_addr(&address(&name)?)?;
         socket.set_nonblocking(true)?;

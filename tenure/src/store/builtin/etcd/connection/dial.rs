@@ -27,7 +27,7 @@ use crate::store::shared::url::Address;
 /// The lease that tests whether two members are of one cluster outlasts the `connect_timeout` by so many seconds.
 const TEST_LEASE_MARGIN: i64 = 10;
 /// How long a client that has found a usable cluster waits for each further address. Such an answer could show a second cluster.
-pub(super) const FURTHER_ANSWER_TIMEOUT: Duration = HEAD_START;
+pub(super) const WAIT_FOR_OTHER_MEMBERS: Duration = HEAD_START;
 
 /// The cluster that a client has chosen.
 #[derive(Clone)]
@@ -268,7 +268,7 @@ async fn is_one_cluster(config: &Config, one: &Member, other: &Member) -> Result
 async fn share_their_leases(config: &Config, one: &Member, other: &Member) -> Result<bool> {
     let failed = |member: &Member, error| explain(&member.name, &config.prefix, error, ErrorKind::Unavailable);
     // The id is random, because an id that etcd chooses could also be that of a lease in the other cluster.
-    let random = Env::system().bits() as i64;
+    let random = Env::system().random_bits() as i64;
     // The id must be above zero. So this clears the sign bit, and sets the lowest bit.
     let lease = (random & i64::MAX) | 1;
     let ttl = config.connect_timeout.as_secs() as i64 + TEST_LEASE_MARGIN;

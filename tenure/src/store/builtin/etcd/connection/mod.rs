@@ -62,7 +62,7 @@ impl Connection {
         let connect = async move {
             // This is the first connection, so there is no earlier cluster to recognise.
             let cluster_before = None;
-            let chosen = dial::connect(&config, cluster_before, dial::FURTHER_ANSWER_TIMEOUT).await?;
+            let chosen = dial::connect(&config, cluster_before, dial::WAIT_FOR_OTHER_MEMBERS).await?;
             Ok((chosen, config))
         };
         let (Chosen { member, cluster, .. }, config) = executor.run(connect.boxed()).await?;

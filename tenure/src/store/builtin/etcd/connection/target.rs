@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::dial::{self, Chosen, Cluster, FURTHER_ANSWER_TIMEOUT};
+use super::dial::{self, Chosen, Cluster, WAIT_FOR_OTHER_MEMBERS};
 use super::session::Session;
 use crate::base::env::Env;
 use crate::base::error::Result;
@@ -43,7 +43,7 @@ impl Target {
             biased;
             Some(session) = last_session_recovers => return Ok(session),
             // If this first attempt fails, the whole call fails.
-            chosen = dial::connect(&self.config, Some(&cluster_before), FURTHER_ANSWER_TIMEOUT) => chosen?,
+            chosen = dial::connect(&self.config, Some(&cluster_before), WAIT_FOR_OTHER_MEMBERS) => chosen?,
             // Further attempts begin only if the first one takes long. Their errors are ignored.
             chosen = self.make_further_attempts(&cluster_before) => chosen,
         };
@@ -62,7 +62,7 @@ impl Target {
         loop {
             env.sleep_until(next_at).await;
             next_at = env.now() + CONNECT_AGAIN;
-            let attempt = dial::connect(&self.config, Some(cluster_before), FURTHER_ANSWER_TIMEOUT);
+            let attempt = dial::connect(&self.config, Some(cluster_before), WAIT_FOR_OTHER_MEMBERS);
             if let Some(Ok(chosen)) = env.timeout(CONNECT_AGAIN, attempt).await {
                 return chosen;
             }

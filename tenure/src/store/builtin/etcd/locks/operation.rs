@@ -32,7 +32,7 @@ use etcd_client::{Compare, CompareOp, Txn, TxnOp, TxnResponse};
 use super::crowd::Crowd;
 use super::plan::{Basis, NO_REQUEST, Plan};
 use super::recent::Recent;
-use super::room::check_room;
+use super::room::check_request_limit;
 use super::steps::{FirstStep, NextStep, basis_of_grants, first_step, next_step};
 use super::stored::{Keys, Lock, lease_seconds, own_key, results_of_reads};
 use crate::base::backoff::Backoff;
@@ -244,7 +244,7 @@ impl<'a> Operation<'a> {
                 Basis::ClockUnchanged
             }
         };
-        check_room(self.key, &lock, op)?;
+        check_request_limit(self.key, &lock, op)?;
         let mut plan = self.plan(&lock, op, basis);
 
         // If several operations of this process wrote their grants at once, all but one would conflict. So only the one that gets the
@@ -277,7 +277,7 @@ impl<'a> Operation<'a> {
             // A renewal or a release only has to write its own key.
             return self.write_then_grant(&lock, op, Basis::OwnKeyOnly).await;
         };
-        check_room(self.key, &lock, op)?;
+        check_request_limit(self.key, &lock, op)?;
         // The rule's answer if the operation were free to grant the lock. This plan is not written.
         let by_rule = self.plan(&lock, op, Basis::ClockUnchanged).reply;
         match next_step(&lock, acquire, by_rule.outcome, self.has_joined) {

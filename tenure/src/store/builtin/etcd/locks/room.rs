@@ -12,7 +12,7 @@ const MAX_HOLDERS: usize = 1_000;
 ///
 /// A mutex or a small semaphore can never have [`MAX_HOLDERS`] holders. Its requests have only the limit [`Record::MAX_REQUESTS`],
 /// which `Record::apply` checks.
-pub(super) fn check_room(key: &Key, lock: &Lock, op: &Op) -> Result<()> {
+pub(super) fn check_request_limit(key: &Key, lock: &Lock, op: &Op) -> Result<()> {
     let Op::Acquire(acquire) = op else { return Ok(()) };
     let is_new = !lock.requests.contains_key(&acquire.id);
     let is_full = lock.record.holders.len() + lock.record.queue.len() >= MAX_HOLDERS;

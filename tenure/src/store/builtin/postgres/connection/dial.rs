@@ -53,7 +53,7 @@ impl Connector {
     pub(crate) fn new(options: Options) -> Arc<Self> {
         let first_host = if options.starts_at_random_host {
             // `bits` draws random bits.
-            let random_number = Env::system().bits() as usize;
+            let random_number = Env::system().random_bits() as usize;
             random_number % options.hosts.len()
         } else {
             0

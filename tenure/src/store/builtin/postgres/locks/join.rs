@@ -240,7 +240,7 @@ fn advance(store: &Arc<Inner>, line_id: &LineId) {
 
     let has_renewal = line.waiting.iter().any(|waiting| waiting.operation.is_renewal);
     // A random number identifies the statement.
-    let number = env.bits();
+    let number = env.random_bits();
     // The statement has no operations yet. It takes them from the line when it has got its connection.
     line.under_way.push(Statement { number, begun_at: now, operations: 0 });
     drop(lines);

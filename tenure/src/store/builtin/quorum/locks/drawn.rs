@@ -47,7 +47,7 @@ impl Inner {
         let block_of_home = members.iter().position(|node| *node == home)? as u64;
         let period_length = BLOCK * members.len() as u64;
 
-        let random_id = RequestId::new(self.env.bits());
+        let random_id = RequestId::new(self.env.random_bits());
         // The home's counter is a lock record whose fence is the number of a period. Each grant has a higher fence than the last,
         // so it gives a period that nobody had before.
         let take_period = Op::Acquire(Acquire {

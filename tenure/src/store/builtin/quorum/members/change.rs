@@ -142,7 +142,7 @@ impl Quorum {
         }
         let inner = &self.0;
         // Take the quorum's own lock on changes. The request does not wait if the lock is busy.
-        let random_id = RequestId::new(inner.env.bits());
+        let random_id = RequestId::new(inner.env.random_bits());
         let lock = Acquire::new(random_id, Permits::EXCLUSIVE, CHANGE_LOCK_TTL.min(inner.longest_ttl));
         let reply = inner.acquire(&change_lock_key(), &lock).await?;
         if !matches!(reply.outcome, Outcome::Held { .. }) {
@@ -224,7 +224,7 @@ impl Inner {
     /// that epoch, because a node takes only fences that are later than its last one.
     async fn get_promise(self: &Arc<Self>, both: &View) -> Result<()> {
         let promise = Acquire {
-            id: RequestId::new(self.env.bits()),
+            id: RequestId::new(self.env.random_bits()),
             // The entry may expire soon, because only the fence that it leaves in the record matters.
             ttl: Duration::from_secs(1),
             meta: Bytes::new(),

@@ -123,7 +123,7 @@ impl Quorum {
 
         // Pause all clients, and wait until nothing is left of what they were granted. Any entry beside the options pauses them,
         // whatever its id is.
-        let pause_id = RequestId::new(inner.env.bits());
+        let pause_id = RequestId::new(inner.env.random_bits());
         let paused_at = inner.env.now();
         let pause = Acquire { ttl: wait + SPARE, ..shared_hold_without_value(pause_id) };
         inner.write_options_at_all(&view, &[Op::Acquire(pause)]).await?;

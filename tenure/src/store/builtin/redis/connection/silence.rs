@@ -151,7 +151,7 @@ mod tests {
     async fn neither_an_option_nor_slowness_delays_the_notice_of_a_silence() {
         for seed in 0..100 {
             let env = Env::steady(seed);
-            let draw = |choices: &[u32]| choices[env.bits() as usize % choices.len()] * MS;
+            let draw = |choices: &[u32]| choices[env.random_bits() as usize % choices.len()] * MS;
             let response_timeout = draw(&[200, 1_500, 300_000]);
             let overdue_after = response_timeout.max(draw(&[0, 4_000, 60_000]));
             let mut silence = Silence::new(response_timeout);
@@ -165,7 +165,7 @@ mod tests {
                     silence.record_replies(1, now);
                     owed_since = now;
                 }
-                if env.bits().is_multiple_of(40) && silence.standing() != Standing::Overdue {
+                if env.random_bits().is_multiple_of(40) && silence.standing() != Standing::Overdue {
                     if replies_at.is_empty() {
                         owed_since = now;
                     }

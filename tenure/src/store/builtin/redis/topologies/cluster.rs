@@ -368,7 +368,7 @@ impl Cluster {
             return None;
         }
         let replicas = master.replicas.lock().clone();
-        let random = self.env.bits() as usize;
+        let random = self.env.random_bits() as usize;
         if replicas.is_empty() {
             // A new replica appears in the map only after it has copied the data, so a later map may have one.
             self.refresh_map();

@@ -136,7 +136,7 @@ impl Sentinels {
     /// As [`master`](Self::master), if no replica is fit.
     pub(crate) async fn reader(&self) -> Result<Address> {
         let mut readers = self.readers().await?;
-        let random_index = self.env.bits() as usize % readers.len();
+        let random_index = self.env.random_bits() as usize % readers.len();
         Ok(readers.swap_remove(random_index))
     }
 

@@ -50,7 +50,7 @@ impl World {
     }
 
     fn draw<T: Copy>(&self, choices: &[T]) -> T {
-        choices[self.env.bits() as usize % choices.len()]
+        choices[self.env.random_bits() as usize % choices.len()]
     }
 
     fn report(&mut self, event: impl FnOnce(&mut Sessions, &Env, Moment)) {
@@ -113,7 +113,7 @@ impl World {
 
     fn one_random_event(&mut self) {
         let any_session = self.draw(&[self.sessions.present(), self.sessions.present(), self.retired()]);
-        match (self.env.bits() % 7, any_session) {
+        match (self.env.random_bits() % 7, any_session) {
             (0, _) => {
                 let after = self.draw(&[TICK, 300 * MS, 5_000 * MS]);
                 self.network = self.draw(&[Network::Connects { after }, Network::Refuses, Network::Hangs]);
