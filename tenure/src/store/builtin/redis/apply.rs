@@ -113,7 +113,8 @@ impl Redis {
         }
         // The future of the long way is large. The box keeps it out of this future, which mostly ends on a short way.
         match Box::pin(self.apply_by_script(key, op, &lock, &clock)).await {
-            // `SET NX` has taken the lock. Only the kind `NoReply` tells the caller that the request may hold it despite the error.
+            // The script has failed, but `SET NX` has taken the lock before. The caller has to learn that the request may hold the
+            // lock despite the error, and only the kind `NoReply` says that.
             Err(error) if is_taken_without_fence => Err(error.with_kind(ErrorKind::NoReply)),
             result => result,
         }
@@ -139,7 +140,7 @@ impl Redis {
 
     /// Whether the operation may share a call of the script with others; see `joined.lua`.
     fn is_joinable(&self, op: &Op) -> bool {
-        // The script needs the command `GETRANGE` for joined calls.
+        // The script needs the command `GETRANGE` for joined calls. `may_use_ranges` says whether our Redis user has the right to it.
         if !self.0.probed.may_use_ranges {
             return false;
         }
@@ -217,8 +218,8 @@ impl Redis {
 
     /// Carries out operations that the caller sends together.
     pub(super) async fn apply_all(&self, ops: &[(Key, Op)]) -> Vec<Result<Reply>> {
-        // A dropped guard releases its lock through this function, and its program may end or block right after the first command.
-        // A conditional delete may need a second command, so all releases here use the script.
+        // No release in this function uses a conditional delete, because a delete that fails needs a second command. A dropped guard
+        // releases its lock through this function, and its program may end or block before that second command is sent.
         if let [(key, op)] = ops {
             return vec![self.apply_one(key, op, ReleaseBy::Script).await];
         }
@@ -236,10 +237,11 @@ impl Redis {
             let operations = owned_ops.iter().map(|(key, op)| store.apply_one(key, op, ReleaseBy::Script));
             Ok(join_all(operations).await)
         };
-        // Another task will run the operations. If our caller has a timer for them, that task must not add a time limit of its own.
+        // The executor will run the operations in a task of its own. If our caller has a timer for them, that task must not add a
+        // second time limit.
         let apply_each = under_same_timer(apply_each);
-        // The executor runs the operations on the thread that also writes to the sockets. So no socket writes before all operations
-        // are ready, and the operations can be joined.
+        // The executor's thread is also the one that writes to the sockets. So nothing is written until all operations are queued,
+        // and the operations can be joined.
         match self.0.executor.run(apply_each).await {
             Ok(replies) => replies,
             Err(error) => vec![Err(error); ops.len()],
@@ -298,7 +300,7 @@ impl Redis {
             if group.len() == 1 {
                 values.push_back(reply);
             } else if errors::has_code(&reply, "TRYAGAIN") {
-                // The slot is moving, so the server has refused the whole call.
+                // The server belongs to a cluster that is moving the slot of these locks, so it has refused the whole joined call.
                 values.extend(vec![Value::Nil; group.len()]);
             } else {
                 values.extend(join::split_reply(reply, group.len()));

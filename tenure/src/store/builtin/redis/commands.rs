@@ -172,7 +172,7 @@ impl RedisCommands {
 /// The URL with the options that select the keys, without user and password.
 fn url_without_login(config: &Config, url: &str) -> String {
     let scheme = url.split(':').next().unwrap_or("redis");
-    let mut public = format!("{scheme}://{}", config.server);
+    let mut base_url = format!("{scheme}://{}", config.server);
     let mut options = Vec::new();
     let database = config.login.database;
     if database != 0 {
@@ -180,13 +180,13 @@ fn url_without_login(config: &Config, url: &str) -> String {
         if let Topology::Server(ConnectionAddr::Unix(_)) = config.topology {
             options.push(format!("db={database}"));
         } else {
-            public += &format!("/{database}");
+            base_url += &format!("/{database}");
         }
     }
     if config.prefix != DEFAULT_PREFIX {
         options.push(format!("prefix={}", config.prefix));
     }
-    if options.is_empty() { public } else { format!("{public}?{}", options.join("&")) }
+    if options.is_empty() { base_url } else { format!("{base_url}?{}", options.join("&")) }
 }
 
 impl fmt::Debug for RedisCommands {

@@ -127,9 +127,9 @@ impl Server {
             rights.push("+select");
         }
         if store.has_plain_names {
-            // The usual rule only covers the keys that begin with the prefix. With `names=plain`, the store also uses other keys: the
-            // locks themselves, and `tenure:clock`, which gives the fences for clients of all prefixes. `LOCK-NAMES` is a placeholder,
-            // which the operator replaces.
+            // Every user needs the right to the keys that begin with the prefix. With `names=plain`, the store also uses other keys:
+            // the locks themselves, and `tenure:clock`, which gives the fences for clients of all prefixes. `LOCK-NAMES` is a
+            // placeholder, which the operator replaces.
             rights.push("~tenure:clock* ~LOCK-NAMES*");
         }
         rights

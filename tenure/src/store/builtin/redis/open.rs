@@ -66,6 +66,7 @@ impl Redis {
             let executor = if user_connection.is_some() { Executor::Caller } else { Executor::OwnThread };
             // The inbox is the channel on which this client gets its notifications. Random bits make its name unique.
             let inbox = Arc::<str>::from(keys.inbox(env.random_bits()));
+            // `Servers::open` gets this closure, and calls it to create the connection to each master.
             let connect_to_master = {
                 let env = env.clone();
                 let hub = hub.clone();
@@ -102,11 +103,14 @@ impl Redis {
                 hub,
                 // An empty inbox means that the store has no notifications, because the server cannot push them.
                 inbox: if probed.has_pushes { inbox } else { Arc::from("") },
+                // `Store::listen` sets this when a client asks for notifications about the locks that it holds.
                 notifies_holders: AtomicBool::new(false),
                 servers,
                 replicas,
+                // If the server is a replica now, this stays true until the server has carried out an operation on a lock.
                 has_never_been_master: AtomicBool::new(probed.is_replica),
                 probed,
+                // With `read=replica`, reads go to a replica, which may lag behind its master.
                 stale_reads: config.read_replica,
                 executor,
             })))
@@ -114,7 +118,8 @@ impl Redis {
     }
 }
 
-/// The `WAIT` command and the count for the option `replicas=k`. `None` if the option asks for no replicas.
+/// With the option `replicas=k`, `k` replicas must acknowledge a write. This returns `k`, and the `WAIT` command that makes the server
+/// wait for them. It returns `None` if `k` is 0.
 fn replicas(config: &Config) -> Option<Replicas> {
     if config.replicas == 0 {
         return None;

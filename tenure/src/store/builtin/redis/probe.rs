@@ -127,15 +127,17 @@ async fn probe_one(shard: &Shard, keys: &Keys, commands: &str) -> Result<Probed>
     }
 
     let mut keys = keys.clone();
+    // So far, `is_sharded` only says what the URL names. The server may turn out to have shards anyway.
+    let is_cluster_url = keys.is_sharded;
     let key = &shard.script_keys[0];
     let mut answer = ask_rights(server, &shard.script_keys, &commands).await?;
     let does_not_serve_slot = ["MOVED", "ASK", "CLUSTERDOWN"].iter().any(|code| has_code(&answer, code));
     let has_shards = has_code(&answer, "CROSSSLOT") || identity.mode == "cluster";
-    if keys.is_sharded && does_not_serve_slot {
+    if is_cluster_url && does_not_serve_slot {
         // This node does not serve the slot of the key now. So we ask again without keys, which any node accepts.
         let no_keys = [];
         answer = ask_rights(server, &no_keys, &commands).await?;
-    } else if !keys.is_sharded && has_shards {
+    } else if !is_cluster_url && has_shards {
         // The URL names a single server, but that one has shards. So the store needs a clock in each slot.
         check_serves_all_slots(server, &keys).await?;
         keys.is_sharded = true;
@@ -154,7 +156,7 @@ async fn probe_one(shard: &Shard, keys: &Keys, commands: &str) -> Result<Probed>
         lacks_common_clock = !may_add;
     }
     Ok(Probed {
-        // With shards, the role of the one node that has answered does not count for the whole store.
+        // With shards, we have asked only one of several nodes. Even if that node is a replica, the store as a whole is not one.
         is_replica: identity.is_replica && !keys.is_sharded,
         is_sharded: keys.is_sharded,
         has_pushes,
@@ -224,8 +226,10 @@ async fn may_run<const N: usize>(server: &ServerConnection, key: &str, commands:
 async fn ask_rights(server: &ServerConnection, keys: &[String], commands: &[&str]) -> Result<Value> {
     let mut call = redis::cmd("EVALSHA");
     call.arg(&PROBE.sha).arg(keys.len()).arg(keys).arg(commands);
+    // One batch loads four scripts, and then calls the last of them.
     let mut answers = server.send(&[LOCK.load(), COMMIT.load(), RESOLVE.load(), PROBE.load(), call.clone()]).await?;
-    // We judge by `LOCK` alone whether the user may load scripts. Redis before 7.0 refuses `COMMIT` and `RESOLVE` for every user.
+    // The first answer shows whether the user may load scripts. The next two do not show that, because Redis before 7.0 refuses
+    // the scripts `COMMIT` and `RESOLVE` for every user.
     let answer_to_loading_lock = &answers[0];
     let may_load = !matches!(answer_to_loading_lock, Value::ServerError(_));
     let answer_to_call = answers.pop().unwrap_or_default();

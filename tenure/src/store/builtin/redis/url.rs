@@ -181,8 +181,8 @@ impl Config {
         }
         // We accept the options of other clients, and discard their values.
         for name in IGNORED {
-            // `take_all` also adds the name to the valid options, which the error for an unknown option lists. To keep that list short, we
-            // skip the names that the URL does not contain.
+            // The error for an unknown option lists each name that we have tried to take. That list is to stay short, so we only take
+            // the names that the URL contains.
             if text.contains(name) {
                 url.options.take_all(name);
             }

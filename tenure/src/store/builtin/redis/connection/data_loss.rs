@@ -104,8 +104,8 @@ impl Run {
     /// Gives this run a new marker if it needs one, and returns the command that stores that marker under `key`. A marker is needed if
     /// the server `is_new`, has no marker, or has one from before a failover. Otherwise this changes nothing, and returns `None`.
     pub(crate) fn prepare_new_marker(&mut self, key: &str, is_new: bool) -> Option<Cmd> {
-        let since = if is_new {
-            // A new server has never granted a lock, so its data has always been complete.
+        let complete_since = if is_new {
+            // A new server has never granted a lock, so its data has always been complete. The time 0 stands for "always".
             0
         } else {
             match (&self.marker, self.taken_over_at) {
@@ -117,7 +117,7 @@ impl Run {
                 (Some(_), _) => return None,
             }
         };
-        let marker = Marker { since, run_id: self.id.clone() };
+        let marker = Marker { since: complete_since, run_id: self.id.clone() };
         let mut command = redis::cmd("SET");
         command.arg(key).arg(format!("{} {}", marker.since, marker.run_id));
         if !is_new && self.marker.is_none() {
@@ -161,6 +161,7 @@ impl Run {
     pub(crate) fn kept_since(&self) -> Micros {
         // Without a marker, the server may have lost everything just now.
         let Some(marker) = &self.marker else { return self.now };
+        // The marker names the run that wrote it. Unless we know that it was this run, the server may have restarted since.
         let may_have_restarted = !self.has_written(marker);
         // A durable server syncs each write to its disk, and so loses nothing in a restart.
         let may_have_lost_writes_in_restart = may_have_restarted && !self.is_durable;

@@ -87,9 +87,10 @@ impl ConditionalDelete {
             return None;
         }
         entry.id = None;
-        let most_words = 4;
-        let most_bytes_of_keywords = 16;
-        let mut command = Cmd::with_capacity(most_words, most_bytes_of_keywords + lock.len() + entry.value.len());
+        // We allocate the command's buffers once, large enough for either of the two commands below.
+        let max_words = 4;
+        let max_keyword_bytes = 16;
+        let mut command = Cmd::with_capacity(max_words, max_keyword_bytes + lock.len() + entry.value.len());
         if self.is_valkey {
             command.arg("DELIFEQ").arg(lock).arg(&entry.value);
         } else {

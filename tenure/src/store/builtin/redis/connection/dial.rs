@@ -93,10 +93,11 @@ async fn open_and_log_in(
 /// A server that expects TLS, or that is shutting down, also hangs up. But only the proxy answers `PING` before. To test that, this
 /// function opens another connection, so do not call it for each attempt to reconnect.
 pub(crate) async fn explain(config: &Config, env: &Env, error: Error) -> Error {
-    let cause = std::error::Error::source(&error).and_then(|cause| cause.downcast_ref::<io::Error>());
-    if !cause.is_some_and(is_hang_up) {
+    let io_error = std::error::Error::source(&error).and_then(|source| source.downcast_ref::<io::Error>());
+    if !io_error.is_some_and(is_hang_up) {
         return error;
     }
+    // The test sends only one command of the greeting. Every greeting has `INFO` in RESP2, and `HELLO` in RESP3.
     let greeting: &[&str] = if config.is_resp2 { &["INFO"] } else { &["HELLO", "3"] };
     let test_for_proxy = answers_ping_but_hangs_up_on(greeting, config, env);
     let is_proxy = env.timeout(config.response_timeout, test_for_proxy).await.unwrap_or(false);
@@ -213,8 +214,8 @@ async fn send_greeting(
     if let Some(last_reply) = last_reply
         && let Err(refusal) = errors::check_greeting(config, password, &last_reply)
     {
-        // A refusal that we do not recognise has the kind `Unsupported`. We do not report such a refusal, because the caller would give
-        // up for good.
+        // A refusal that we do not recognise has the kind `Unsupported`. The caller takes that kind for a lasting error, and would
+        // never try again. So for such a refusal, we report below that the server cannot be reached.
         let is_recognised = refusal.kind() != ErrorKind::Unsupported;
         if is_recognised {
             return Err(refusal);

@@ -267,8 +267,8 @@ impl<T> Tasks<T> {
 fn join_ticks(ticks: &[&Cmd]) -> Cmd {
     // The capacity is an estimate: the 8 words of an `XADD`, with 34 bytes for each id and 128 for the rest.
     let mut joined = Cmd::with_capacity(8, 128 + 34 * ticks.len());
-    let words_before_id = ticks[0].args_iter().len() - 1;
-    for word in words(ticks[0]).take(words_before_id) {
+    let index_of_id = ticks[0].args_iter().len() - 1;
+    for word in words(ticks[0]).take(index_of_id) {
         joined.arg(word);
     }
     let ids = ticks.iter().filter_map(|tick| words(tick).last());
@@ -289,7 +289,7 @@ pub(crate) fn join_calls(calls: &[&Cmd]) -> Cmd {
     let [evalsha, sha, _key_count, _lock, ref clocks @ .., _operation_name, _id, _fence, _ttl] = first_call[..] else {
         unreachable!("a call has the form of `Part::Call`")
     };
-    // We reserve room for what all calls share, and for the lock, the head and the ttl of each call.
+    // All calls share about 8 words with 128 bytes. Each call adds up to 3 words with about 96 bytes: its lock, its head and its ttl.
     let estimated_words = 8 + 3 * calls.len();
     let estimated_bytes = 128 + 96 * calls.len();
     let mut joined = Cmd::with_capacity(estimated_words, estimated_bytes);

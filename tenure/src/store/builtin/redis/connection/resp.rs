@@ -39,7 +39,7 @@ struct Lengths {
 fn measure(bytes: &[u8]) -> Option<Lengths> {
     let newline_at = bytes.iter().position(|byte| *byte == b'\n')?;
     let first_line = newline_at + 1;
-    // `count` is `None` if the line has no number, or -1, by which RESP2 means a missing string or array.
+    // `count` is `None` if the line has no number, or a negative one. RESP2 sends -1 for a missing string or array.
     let count = number(&bytes[..first_line]).and_then(|count| usize::try_from(count).ok());
     let type_byte = bytes[0];
     let nested_values = match (type_byte, count) {

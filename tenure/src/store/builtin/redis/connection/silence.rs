@@ -76,8 +76,8 @@ impl Silence {
     /// Records that the server has sent something, which has completed the replies of `answered_tasks` tasks. Returns the round trip of
     /// the timed request, if that is among them.
     pub(super) fn record_replies(&mut self, answered_tasks: usize, now: Moment) -> Option<Duration> {
-        // After `silent_after`, our timer changes the standing to silent. If twice that time has passed without such a change, this
-        // process was suspended.
+        // When the server has been quiet for `silent_after`, a timer calls `update_standing`, which ends the standing `Answering`. If
+        // the standing is unchanged after twice that time, the timer has not run. So this process must have been suspended.
         let was_process_suspended =
             self.standing == Standing::Answering && now - self.quiet_since > 2 * self.silent_after;
         self.standing = Standing::Answering;

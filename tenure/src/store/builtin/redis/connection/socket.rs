@@ -213,6 +213,7 @@ impl Socket {
                 return;
             }
             if !state.batch.has_room_for(&part) {
+                // This empties the batch into `unsent`, so our operation begins a new batch.
                 state.enqueue_batch();
             }
             state.batch.add(slot, part, reply_to);
@@ -236,6 +237,7 @@ impl Socket {
             if state.is_closed || state.silence.standing() == Standing::Overdue {
                 return Err(io::Error::from(io::ErrorKind::NotConnected));
             }
+            // From here on, the request counts as under way. `record_request` reads the clock only if it times this request.
             state.silence.record_request(|| self.shared.env.now());
             if !state.is_silence_timer_running {
                 state.is_silence_timer_running = true;
@@ -409,10 +411,12 @@ impl State {
         if !self.may_write_now() {
             return false;
         }
+        // `may_write_now` has made sure that the writer is there.
         let Some(writer) = &mut self.writer else { return false };
         let mut writer = Pin::new(writer);
         // This never waits for the stream, so it needs no waker.
         let mut context = Context::from_waker(Waker::noop());
+        // If the stream is not ready or has failed, we leave the bytes to the socket's task.
         let Poll::Ready(Ok(written)) = writer.as_mut().poll_write(&mut context, &self.unsent) else { return false };
         self.unsent.drain(..written);
         if !self.unsent.is_empty() {
@@ -511,7 +515,8 @@ impl Shared {
         let (mut reader, writer) = tokio::io::split(stream);
         self.state.lock().writer = Some(writer);
         let mut received = Vec::with_capacity(READ_BUFFER_BYTES);
-        let mut unsent = Vec::new();
+        // Before each write, this task moves the bytes of `State::unsent` into this buffer.
+        let mut outgoing = Vec::new();
         loop {
             tokio::select! {
                 biased;
@@ -531,12 +536,12 @@ impl Shared {
                         tokio::task::yield_now().await;
                     }
                     // While we have the writer, the calling tasks cannot write.
-                    let Some(mut writer) = self.take_writer_and_unsent(&mut unsent) else {
+                    let Some(mut writer) = self.take_writer_and_unsent(&mut outgoing) else {
                         // Our side has closed the connection.
                         return Ok(());
                     };
                     let limit = self.server.grown_limit(self.response_timeout);
-                    let Some(written) = self.env.timeout(limit, write_and_flush(&mut writer, &unsent)).await else {
+                    let Some(written) = self.env.timeout(limit, write_and_flush(&mut writer, &outgoing)).await else {
                         return Err(io::Error::from(io::ErrorKind::TimedOut));
                     };
                     if let Err(error) = written {
@@ -547,7 +552,7 @@ impl Shared {
                         self.deliver(&received, on_event)?;
                         return Err(error);
                     }
-                    unsent.clear();
+                    outgoing.clear();
                     let mut state = self.state.lock();
                     if state.is_closed {
                         return Ok(());

@@ -60,9 +60,9 @@ pub(crate) fn commit_command(keys: &Keys, commit: &Commit, always_writes: bool) 
     for key in &all_keys {
         cmd.arg(&key[..]);
     }
-    // The first arguments are the latest time for the commit, how long the server keeps the outcome, `always_writes`, and the number
-    // of locks. Redis accepts no expiry of 0 ms.
+    // The retention becomes the expiry of the outcome's key. Redis accepts no expiry of 0 ms, so we send at least 1.
     let retention_in_millis = retention.as_millis().max(1) as u64;
+    // The first arguments are the latest time for the commit, the retention, `always_writes`, and the number of locks.
     cmd.arg(txid.until).arg(retention_in_millis).arg(always_writes).arg(holds.len());
     // For each lock follow the holder's request id, which a record stores as `t:<id>`, and its fence.
     for hold in holds {

@@ -28,18 +28,20 @@ pub(crate) fn is_record(value: &[u8]) -> bool {
 
 /// The whole stored value, if the lock has a record in the old format. `value` is the answer to `GET`. For a large record, this reads
 /// the hash from the server.
-pub(super) async fn find(servers: &Servers, lock: &str, value: &Value) -> Result<Option<Value>> {
+pub(super) async fn find(servers: &Servers, redis_key: &str, value: &Value) -> Result<Option<Value>> {
     let begins_record = |value: &Value| matches!(value, Value::BulkString(text) if is_record(text));
     // `GET` refuses a key that is no string. Then the key may be the hash of a large record.
     let may_be_hash = errors::has_code(value, "WRONGTYPE");
     if !may_be_hash {
         return Ok(if begins_record(value) { Some(value.clone()) } else { None });
     }
-    let header = servers.read(lock, &[redis::cmd("HGET").arg(lock).arg("h").take()]).await?.pop();
+    let header_field = "h";
+    let get_header = redis::cmd("HGET").arg(redis_key).arg(header_field).take();
+    let header = servers.read(redis_key, &[get_header]).await?.pop();
     if !header.as_ref().is_some_and(begins_record) {
         return Ok(None);
     }
-    Ok(servers.read(lock, &[redis::cmd("HGETALL").arg(lock).take()]).await?.pop())
+    Ok(servers.read(redis_key, &[redis::cmd("HGETALL").arg(redis_key).take()]).await?.pop())
 }
 
 /// Reads the value that [`find`] returned. The record itself says when it expires.
@@ -64,6 +66,7 @@ fn of_hash(fields: HashMap<Vec<u8>, Vec<u8>>) -> Option<Record> {
 
 /// Reads a small record: the header, and then the entries.
 fn of_string(mut bytes: Bytes) -> Option<Record> {
+    // The header begins with the name of the format, and one byte with the number of entries. We need neither.
     let _name_and_count = take(&mut bytes, "tenure2".len() + 1)?;
     let retention = take_number(&mut bytes)? as u64;
     let fence = take_number(&mut bytes)? as u64;

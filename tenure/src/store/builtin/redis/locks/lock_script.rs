@@ -108,6 +108,7 @@ pub fn reply(op: &Op, answer: &Value) -> Result<Reply> {
 fn short_reply(op: &Op, answer: &Value) -> Option<Reply> {
     let outcome = match (op, answer) {
         (Op::Renew(renew), Value::Int(millis_left)) => {
+            // This reply has 0 as `now`, so the end of the hold is just the time that is left, in microseconds.
             let until = u64::try_from(*millis_left).ok()? * 1_000;
             Outcome::Held { fence: renew.fence, until, waiting: 0 }
         }

@@ -63,6 +63,8 @@ pub(crate) async fn read(store: &Redis, names: &[Key], search: Search) -> Result
     for (name, redis_key) in names.iter().zip(&redis_keys) {
         let value = answers.next().unwrap_or_default();
         let millis_left = answers.next().unwrap_or_default();
+        // `legacy::find` checks whether the lock has a legacy record. It asks the server again if the record may be a hash, which `GET`
+        // cannot read.
         let snapshot = match legacy::find(&store.0.servers, redis_key, &value).await? {
             Some(legacy_value) => {
                 decode_snapshot(store, name, [legacy_value, millis_left, time.clone()], legacy::decode)
@@ -98,8 +100,8 @@ fn fences_command(clock: &str, snapshots: &[Result<Snapshot>], search: Search) -
     let mut granted_at_millis = Vec::new();
     for snapshot in snapshots.iter().flatten() {
         for holder in &snapshot.record.holders {
-            // The fence 0 means that the record lacks the fence. That is also so for a holder of another library, which has no entry in
-            // the clock. We recognise such a holder by its time of grant, `since`, which is 0.
+            // The fence 0 means that the record lacks the fence. `since` is the time of the grant, and is 0 for a holder that uses
+            // another library. We skip such a holder, because it has no entry in the clock.
             if holder.fence == 0 && holder.since > 0 {
                 granted_at_millis.push(holder.since / MICROS_PER_MILLI);
             }
@@ -159,15 +161,15 @@ pub(crate) async fn scan(store: &Redis) -> Result<Vec<Key>> {
 /// The locks of one master, for a store with plain names. Any string key may be a lock then, so this reads the beginning of each value
 /// that the user may read, and keeps the keys whose value begins like a lock of tenure.
 async fn scan_plain(store: &Redis, master: &ServerConnection) -> Result<Vec<Key>> {
-    let keys = &store.0.keys;
+    let key_format = &store.0.keys;
     let mut locks = Vec::new();
     let mut next_cursor = Some(FIRST_CURSOR.to_vec());
     while let Some(cursor) = next_cursor {
         let page = master.scan_page(LISTING, &cursor, ["TYPE", "string"]).await?;
         // `decode` only accepts keys of the form `prefix:{name}`. Those belong to clients without plain names, so we skip them.
-        let plain_keys = page.keys.iter().filter(|key| keys.decode(key).is_none());
+        let plain_keys = page.keys.iter().filter(|redis_key| key_format.decode(redis_key).is_none());
         // A key that is empty, too long or not UTF-8 is no valid name of a lock, so we skip it too.
-        let candidates: Vec<Key> = plain_keys.filter_map(|key| keys.decode_as_lock(key)).collect();
+        let candidates: Vec<Key> = plain_keys.filter_map(|redis_key| key_format.decode_as_lock(redis_key)).collect();
         let commands: Vec<Cmd> = candidates.iter().map(|key| head_command(store, key)).collect();
         let heads = master.send(&commands).await.map_err(errors::no_reply_as_unavailable)?;
         for (key, head) in candidates.into_iter().zip(&heads) {

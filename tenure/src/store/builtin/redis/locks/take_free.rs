@@ -73,8 +73,9 @@ pub(crate) async fn take(
     if let Some(value) = value_of(&set) {
         session.remember_value_for_release(acquire.id, value);
     }
-    // Joined requests share one entry in the clock, and clients of earlier releases find no fence in a shared entry. If such a client
-    // observes an election, it sees no leader without the leader's fence. So a candidate in an election is never joined.
+    // Joined requests share one entry in the clock. A client with an older version of tenure cannot read a fence from such an entry. If
+    // that client observes an election and finds no fence for the leader, it sees no leader at all. So the request of a candidate in an
+    // election is never joined.
     let joining = if is_candidate(&acquire.meta) { Joining::Never } else { Joining::InSlot(slot) };
     let replies = match session.write(joining, Part::Take([set, xadd])).await {
         Ok(replies) => replies,
@@ -89,8 +90,8 @@ pub(crate) async fn take(
     };
     let Value::BulkString(entry_id) = reply_to_xadd else { return Ok(TakeOutcome::WithoutFence) };
     let Some(fence) = fence_of(entry_id) else { return Ok(TakeOutcome::WithoutFence) };
-    // A fence usually shows the server's time of the grant. If this fence does not, `now` is 0. Even then, `until - now` tells the caller
-    // how long the hold lasts.
+    // The reply needs the server's time, which we can usually read from the fence. If we cannot, `now` is 0. That does no harm, because
+    // the caller learns how long the hold lasts from the difference `until - now`.
     let now = server_time_in(fence);
     let outcome = Outcome::Held { fence, until: now + micros(acquire.ttl), waiting: 0 };
     Ok(TakeOutcome::Granted(Reply { outcome, now }))
@@ -157,11 +158,13 @@ pub fn commands(lock: &str, clock: &str, inbox: &str, acquire: &Acquire) -> [Cmd
     }
     set.arg("NX").arg("PX").arg(ttl);
 
-    // `MAXLEN ~` trims the stream, and `*` lets the server choose the entry's id. The entry has one field, whose value is the id of
-    // the request. The field's name is "plain" or "prefixed", so that `tenure doctor` can find clients that disagree on the option `names`.
     let mut xadd = join::recycled_command();
+    // `MAXLEN ~` trims the stream, and `*` lets the server choose the entry's id.
     xadd.arg("XADD").arg(clock).arg("MAXLEN").arg("~").arg(CLOCK_ENTRIES).arg("*");
-    xadd.arg(names_option(lock, clock)).write_arg(&id);
+    // The entry has one field, whose value is the id of the request. The field's name is our setting of the option `names`: "plain" or
+    // "prefixed". From these field names, `tenure doctor` learns whether clients disagree on that option.
+    let field_name = names_option(lock, clock);
+    xadd.arg(field_name).write_arg(&id);
     [set, xadd]
 }
 

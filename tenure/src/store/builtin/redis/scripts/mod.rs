@@ -105,8 +105,8 @@ impl<'a> ScriptCalls<'a> {
     }
 }
 
-/// Sends the calls, and returns their replies. If the server lacks the script, it has not run a call. Then this loads the script, or
-/// sends its text, and sends that call again.
+/// Sends the calls, and returns their replies. A reply may say that the server lacks the script, and so has not run that call. We then
+/// load the script and repeat the call, or repeat it with the text of the script.
 ///
 /// # Errors
 ///
@@ -158,8 +158,8 @@ async fn load_and_repeat(transport: &impl Transport, calls: ScriptCalls<'_>, rep
 
         let new_replies = transport.write(&repeated).await?;
         for (position, new_reply) in positions.into_iter().zip(new_replies) {
-            // A refusal of `EVAL` would mislead, because the documented rights do not include that command. In its place we report
-            // the refusal of `SCRIPT LOAD` if there was one, and otherwise keep the old reply that the script is missing.
+            // The rights that our docs ask for do not include `EVAL`. So if the server refuses `EVAL`, that is not the user's real problem.
+            // We report the refusal of `SCRIPT LOAD` if there was one, and otherwise keep the old reply that the script is missing.
             if !is_refusal_of_eval(&new_reply) {
                 replies[position] = new_reply;
             } else if is_load_refused {

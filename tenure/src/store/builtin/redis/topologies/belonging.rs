@@ -73,7 +73,8 @@ impl KnownCluster {
             }
             Err(error) => return Err(error),
         };
-        // The client's map may have changed while we waited for the answer. If the new map has no ids, there is again nothing to compare.
+        // This repeats the check from the top of this function, because the client may have got a new map while we awaited `ids_at`.
+        // `our_ids` is from the latest map. If that has no ids, there is nothing to compare.
         if our_ids.is_empty() {
             return Ok(());
         }

@@ -117,8 +117,8 @@ impl Cluster {
         let cluster = Self { env, config, seeds, known, connect, map: Mutex::default() };
         cluster.read_map().await?;
         let cluster = Arc::new(cluster);
-        // The connections to the nodes share `known`, and call the closure below when their node stops answering. The cluster owns those
-        // connections, so a strong reference in the closure would be a cycle.
+        // When a node stops answering, the map has to be read again. So we store a callback in the `KnownCluster`, which the connections
+        // to all nodes share. The cluster owns the `KnownCluster`, so a strong reference in the callback would be a cycle.
         let weak_cluster = Arc::downgrade(&cluster);
         cluster.known.set_on_silent_node(move || {
             if let Some(cluster) = weak_cluster.upgrade() {
@@ -230,7 +230,7 @@ impl Cluster {
         self.run(key, ScriptCalls::without_script(commands)).await
     }
 
-    /// All keys that match a pattern.
+    /// All keys that match a pattern. `what` describes the scan in error messages.
     pub(crate) async fn scan(self: &Arc<Self>, what: &str, pattern: &str) -> Result<BTreeSet<Vec<u8>>> {
         let masters = self.masters();
         let scans = masters.iter().map(async |master| {
@@ -281,7 +281,7 @@ impl Cluster {
     async fn newest_map<'a>(&self, nodes: &'a [Address]) -> Result<NodeMap<'a>> {
         let mut pending: FuturesUnordered<_> = nodes.iter().map(|address| self.map_of(address)).collect();
         let mut maps: Vec<NodeMap<'_>> = Vec::new();
-        // This first error is transient, so the error of any node replaces it.
+        // We only report this error if `nodes` is empty. If a node fails, the loop replaces it by that node's error.
         let mut error_to_report = Error::new(ErrorKind::Unavailable, "no node of the cluster is known");
         loop {
             // We wait for the first map without a limit of our own, and for each further one only briefly.

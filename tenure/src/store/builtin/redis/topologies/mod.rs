@@ -56,7 +56,9 @@ impl Servers {
         // This is `None` if the URL names a single server.
         let sentinels = Sentinels::new(config, env.clone());
         let target = match &sentinels {
+            // The Sentinels say which server is the master.
             Some(sentinels) => Target::Master(sentinels.clone()),
+            // The master is the server in the URL.
             None => Target::Server,
         };
         let master = connect(config.clone(), target);

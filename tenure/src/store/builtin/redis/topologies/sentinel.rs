@@ -159,8 +159,8 @@ impl Sentinels {
     pub(super) async fn until_master_moved(&self, from: &Address) {
         let mut switched = self.switched.subscribe();
         loop {
-            // Unlike `master`, the poll waits for the answers of all Sentinels. That connects again to each one that has restarted, so
-            // that we get its announcements.
+            // A Sentinel that has restarted sends us no announcements until we connect again, which happens when we ask it. So the
+            // poll waits for the answers of all Sentinels, and does not stop at a majority as `Self::master` does.
             let next_poll = async {
                 self.env.sleep(self.env.jitter(POLL)).await;
                 join_all(self.all.iter().map(|sentinel| self.ask_for_vote(sentinel))).await

@@ -136,6 +136,7 @@ impl ServerConnection {
         let answers = self.send(&Run::questions(Some(key))).await?;
         // A run describes the server's process: when it started, its marker, and whether it has taken over in a failover.
         let reported_run = Run::of(self.server(), &answers)?;
+        // The server does not report a failover. The connector detects one by comparing this run with the run of its last session.
         let mut run = self.0.with_failover_since_last_session(reported_run);
         // If the marker is missing or outdated, `run` gets a new marker, and we get the command that stores it on the server.
         let command_to_store_marker = run.prepare_new_marker(key, is_new);
@@ -189,9 +190,10 @@ impl ServerConnection {
         Ok(replies)
     }
 
-    /// Waits for `read`, but fails it as soon as a new session replaces this one, so that the caller can ask the new session. The new
-    /// session has just answered its first commands, so it will probably answer a read too. Writes do not use this function, because a
-    /// server that is slow with writes would be slow on the new session too.
+    /// Waits for `read`, but fails it as soon as a new session replaces this one, so that the caller can ask the new session.
+    ///
+    /// A session is replaced when it has been silent. The new session has just answered its first commands, so it will probably answer
+    /// a read too. Script calls do not use this function, because a server that is slow with writes would be slow on the new session too.
     async fn unless_replaced<T>(&self, session: &Session, read: impl Future<Output = Result<T>>) -> Result<T> {
         let mut is_replaced = session.is_replaced.subscribe();
         tokio::select! {
@@ -319,7 +321,8 @@ impl Transport for ServerConnection {
             self.0.write_was_answered(&session);
             replies
         } else {
-            // Other commands are mostly reads that only the master may answer. They fail as soon as a new session replaces this one.
+            // `write` also carries reads that only the master may answer, and most commands other than scripts are such reads. So we
+            // treat them as reads: they fail as soon as a new session replaces this one.
             Box::pin(self.unless_replaced(&session, pending_replies)).await?
         };
         session.remember_missing_right(&replies);

@@ -149,7 +149,7 @@ impl Sessions {
         self.end_search();
         self.standing = Standing::Answering;
         let previous = self.present.replace(Begun { id, begun_at: now });
-        // We only search beside a present session if that is silent. It stays open for the replies that it still owes.
+        // If there was a previous session, we have searched because it was silent. It stays open for the replies that it still owes.
         if let Some(silent) = previous {
             self.replaced.push(Replaced { id: silent.id, replaced_at: now });
             self.actions.push(Action::Retire(silent.id));
@@ -237,8 +237,8 @@ impl Sessions {
         if self.present.is_some() { youngest_allowed } else { None }
     }
 
-    /// When the next attempt may begin; `None` without a search. It waits for the delay after a failure, for the head start of an attempt
-    /// that is under way, and until a replaced session may be ended to make room.
+    /// When the next attempt may begin; `None` without a search. It waits for the delay after a failure, and for the head start of an
+    /// attempt that is under way.
     fn attempt_is_due_at(&self) -> Option<Moment> {
         if self.search == Search::Off {
             return None;
@@ -247,6 +247,7 @@ impl Sessions {
         if let Some(last_attempt) = self.attempts.last() {
             due_at = due_at.max(last_attempt.begun_at + HEAD_START);
         }
+        // If `MOST_REPLACED` sessions are open, `connect` ends one of them. So we first give that one some time for its late replies.
         if let Some(session) = self.session_to_evict() {
             due_at = due_at.max(session.replaced_at + MAKE_ROOM_AFTER);
         }
@@ -255,8 +256,9 @@ impl Sessions {
 
     /// Begins an attempt. If there are too many replaced sessions or attempts, it first ends the youngest of them.
     fn connect(&mut self, now: Moment) {
-        if let Some(younger) = self.session_to_evict() {
-            self.end_replaced(|session| session.id == younger.id);
+        // If the attempt succeeds, the present session joins the replaced ones. If their list is full, one of them has to end first.
+        if let Some(evicted) = self.session_to_evict() {
+            self.end_replaced(|session| session.id == evicted.id);
         }
         // If the server is only slow, the oldest attempt succeeds first. So the younger one makes room.
         if self.attempts.len() == MOST_ATTEMPTS {

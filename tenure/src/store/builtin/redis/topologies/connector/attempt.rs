@@ -84,19 +84,20 @@ impl Attempt {
         let (socket, identity) = dial::connect(&config, &self.env, on_event).await?;
         identity.check_can_store_locks(&config.server)?;
 
+        // The first question is whether the server would refuse writes as a replica. The others ask about the server's `Run`, which is
+        // the life of its process since the last start. The run shows whether the server may have lost data.
         let mut questions = vec![Role::read_only_question()];
         questions.extend(Run::questions(self.marker_key.as_deref()));
         let answers = socket.send(&questions).await.map_err(|error| errors::unreachable(&config, error))?;
-        // The first answer says whether the server would refuse writes as a replica. The others describe this run of the server's
-        // process, which shows whether it may have lost data.
         let read_only_setting = &answers[0];
         let run = Run::of(&config.server, &answers[1..])?;
 
-        // A node has to belong to our cluster. Any other server must not have joined a cluster since the first session, because the
-        // store's keys were chosen for a server without slots.
         if let Target::Node(cluster) = &*self.target {
+            // The node has to belong to our cluster.
             Box::pin(cluster.check(&config, &socket)).await?;
         } else {
+            // If the server was in no cluster at the first session, the store has chosen key names that ignore a cluster's slots. So the
+            // server must not have joined a cluster since.
             let first_identity = self.first_identity.get_or_init(|| identity.clone());
             identity.check_has_joined_no_cluster(first_identity, &config.server)?;
         }
@@ -144,16 +145,16 @@ impl Attempt {
         let mut end_of_session = has_ended.subscribe();
         // The task only has weak references, so that it keeps neither the connector nor the session's state alive.
         let connector = self.connector.clone();
-        let has_ended = Arc::downgrade(has_ended);
+        let weak_has_ended = Arc::downgrade(has_ended);
         Executor::OwnThread.spawn(async move {
             tokio::select! {
                 // The Sentinels name another server, so we end the session below.
                 () = target.until_moved(&address) => {}
                 // The session has ended for another reason, so nothing is left to do.
-                _ = end_of_session.wait_for(|has_ended| *has_ended) => return,
+                _ = end_of_session.wait_for(|is_over| *is_over) => return,
             }
             let Some(connector) = connector.upgrade() else { return };
-            let Some(has_ended) = has_ended.upgrade() else { return };
+            let Some(has_ended) = weak_has_ended.upgrade() else { return };
             let server = connector.config.server.clone();
             env::log(Level::INFO, move || tracing::info!(%server, from = %address, "the master has moved"));
             has_ended.send_replace(true);

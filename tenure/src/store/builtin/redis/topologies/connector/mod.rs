@@ -142,6 +142,7 @@ impl Connector {
             // The program's connection may reconnect to a server that has restarted and lost data, and we would not notice.
             connector.kept_since = AtomicU64::new(KEPT_SINCE_UNKNOWN);
         } else {
+            // The commands go over our own sessions. Each new session reads the marker, to notice whether the server has lost data.
             connector.marker_key = Some(Keys::new(&connector.config.prefix).marker_key());
         }
         connector
@@ -184,8 +185,8 @@ impl Connector {
                 state.sessions.search_if_needed();
             }
         });
-        // An attempt that has passed its time limit is no longer in `connecting`. It goes on in the background, in the entry that this
-        // process has for the server. We end such an attempt too.
+        // An attempt that has passed its time limit is no longer in `connecting`, but goes on in the server's `late_answer_waiter`.
+        // We end such an attempt too.
         KnownServer::find_or_create(&self.config.server).late_answer_waiter.give_up();
         if let Target::Master(sentinels) = &*self.target {
             sentinels.disconnect();
@@ -370,9 +371,9 @@ impl Connector {
         let no_channel = Inbox::from("");
         let Some(notification) = Notification::parse(&text, no_channel) else { return };
         let request_id = notification.id;
-        // The session remembers the value that a request has stored, to release the lock with a conditional delete. A notification
-        // means that the script has probably changed that value, and the delete would fail. So we forget the value, and the release
-        // uses the script at once.
+        // A release first tries a *conditional delete*, which deletes the lock's key if it still has the value that the session
+        // remembers. If that fails, the release runs our Lua script. A notification means that the value has probably changed. So we
+        // forget the value, and the release runs the script at once.
         if let Some(session) = self.state.borrow().present() {
             session.conditional_delete.forget_value_of(request_id);
         }

@@ -81,8 +81,9 @@ impl Subscription {
                 let error = errors::refused(&self.server, "subscribing", &refusal);
                 // After the first refusal, the waiters poll and the user has been warned. So later refusals need neither step.
                 if self.is_first_try {
-                    // The waiters may have missed a notification, so we wake them. The call also confirms a subscription that does not
-                    // exist. That does no harm, because only a try that goes on to listen resets the pause between tries.
+                    // The waiters may have missed a notification, so we wake them. The call also tells `keep_listening` that a subscription
+                    // has begun, which is not true. That does no harm: `keep_listening` only resets its pause between tries after a
+                    // subscription that has lasted for a while, and this try ends at once.
                     listener.confirm_and_wake_waiters();
                     let error = error.clone();
                     env::log(
