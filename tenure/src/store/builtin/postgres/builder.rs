@@ -134,7 +134,7 @@ impl PostgresBuilder {
             hub,
             inbox,
             listener,
-            // These are queues, in which operations wait until a statement takes them to the server.
+            // A waiting line is a queue in this process. It collects operations until a statement takes them to the server together.
             waiting_lines: WaitingLines::new(self.pool_size),
             row_mutexes: RowMutexes::new(),
         })))
@@ -204,7 +204,8 @@ impl PostgresBuilder {
 
 /// Makes the statements of `database` use this table for locks, and none of the `other_tables`, which are in other schemas.
 fn use_table(database: &mut Database, table: &LockTable, other_tables: &[LockTable]) {
-    // An old migration lacks the table `tenure_request` and its function `tenure_apply`. `has_apply` says that both exist.
+    // A database that was set up by an old version has only the table of locks. `has_apply` says that the database also has the
+    // newer table `tenure_request`, and the function `tenure_apply`.
     let has_all_tables = table.has_apply;
     // If all tables exist now and one is missing later, `database` assumes that a restore is running, and reports a transient error.
     database.had_all_tables_at_open = has_all_tables;

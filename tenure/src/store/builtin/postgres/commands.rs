@@ -109,11 +109,11 @@ impl PostgresServer {
     ///
     /// The transaction is rolled back, unless its commit was sent.
     pub async fn transact<T>(&self, work: impl AsyncFnOnce(&Transaction<'_>) -> Result<End<T>>) -> Result<T> {
-        let mut lent = self.0.lend().await?;
+        let mut connection = self.0.lend().await?;
         // `give_back_and_check_standby` compares this count, in order to notice if the standby does not confirm our commit.
-        let unconfirmed_commits_before = lent.session.unconfirmed_commits();
-        let tx = lent.session.client.transaction().await.map_err(|error| self.explain(error))?;
-        // An early return by `?` drops `lent` without giving it back. That closes the connection, and the server then rolls back.
+        let unconfirmed_commits_before = connection.session.unconfirmed_commits();
+        let tx = connection.session.client.transaction().await.map_err(|error| self.explain(error))?;
+        // An early return by `?` drops `connection` without giving it back to the pool. That closes it, and the server then rolls back.
         let value = match work(&tx).await? {
             End::Commit(value) => {
                 tx.commit().await.map_err(|error| self.explain_write(error))?;
@@ -124,7 +124,7 @@ impl PostgresServer {
                 value
             }
         };
-        self.give_back_and_check_standby(lent, unconfirmed_commits_before)?;
+        self.give_back_and_check_standby(connection, unconfirmed_commits_before)?;
         Ok(value)
     }
 

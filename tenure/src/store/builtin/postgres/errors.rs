@@ -13,9 +13,9 @@ use crate::store::shared::url::shorten_for_message;
 /// Explains an error of tokio-postgres after which nothing has changed in the database. `location` names the server in the message.
 pub(super) fn explain(location: &str, failure: Failure) -> Error {
     if let Some(answer) = failure.as_db_error() {
-        let error = refused(location, answer.code().code(), answer.message());
-        // This builds the same error again, with `failure` as its source.
-        return Error::with_source(error.kind(), error.to_string(), failure).with_cause(error.cause());
+        let refusal = refused(location, answer.code().code(), answer.message());
+        // `refusal` has no source, and only a new error can get one. So we build a copy that has `failure` as its source.
+        return Error::with_source(refusal.kind(), refusal.to_string(), failure).with_cause(refusal.cause());
     }
     // The server has not answered. The underlying error, such as that of the socket, says more than the text of tokio-postgres.
     let why = match failure.source() {

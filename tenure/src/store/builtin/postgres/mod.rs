@@ -249,15 +249,15 @@ impl fmt::Debug for Postgres {
 #[async_trait]
 impl Store for Postgres {
     async fn apply(&self, key: &Key, op: &Op) -> Result<Reply> {
-        // A store that is marked as used keeps its connections open until a closing client calls `flush`. A client may still release or
-        // renew after that call. If that marked the store again, the connections would stay open for ever. So only an acquisition does.
+        // Of all operations, only an acquisition marks the store as used. The mark keeps the connections open until a closing client calls
+        // `flush`. A release or a renewal may still come after `flush`. If those set the mark too, the connections would never close.
         if let Op::Acquire(_) = op {
             self.0.set_used(true);
         }
         let reply = locks::apply::one(&self.0, key, op).await;
-        // The background upkeep may only delete unused rows after an operation has succeeded.
-        let may_write = reply.is_ok();
-        upkeep::start_if_due(&self.0, may_write);
+        // The upkeep checks the table in the background. Only after a successful operation may it also delete the rows of unused locks.
+        let may_delete_unused_rows = reply.is_ok();
+        upkeep::start_if_due(&self.0, may_delete_unused_rows);
         reply
     }
 

@@ -62,7 +62,8 @@ impl Listener {
         // Nothing arrives if the time runs out, or if the connection ends.
         let has_arrived = env.timeout(TEST_TIMEOUT, session.notifications.recv()).await.flatten().is_some();
         if !has_arrived {
-            // Behind a pooler, the subscription would otherwise stay on a backend that other programs use.
+            // The cause may be a pooler that `connect_unless_pooled` has missed. We unsubscribe, because the subscription would
+            // otherwise stay on a backend that other programs use.
             let _ = session.client.batch_execute(&format!("UNLISTEN {inbox}")).await;
             return Ok(None);
         }
@@ -164,8 +165,8 @@ async fn listen(connector: Arc<Connector>, inbox: Inbox, hub: Hub, mut first_ses
     let connector = &connector;
     let inbox: &str = &inbox;
     let hub = &hub;
-    // `keep_listening` calls the closure again whenever its future has ended. `listener` is that loop's link to the hub.
-    keep_listening(Env::system(), hub.clone(), |listener| {
+    // `keep_listening` calls the closure again whenever its future has ended.
+    keep_listening(Env::system(), hub.clone(), |link_to_hub| {
         let subscribed = first_session.take();
         async move {
             let mut session = match subscribed {
@@ -177,11 +178,11 @@ async fn listen(connector: Arc<Connector>, inbox: Inbox, hub: Hub, mut first_ses
                 }
             };
             // All waiters have to ask the store again, because they may have missed a notification while nobody listened.
-            listener.confirm_and_wake_waiters();
+            link_to_hub.confirm_and_wake_waiters();
             while let Some(text) = session.notifications.recv().await {
                 match request_to_wake(&text) {
                     Some(id) => hub.wake(id),
-                    None => listener.deliver(&text),
+                    None => link_to_hub.deliver(&text),
                 }
             }
             Ok(())

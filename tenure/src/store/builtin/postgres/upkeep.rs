@@ -128,14 +128,16 @@ async fn check_table(store: &Inner) {
         Some(schema) => vec![schema.to_string()],
         None => Vec::new(),
     };
-    let has_rule = match schema::find_again(database.location(), &rows, &named_schemas, &upkeep.schema) {
+    let schema_of_our_table = &upkeep.schema;
+    let check_result = match schema::find_again(database.location(), &rows, &named_schemas, schema_of_our_table) {
+        // `has_rule` fails if the table lacks its primary key.
         Ok(table) => table.has_rule(database.location()),
         // Another table comes before ours. Its clients would not exclude ours, so operations have to fail.
         Err(error) if error.kind() == ErrorKind::Mismatch => Err(error),
         // After any other error, the store keeps the result of the last check.
         Err(_) => return,
     };
-    upkeep.state.lock().last_check = has_rule;
+    upkeep.state.lock().last_check = check_result;
 }
 
 /// Deletes the unused rows among the next names of the table, and plans the next batch.

@@ -270,8 +270,9 @@ impl Reservation<'_> {
 
         // If the statement reads the table, it has to begin by locking the table as a writer. Otherwise it could deadlock with `REINDEX`.
         let lock_table_sql = if self.reads_table { LOCK_TABLE_AS_WRITER.replace('@', &prefix) } else { String::new() };
-        // The server warns if a commit has stopped waiting for a standby, but the program's client does not pass that warning on. So
-        // over that client, a write appends a mark to its rows if it waits for a standby. `standby::confirm` then asks the server.
+        // If somebody cancels a commit's wait for the standbys, the commit succeeds with only a warning. The program's client does not
+        // pass that warning on. So over that client, a write that is going to wait for standbys appends a mark to its rows. When
+        // `standby::confirm` sees the mark, it asks the server whether the standbys have the write.
         let is_borrowed = matches!(self.database.connections, Connections::Borrowed { .. });
         let append_mark_sql = if kind == Kind::Write && is_borrowed { standby::APPEND_MARK } else { "" };
         let all_conditions = if conditions.is_empty() { "true" } else { &conditions.join(" AND ") };

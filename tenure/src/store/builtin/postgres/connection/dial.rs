@@ -52,7 +52,6 @@ struct PasswordLookup {
 impl Connector {
     pub(crate) fn new(options: Options) -> Arc<Self> {
         let first_host = if options.starts_at_random_host {
-            // `bits` draws random bits.
             let random_number = Env::system().random_bits() as usize;
             random_number % options.hosts.len()
         } else {
@@ -198,8 +197,9 @@ impl Connector {
         // The login is tried even if the lookup has found no password, because the server may need none.
         let opened = self.try_tls_modes(config, address, location, &lookup.advice_if_refused).await;
         let is_refused = opened.as_ref().is_err_and(|error| error.kind() == ErrorKind::Denied);
+        // A `thread_error` says that the file of passwords was not read, because no thread could be started for that. The file may have
+        // the right password, so that error is the real cause of a refusal.
         if is_refused && let Some(thread_error) = lookup.thread_error {
-            // The unread file may have had the right password, so the real cause is that we could not read it.
             return Err(thread_error);
         }
         opened
@@ -282,11 +282,12 @@ impl Connector {
             user: user.to_owned(),
         };
         let file = path.clone();
-        let saved = match env::run_blocking_work(move || Ok(parameters::saved_password(&file, &login))).await {
-            Ok(saved) => saved,
+        let found_in_file = match env::run_blocking_work(move || Ok(parameters::saved_password(&file, &login))).await {
+            Ok(found_in_file) => found_in_file,
+            // No thread could be started to read the file. The server may need no password, so the login goes on without one.
             Err(error) => return Ok(PasswordLookup { advice_if_refused: String::new(), thread_error: Some(error) }),
         };
-        let advice_if_refused = match saved {
+        let advice_if_refused = match found_in_file {
             Ok(password) => {
                 config.password(password);
                 format!("Correct the user, or the password in {}", path.display())

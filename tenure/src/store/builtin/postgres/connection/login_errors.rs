@@ -112,7 +112,7 @@ impl LoginAttempt<'_> {
                 "is a pooler that refuses an option",
                 "Remove options and PGOPTIONS; schema=NAME names a schema",
             ),
-            // The error is not specific to a login, so it gets the general explanation.
+            // The error is not specific to a login. So we call the `explain` of `errors.rs`, which is for any error of Postgres.
             _ => return explain(location, failure),
         };
         let detail = format!("{code} {text}");

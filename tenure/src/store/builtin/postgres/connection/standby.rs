@@ -51,16 +51,16 @@ where
     if !is_marked {
         return Ok(rows);
     }
-    // An empty position means the present end of the log. A standby that has the log up to there also has our write. The first answer
-    // names that position, and the later questions ask for the same position again.
+    // We first ask with an empty position, which means the present end of the log. A standby that has the log up to there also has our
+    // write. If the standbys lack that position, the answer names it. We then keep asking for that position, although the log grows.
     let mut position = String::new();
     for pause in PAUSES {
-        let mut lacking = match ask(position).await {
-            Ok(lacking) => lacking,
+        let mut answer_rows = match ask(position).await {
+            Ok(answer_rows) => answer_rows,
             // The write was made, so the error must not say that nothing has changed. `NoReply` says that the outcome is unknown.
             Err(error) => return Err(Error::with_source(ErrorKind::NoReply, unconfirmed(location).to_string(), error)),
         };
-        let Some(lacking_position) = lacking.pop() else {
+        let Some(lacking_position) = answer_rows.pop() else {
             // The standbys have caught up.
             return Ok(rows);
         };

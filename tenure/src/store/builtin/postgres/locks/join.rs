@@ -148,10 +148,12 @@ impl WaitingLines {
         sent_renewals.retain(SentRenewals::is_under_way);
         sent_renewals.push(SentRenewals { sent_at: now, holds: Arc::downgrade(&holds) });
 
+        // A statement of renewals is overdue after `SUSPECT_AFTER`. We call it slow after twice that time.
+        let slow_after = 2 * SUSPECT_AFTER;
         let mut repeated = HashSet::new();
         for earlier in sent_renewals.iter() {
-            // A statement is slow after twice the time that makes it overdue. The one that was just added is never slow.
-            let is_slow = now - earlier.sent_at > 2 * SUSPECT_AFTER;
+            // The list also has the statement that we have just added, but that one is never slow.
+            let is_slow = now - earlier.sent_at > slow_after;
             if is_slow && let Some(earlier_holds) = earlier.holds.upgrade() {
                 repeated.extend(earlier_holds.intersection(&holds).cloned());
             }
@@ -178,7 +180,8 @@ pub(super) fn send(
         let line_of_lock = LineId::of_lock(store, &operation);
         let runtime = line_of_lock.runtime;
         let line_id = if is_only_work {
-            // There is nothing to join the operation with, and the line of its lock has the cheaper statement.
+            // There is nothing to join the operation with. The line of its lock sends a single operation in a simple statement, which
+            // costs the server less than a joined one.
             line_of_lock
         } else if operation.is_renewal {
             LineId { kind: Kind::Renewals, runtime }
@@ -320,9 +323,9 @@ async fn send_and_reply(sending: &Sending, has_renewal: bool) {
         never = return_permit_when_overdue(permit) => match never {},
     };
 
-    // A statement with a single operation leaves the line before it replies, because its caller may send the next operation at once.
-    // If the line still existed then, the store would look busy. That operation might then go into a joined statement, which costs
-    // more, because the server has to plan it each time.
+    // The caller of a single operation may send its next one as soon as it has the reply. If our line still existed then, `send` would
+    // not take that operation for the only work, and might put it into a joined statement. That costs more, because the server has to
+    // plan a joined statement each time. So we leave the line before we reply.
     if operations.len() == 1 {
         sending.leave_line_and_start_next();
     }
@@ -390,8 +393,8 @@ fn reply(
             Ok(text) if text == KEPT => {
                 let is_repeated = renewals.is_some_and(|renewals| renewals.repeated.contains(&HoldId::of(&operation)));
                 if is_repeated {
-                    // Our own earlier renewal of this hold keeps the row, because its commit is slow. This renewal fails, because in
-                    // the line of its lock it would cost one more slow commit.
+                    // Our own earlier renewal of this hold keeps the row, because its commit is slow. Sending this renewal again from the
+                    // line of its lock would cost one more slow commit. So we let it fail instead.
                     let error = Error::new(ErrorKind::Unavailable, "the store is slow to commit the last renewal");
                     let _ = reply_to.send(Err(error));
                 } else {

@@ -226,6 +226,7 @@ fn add_transaction(record: &mut Record, op: &Op, now: Micros) {
     let until = now + TRANSACTION_POLL;
     // The limit may still be zero, but a holder needs at least one permit.
     let all_permits = record.limit.max(1);
+    // The rule clears a record that has expired as a whole. So the record must last as long as this holder.
     record.expires = record.expires.max(until);
     record.holders.push(transaction_as_holder(all_permits, until));
 }

@@ -43,7 +43,8 @@ struct Verifier {
 
 /// Reads the locks in one round trip, and returns one result for each key.
 pub(crate) async fn snapshots(store: &Inner, keys: &[Key]) -> Result<Vec<Result<Snapshot>>> {
-    // `has_rule` says whether the database has the newer tables and SQL functions, and whether this user has the rights for them.
+    // The *rule* is the set of newer tables and SQL functions, of which `tenure_show` is one. `has_rule` says whether the database has
+    // them, and whether this user has the rights for them.
     let can_call_tenure_show = store.upkeep.has_rule()?;
     let statement = if can_call_tenure_show { "SELECT @tenure_show($1::json)" } else { SHOW_ROWS_ONLY };
     let names = serde_json::Value::from_iter(keys.iter().map(name_in_table)).to_string();
@@ -69,7 +70,7 @@ fn snapshot(key: &Key, text: &str) -> Result<Snapshot> {
     let verifiers_text = parts.next().unwrap_or_default();
 
     let row = Answer::parse(row_text)?;
-    // The row of a free lock still has the last fence, but only the next grant needs that. So the snapshot of a free lock is empty.
+    // The row of a free lock still has the last fence, but only the next grant needs that. So we take nothing from such a row.
     let is_free = row.until <= row.now;
     let mut record = if is_free { Record::default() } else { row.record(key)? };
 

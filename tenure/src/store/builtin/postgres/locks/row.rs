@@ -76,7 +76,7 @@ impl Answer {
     /// notifications, then a line break, and then the holder's description.
     fn record_of_lone_holder(&self, id: RequestId, data: &[u8]) -> Record {
         let found_line_break = data.iter().position(|byte| *byte == b'\n');
-        // Only damaged data lacks the line break. Its first byte is then skipped in place of one, and the rest is the description.
+        // Only damaged data lacks the line break. We then treat its first byte as the line break, so the inbox is empty.
         let line_break = found_line_break.unwrap_or(0);
         let inbox = String::from_utf8_lossy(&data[..line_break]);
         let meta = data.get(line_break + 1..).unwrap_or_default();

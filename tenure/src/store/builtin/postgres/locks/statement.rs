@@ -224,8 +224,8 @@ pub(super) async fn run(
     let only_releases = operations.iter().all(|operation| operation.fast == FastFunction::Release);
     let statement = joined_statement(has_rule, may_wait_for_row, only_releases);
     let skips_kept_rows = !may_wait_for_row;
-    // In order to find kept rows, the statement reads the table itself. `reading_table` tells the reserved connection so. The
-    // connection then locks the table first, lets the server plan the statement anew each time, and retries it less often.
+    // A statement that skips kept rows finds them with `IS_KEPT`, which reads the table directly, and not through our functions. The
+    // connection has to send such a statement in a special way, so we tell it with `reading_table`.
     let reservation = if skips_kept_rows { reservation.reading_table() } else { reservation };
     if only_releases {
         // Unlike `write`, `query` does not wait for the standbys. A release need not: if a failover undoes it, the lock expires.
@@ -244,8 +244,9 @@ async fn run_alone(reservation: Reservation<'_>, operation: &Operation, has_rule
     let from_clause = match operation.fast {
         FastFunction::Acquire => "@tenure_acquire($1, $2, $3::bigint, $4::bytea)",
         FastFunction::Renew => "@tenure_renew_or_release($1, $2, $3::bigint, $4::bigint)",
-        // A release makes two calls: the first turns off the wait for the disk, and the second releases because it gets the ttl -1.
-        // The statement has to use all its parameters, so it computes that ttl as `$3 - 1`. For a fast release, `$3` is always zero.
+        // A release makes two calls. The first turns off the wait for the disk. The second gets the ttl -1, which tells it to release.
+        // A fast release leaves no tombstone, so its ttl `$3` is zero. We write the -1 as `$3 - 1`, because the statement has to use
+        // all its parameters.
         FastFunction::Release => {
             &format!("{NO_WAIT_FOR_DISK}, @tenure_renew_or_release($1, $2, $3::bigint - 1, $4::bigint)")
         }
@@ -295,8 +296,9 @@ fn joined_statement(has_rule: bool, may_wait_for_row: bool, only_releases: bool)
     // A statement that may wait skips no row, so it treats no row as kept.
     let is_kept = if may_wait_for_row { "false" } else { IS_KEPT };
     let fallback = if has_rule { "@tenure_apply(op.request)" } else { "coalesce(answer, @tenure_read(op.name))" };
-    // The last word, `fast`, is the alias of the `LATERAL` part, and has nothing to do with the column `op.fast`. It must stay as it is,
-    // because `tenure_read` looks for the text `) fast`: see `READ_ROW`.
+    // The statement's last word, `fast`, is the alias of the `LATERAL` part. It has nothing to do with the column `op.fast`.
+    // Do not rename that alias. After a migration has added the rule, `tenure_read` searches the calling statement for the text `) fast`.
+    // With that text it answers `later`, and without it, it fails.
     let statement = format!(
         "SELECT CASE WHEN answer LIKE 't%' OR answer = '{KEPT}' THEN answer
                      WHEN op.fast = 'acquire' AND {is_kept} THEN '{KEPT}' ELSE {fallback} END

@@ -37,9 +37,9 @@ pub(crate) async fn verify(transaction: &mut impl PostgresTransaction, key: &Key
     let rows = rows.map_err(|error| error.explain("Postgres"))?;
     if let Some(text) = rows.first() {
         let answer = Answer::parse(text)?;
-        // `done` only says that the function has found the lock held, possibly by another request. So the client also has to find its
-        // own request among the holders in the answer.
-        if answer.done {
+        let is_lock_held = answer.done;
+        // `tenure_verify` may have found the lock held by other requests only. So we also look for our request among the holders.
+        if is_lock_held {
             let record = answer.record(key)?;
             if record.holders.iter().any(|holder| holder.id == id) {
                 return Ok(());

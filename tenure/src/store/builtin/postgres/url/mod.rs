@@ -411,7 +411,7 @@ fn config(info: &Conninfo, ssl_modes: &[SslMode]) -> Result<Config> {
         config.ssl_negotiation(SslNegotiation::Direct);
     }
 
-    // The last argument of `read_time` says what a number without a unit means.
+    // A time may be written as a number without a unit. `read_time` converts such a number with the function that it gets last.
     let user_timeout = read_time(info, "tcp_user_timeout", seconds_or_milliseconds)?;
     config.tcp_user_timeout(user_timeout.unwrap_or(SILENCE_LIMIT));
 
@@ -438,6 +438,7 @@ fn set_keepalives(config: &mut Config, info: &Conninfo) -> Result<()> {
     let longest_interval = SILENCE_LIMIT / 2;
     // Keepalives are on by default. `keepalives=0` turns them off, and so does a negative number.
     let is_unset = info.get("keepalives").is_none();
+    // `positive_number` gives `None` for zero and less, but also for a parameter that is unset. So we need both checks.
     let is_positive = info.positive_number("keepalives")?.is_some();
     config.keepalives(is_unset || is_positive);
     config.keepalives_idle(keepalive_time(info, "keepalives_idle", longest_idle)?);

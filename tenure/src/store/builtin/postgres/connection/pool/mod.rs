@@ -159,8 +159,8 @@ impl Pool {
 
     /// Waits for a connection that the caller can use as it likes. The pool must not be [direct](Self::set_direct).
     pub(crate) async fn lend(self: &Arc<Self>) -> Result<Lent> {
-        // The pool keeps one connection free for renewals. A pool that lends connections renews no locks, so the caller counts as a
-        // renewal, and may use that connection too.
+        // Every pool keeps one connection free for renewals. But a pool that lends connections renews no locks, so that connection
+        // would never be used. We mark the request as a renewal, so that it may get that connection too.
         let class = StatementClass { is_renewal: true, ..StatementClass::SLOW };
         let InUse { grant, guard } = self.wait_for_connection(class).await?;
         self.report_and_act(|shared, _| {
@@ -214,6 +214,7 @@ impl Pool {
     fn carry_out(self: &Arc<Self>, action: Action, shared: &mut Shared, now: Moment) {
         match action {
             Action::Connect(id) => {
+                // The task ends its connection when `cancel` sends a value or is dropped.
                 let (cancel, order_to_end) = oneshot::channel();
                 // This future has not started yet. The task of the connection runs it.
                 let opening = open(self.connector.clone(), self.settings.clone());
@@ -224,7 +225,8 @@ impl Pool {
                     shared.connections.insert(id, Connection { session: None, cancel });
                 } else {
                     let why = "cannot be reached, because tenure's thread cannot start. Raise the limits on threads and open files";
-                    shared.state.failed(id, Refusal { error: self.unavailable(why), is_full: false }, now);
+                    let is_server_full = false;
+                    shared.state.failed(id, Refusal { error: self.unavailable(why), is_full: is_server_full }, now);
                 }
             }
             Action::Close(id) => {
@@ -355,7 +357,8 @@ impl InUse {
                 Plan::EachTime => session.query_unprepared(statement, &parameters).await,
             }
         } else {
-            // Behind a pooler, other programs use the session too. So the statement must leave no prepared statement or setting there.
+            // Behind a pooler, other programs use the session too, so we must leave nothing in it. `query_prepared` would leave a
+            // prepared statement, and `query_unprepared` a setting. `query_typed` leaves neither.
             session.client.query_typed(statement, &typed(&parameters)).await
         };
         let rows = first_column(result);
@@ -383,8 +386,8 @@ impl InUse {
     /// Removes the cause of a refusal from the session if it can, and returns whether the connection may serve further statements.
     async fn recover_from_refusal(&self, code: &str) -> Condition {
         match code {
-            // The session's isolation level is stricter than READ COMMITTED, so a statement fails if another one changes its row, and
-            // does not wait. Only a direct pool may lower the level, because a pooler would pass the setting on to other programs.
+            // Another transaction has changed the statement's row. That is only an error if the session's isolation level is stricter
+            // than READ COMMITTED, so we lower the level. Only a direct pool may do so: a pooler would pass it on to other programs.
             sqlstate::SERIALIZATION_FAILURE if self.grant.is_direct => {
                 let client = &self.grant.session.client;
                 match client.batch_execute("SET default_transaction_isolation = 'read committed'").await {
@@ -483,7 +486,7 @@ async fn run_connection(
 /// Opens a connection, and runs the SQL in `settings` on it.
 async fn open(connector: Arc<Connector>, settings: String) -> Result<Opened> {
     let mut session = connector.connect().await?;
-    // A pooler may pass on the notifications of other programs. Nobody reads them here, so they would pile up in an open channel.
+    // A pooler may pass on the notifications of other programs. Nobody reads them here, so we close their queue before they pile up.
     session.notifications.close();
     // The pool takes over the task that reads and writes the socket, so that it can watch the task and abort it.
     let task = session.task.take().expect("this runs on tenure's thread, so the task has started");

@@ -275,8 +275,8 @@ impl State {
             number: self.next_number(),
             is_alone: !may_share,
         };
+        // A statement that finds all connections busy is a *collision*. Only frequent collisions make a second connection worth opening.
         let are_all_busy = self.idle.is_empty() && !self.busy.is_empty();
-        // The number of such collisions decides whether a second connection is worth opening.
         if are_all_busy {
             self.collisions.count_one(now);
         }
@@ -390,7 +390,7 @@ impl State {
         let hopeless_waiters = if !has_other_connection {
             self.queue.remove_all()
         } else if queue_stands_still {
-            // The other connections have served no waiter lately. So the waiters fail that have waited all that time.
+            // The other connections have served no waiter for `WAIT_FOR_OPEN`. So each waiter that has waited that long fails.
             self.queue.remove_older_than(WAIT_FOR_OPEN, now)
         } else {
             Vec::new()
@@ -426,10 +426,11 @@ impl State {
             self.restart_youngest_attempt_if_due(now);
         }
         self.time_out_waiters_if_stuck(now);
-        // If no client uses the store and no statement waits, the idle connections and the attempts end. A store in use keeps even the
-        // attempts that nobody waits for, because callers with a short timeout would otherwise never get a connection.
+        // If no client uses the store and no statement waits, the idle connections and the attempts end.
         if !self.keeps_idle && self.queue.is_empty() {
             self.close_all_idle();
+            // An empty queue alone is no reason to end the attempts. A client's timeout may be shorter than connecting takes. If each
+            // attempt ended when its caller gave up, that client would never get a connection.
             for attempt in self.attempts.drain(..) {
                 self.actions.push_back(Action::Close(attempt.id));
             }
@@ -614,7 +615,8 @@ impl State {
 
     /// Begins attempts to connect until there are as many as the waiters want, as far as the limits allow. `first` is the first waiter.
     fn connect_for_waiters(&mut self, first: Waiter, now: Moment) {
-        // If the pool's only connection is rarely busy, the waiter waits a moment for it, and causes no second connection.
+        // The pool may have only one connection, which is busy now, but usually free. The waiter then waits a moment for that
+        // connection, before the pool opens a second one.
         let waits_for_only_connection = self.is_rarely_busy() && now < first.patience_ends_at();
         if waits_for_only_connection || !self.may_connect(now) {
             return;
@@ -687,8 +689,8 @@ impl State {
             return false;
         }
         if self.is_at_connection_limit() {
-            // `begin_attempt` would make room by closing a doubtful idle connection. But the waiters fall back on those connections if
-            // the attempts hang. So the pool gives up one of them only while no attempt is under way.
+            // At the limit, `begin_attempt` has to close a doubtful idle connection first, so there must be one. But the waiters need the
+            // doubtful connections if the attempts hang. So the pool closes one only if no other attempt is under way.
             return self.attempts.is_empty() && !self.idle.is_empty();
         }
         true
@@ -782,7 +784,7 @@ impl State {
         }
         let open_connections = self.idle.len() + self.busy.len();
         if open_connections >= self.limits.connection_limit() {
-            // The pool is full, and a cancellation makes room for a new connection. So it comes early, even on a slow server.
+            // The pool is full, and a cancellation makes room for a new connection. So a slow server gets no extra time.
             return CANCEL_AFTER;
         }
         // Cancelling closes the connection, which is hard to replace on a slow server. So the statement gets one and a half times as long
@@ -849,8 +851,8 @@ impl Busy {
         let silent_at = self.quiet_since + SUSPECT_AFTER;
         match self.phase {
             Phase::Shared | Phase::Exclusive => Some(silent_at),
-            // A retry of the statement needs a place for another connection, so this connection has to give up its place at once.
-            // The deadline `silent_at` does that, because it has already passed.
+            // If a statement may be retried, the retry will need another connection, and that one needs a place. So this connection
+            // gives up its place at once: the deadline `silent_at` has already passed.
             Phase::Silent if self.statements.iter().any(Statement::may_be_retried) => Some(silent_at),
             // The statement may only be waiting for a row, so the connection keeps its place for as long as that wait can last.
             Phase::Silent => Some(silent_at + ROW_WAIT),
