@@ -138,7 +138,7 @@ impl QuorumBuilder {
         let open = Arc::new(open);
         self.opener = Some(Arc::new(move |name| {
             let open = open.clone();
-            // The user's function may block. So if tenure's background thread opens the node, the function gets a thread of its own.
+            // `open` is the user's code, and may block. `run_user_callback` keeps it off tenure's background thread.
             Box::pin(run_user_callback(async move { open(name).await }))
         }));
         self
@@ -167,8 +167,10 @@ impl QuorumBuilder {
         let names = self.nodes.iter().map(|(name, _)| name.clone()).collect();
         // The rest of the code names a node by its number, which is its index in `nodes`.
         let numbers = (0..self.nodes.len()).collect();
-        // There is one group of members. A second one exists only while the members change.
-        let membership = Membership::new(Membership::FIRST_EPOCH, vec![names], self.weights);
+        // While the members change, there are two groups: the old members and the new ones. At the start there is only one.
+        let groups = vec![names];
+        // The epoch is a number that rises with each change of the members.
+        let membership = Membership::new(Membership::FIRST_EPOCH, groups, self.weights);
         // The view is what this client knows about the members. The quorum counts as new until a node shows stored members.
         let view = View { is_new: true, ..View::new(membership, vec![numbers]) };
         let listeners = Hub::new();

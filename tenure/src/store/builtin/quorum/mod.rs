@@ -260,9 +260,10 @@ impl Inner {
         if extended == usual {
             return usual;
         }
-        // In a ring no node can answer in place of another one, so every member is needed.
+        // The node has been slow. The rest of this function finds out whether the quick nodes have enough votes without it.
         let votes_in_group = |group_size: usize| {
             if self.is_ring {
+                // In a ring no node can answer in place of another one, so every member is needed.
                 group_size
             } else {
                 let needed_for_lock = votes_needed(group_size, permits());
@@ -270,7 +271,8 @@ impl Inner {
             }
         };
         let voters = self.view().voters(votes_in_group);
-        let is_quick = |node| self.node(node).is_well() && self.node(node).health.slowest_recent_answer(now) <= usual;
+        let is_quick =
+            |voter| self.node(voter).is_well() && self.node(voter).health.slowest_recent_answer(now) <= usual;
         let quick_nodes_are_enough = voters.agree(is_quick);
         if quick_nodes_are_enough { usual } else { extended }
     }
@@ -402,22 +404,23 @@ impl Store for Quorum {
     }
 
     fn watch(&self, key: &Key, id: RequestId) -> Watch {
-        let watches = Arc::new(Watches::default());
+        let watches_at_nodes = Arc::new(Watches::default());
         for node in self.0.nodes_of(key) {
             if let Some(store) = self.0.node(node).store() {
-                watches.add(node, || store.watch(key, id));
+                watches_at_nodes.add(node, || store.watch(key, id));
             }
         }
-        // This process keeps the state of a request for as long as a task watches it. So the watch needs no further time.
+        // This process has some state for each request, and keeps that state for as long as a task watches the request. So we need not
+        // ask `get_or_add` to keep it for any time.
         let keep_for = Duration::ZERO;
         let mut requests = self.0.requests.lock();
         let request = requests.get_or_add(id, self.0.env.now(), keep_for);
-        // Forget the watches that were dropped.
+        // The request has one entry for each earlier call of this function. We remove the entries whose `Watch` was dropped.
         request.watches.retain(|earlier| earlier.strong_count() > 0);
-        // Remember the new watches, so that a node which is reached later can be added to them.
-        request.watches.push(Arc::downgrade(&watches));
+        // We add an entry for this call, so that a node which is reached later can be added to `watches_at_nodes`.
+        request.watches.push(Arc::downgrade(&watches_at_nodes));
         // The returned `Watch` wakes the waiter when any node notifies it. It stores the fence of a grant in `notified_fence`.
-        Watch::over_several_stores(watches, request.notified_fence.clone())
+        Watch::over_several_stores(watches_at_nodes, request.notified_fence.clone())
     }
 
     async fn hand_over(&self, _key: &Key, id: RequestId) {
@@ -515,14 +518,14 @@ impl Store for Quorum {
 
     fn capabilities(&self) -> Capabilities {
         let stores = self.0.opened_stores(self.0.view().nodes());
-        let of_nodes: Vec<Capabilities> = stores.iter().map(|store| store.capabilities()).collect();
+        let node_capabilities: Vec<Capabilities> = stores.iter().map(|store| store.capabilities()).collect();
         Capabilities {
             // Waiters are queued at one node, but their order is not guaranteed.
             queue: false,
-            notifications: of_nodes.iter().all(|node| node.notifications),
-            durable: of_nodes.iter().all(|node| node.durable),
-            stale_reads: self.0.replicas.are_used() || of_nodes.iter().any(|node| node.stale_reads),
-            // This field is no count. It is a number that rises whenever the members change.
+            notifications: node_capabilities.iter().all(|node| node.notifications),
+            durable: node_capabilities.iter().all(|node| node.durable),
+            stale_reads: self.0.replicas.are_used() || node_capabilities.iter().any(|node| node.stale_reads),
+            // `members` is not the number of members. It is a version, which rises whenever the members change.
             members: self.0.view().membership.epoch,
             ..Capabilities::new(if self.0.is_ring { "ring" } else { "redlock" })
         }

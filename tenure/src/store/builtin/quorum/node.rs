@@ -194,7 +194,7 @@ impl Node {
                 None
             }
         };
-        // The limit may have grown during the wait. An error has to say how long we have really waited, so we ask for the limit again.
+        // If no answer came, the error below says how long we have waited. The limit may have grown meanwhile, so we ask for it again.
         let last_limit = limit();
         match answer_in_time {
             Some(answer) => self.end_query(env, sent, answer),
@@ -406,6 +406,7 @@ pub(super) fn too_few_error(did: &str, voters: &Voters, errors: &[(usize, Error)
     }
     match lasting_errors().next() {
         Some((_, error)) => summary.with_kind(error.kind()).with_cause(error.cause()),
+        // No node has a lasting error. The nodes are too few anyway, because a group needs more votes than it has members.
         None => summary,
     }
 }

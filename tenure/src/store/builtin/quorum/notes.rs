@@ -70,7 +70,7 @@ impl NoteStore for Quorum {
         let inner = &self.0;
         // The number of votes that a lock needs depends on its permits. A note needs as many votes as a mutex.
         let voters = inner.checked_voters(key, PERMITS_OF_MUTEX).await?;
-        // All writers ask the home first, and go on with the note that it keeps. So rivals do not split the nodes among them.
+        // All writers ask the home first, and go on with the note that it keeps. So they all send the same note to the other nodes.
         // Without an answer from the home, a writer goes on with its own note.
         let proposal = inner.raise_at_home(&voters, key, note).await.unwrap_or_else(|| note.clone());
         let stored = inner.raise_at(&voters, key, proposal).await?;
@@ -78,8 +78,8 @@ impl NoteStore for Quorum {
         if enough_have_it && highest(&stored) == Some(note) {
             return Ok(note.clone());
         }
-        // Our note has not won. It may still be the highest, if it shares the nodes with a rival of the same version. But returning our
-        // note would tell the caller that it has won. So we return the best rival.
+        // Our note has not won, so we must not return it: the caller would take that for a win. `highest` could still pick our note, if
+        // some nodes have ours and the rest have another note of the same version. So we pick among the other notes only.
         match highest_except(&stored, note) {
             Some(rival) => Ok(rival.clone()),
             None => Err(unsettled_error(key)),
@@ -108,8 +108,9 @@ impl NoteStore for Quorum {
         let view = inner.read_members().await?;
         view.options_agreement.fail_if_refused()?;
         let all = view.all_members();
-        // First make sure that all members answer. That includes the nodes which this client skips because they failed lately.
+        // This client usually skips a node that has failed lately. Here every member has to be asked.
         inner.stop_skipping_failed_nodes_if_needed(&all);
+        // Before anything is removed, a ping makes sure that all members answer.
         let pinged = inner.ask_all(&all, |store| async move { store.ping().await }).await;
         if let Err(error) = pinged {
             return Err(Error::with_source(error.kind(), format!("{NEEDS_ALL}: {error}"), error));
@@ -176,8 +177,8 @@ impl Inner {
     pub(super) async fn clear_notes(self: &Arc<Self>, node: usize) -> Result<()> {
         let keys = self.node(node).query(&self.env, SCAN_TIMEOUT, list_if_any).await?;
         let Some(first) = keys.first() else { return Ok(()) };
-        // A quorum stores its list of members at each of its nodes, as a holder of a reserved lock record. So if this node has such a
-        // list, it has belonged to a quorum.
+        // A quorum stores its list of members at each of its nodes, in a lock record with a reserved name. The list is encoded as an
+        // entry in that record's `holders`. If this node has such an entry, the node has belonged to a quorum.
         let members_record = self.read_record_at(node, &members_key()).await?.record;
         let was_member = members_record.holders.iter().any(|entry| Membership::from_entry(entry).is_some());
         if !was_member {
@@ -224,7 +225,8 @@ impl Inner {
     /// A dead node that stays is needed only if other nodes join, because only then do some of its keys move.
     fn ring_without_dead_nodes(&self, both: &View, after: &View) -> Voters {
         let members_after = after.nodes();
-        // A member joins if one of the two groups lacks it. That is the old group, or the new group if the change is being undone.
+        // A node of `members_after` joins if the ring did not have it before. Usually the old group is the one that lacks such a node.
+        // If a change is being undone, it is the new group. So we look at both groups.
         let joins = |member: &usize| both.groups.iter().any(|group| !group.contains(member));
         let some_node_joins = members_after.iter().any(joins);
         let mut needed = Vec::new();

@@ -77,7 +77,9 @@ impl Inner {
         // Record "no replica" for the time of the search. Other tasks then ask the node itself, and begin no search of their own.
         self.replicas.remember(node, Found { at: now, store: None });
         let search = find(self.node(node).name.to_string());
-        let store = self.env.timeout(2 * self.node_timeout, search).await.flatten();
+        let search_limit = 2 * self.node_timeout;
+        // `store` is `None` if the search has found no replica, and also if it has timed out.
+        let store = self.env.timeout(search_limit, search).await.flatten();
         self.replicas.remember(node, Found { at: now, store: store.clone() });
         store
     }

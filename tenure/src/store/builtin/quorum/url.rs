@@ -132,8 +132,9 @@ fn parse(text: &str) -> Result<(QuorumBuilder, UrlOf)> {
     if all_use_replicas || node_urls.iter().any(|node| node.uses_replica) {
         builder.find_replica = Some(replica_finder(url_of.clone(), all_use_replicas));
     }
-    // With a URL for each node, two clients could use different places at only some of the nodes. They would seem to share the quorum,
-    // but such a node could vote for both, and both could get a majority. So the clients compare their places.
+    // With a URL for each node, two clients could disagree on the place at just one node, for example on its `prefix`. That node would
+    // have a separate copy of a lock for each client, and could grant both copies. Then both clients could get a majority. So in this
+    // form of the URL, the builder gets `place_of`, with which the clients compare their places.
     //
     // With a list of hosts, all nodes have the same place. A client with another place then has a separate quorum, with separate locks.
     if each_node_has_own_url {
@@ -148,11 +149,12 @@ fn parse(text: &str) -> Result<(QuorumBuilder, UrlOf)> {
 /// Takes the times and the votes out of the options, and passes them to the builder.
 fn with_options(mut builder: QuorumBuilder, options: &mut Options<'_>) -> Result<QuorumBuilder> {
     type Setter = fn(QuorumBuilder, Duration) -> QuorumBuilder;
+    const SHORTEST_RETENTION: Duration = Duration::from_millis(1);
     let times: [(&str, Setter); 6] = [
-        // `view_lease` and `token_memory` are the names that `members_ttl` and `retention` had in the first release. That release
-        // allowed a retention of zero, which is now raised to the shortest valid one.
+        // This is the first release's name for `members_ttl`.
         ("view_lease", QuorumBuilder::members_ttl),
-        ("token_memory", |builder, time| builder.retention(time.max(Duration::from_millis(1)))),
+        // This is the first release's name for `retention`. That release allowed zero, so old URLs may still have that value.
+        ("token_memory", |builder, time| builder.retention(time.max(SHORTEST_RETENTION))),
         ("node_timeout", QuorumBuilder::node_timeout),
         ("longest_ttl", QuorumBuilder::longest_ttl),
         ("members_ttl", QuorumBuilder::members_ttl),
@@ -276,10 +278,13 @@ fn opener(url_of: UrlOf, listed_urls: Vec<String>) -> Opener {
 /// Builds a URL for the new member `name` with the login and the options of the listed nodes that have the same scheme.
 ///
 /// Returns `None` unless all those nodes have the same login and options, so that no server learns the password of another one.
-/// It also returns `None` if the options say where the locks are, because other clients may open the member by its name alone.
+///
+/// It also returns `None` if the options say where the locks are, as `prefix` does. Other clients may open the member by its name
+/// alone, without options. They would then look for the locks in another place than we do.
 fn url_like_listed_nodes(listed_urls: &[String], name: &str) -> Option<String> {
     let member = parse_url(name).ok()?;
-    // The name is a URL that another client has stored, so it may have a login or options of its own. `name_of` strips both.
+    // We build a URL only for a bare name that we have no URL for. But another client has stored this name, so it may have a login or
+    // options of its own. `name_of` strips both, so in that case it returns another text than `name`.
     let stripped_name = name_of(name).ok()?;
     let has_login_or_options = stripped_name != name;
     let is_listed = listed_urls.iter().any(|url| name_of(url).is_ok_and(|listed_name| listed_name == name));
@@ -434,6 +439,7 @@ fn name_of(text: &str) -> Result<String> {
             "a `node` lacks its // or has an @ after a ?. In a password, write ? as %3F, and in an option, write @ as %40",
         ));
     }
+    // `url.scheme.name` is normalized, for example to lower case. The node's name has to keep the user's spelling.
     let scheme_as_written = text.split(':').next().unwrap_or_default();
     let location = match url.hosts {
         Some(hosts) => format!("//{hosts}{}", url.path),

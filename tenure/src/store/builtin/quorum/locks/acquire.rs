@@ -163,7 +163,7 @@ impl Inner {
             return None;
         }
         request.is_unsent = false;
-        // Keep the operation, because copies of the hold for other nodes are made from it.
+        // After a grant, some nodes may lack the hold. It is later copied to them with this operation, so we keep the operation.
         if request.acquire.is_none() {
             request.acquire = Some(op.clone());
         }
@@ -210,8 +210,9 @@ impl Inner {
         }
         let is_first_waiter = matches!(reply.outcome, Outcome::Busy { ahead: 0, .. });
         if is_first_waiter && self.would_win_without_home(ballot, home).await {
-            // Only the home has a holder. That holder is either still collecting its other votes, or is left over from a hold that has
-            // ended. We give it `DEFERRAL` to finish: the caller comes back after that time, and its next call votes.
+            // The home says that the lock is held, but enough other nodes would grant it. So the holder at the home has no majority. It
+            // is either still collecting its votes, or left over from a hold that has ended. We give it the time `DEFERRAL` to finish:
+            // the caller comes back after that time, and its next call votes.
             self.requests.lock().mark_deferred(ballot.op.id);
             reply.outcome = Outcome::Busy { ahead: 0, retry_in: DEFERRAL };
         }
@@ -244,8 +245,9 @@ impl Inner {
     /// Runs rounds of voting until the request is granted or refused. `fence` is the proposal for the first round. `own_fence` is
     /// the fence that the request had before this call, or zero.
     async fn vote(self: &Arc<Self>, ballot: &Ballot<'_>, mut fence: u64, own_fence: u64) -> Result<Reply> {
-        // Only readers and permits may draw a fence. They get one more round for each node, because each node can outbid a drawn
-        // fence once.
+        // A reader or a permit that is outbid too often draws a fence that no other request gets. A node that has granted the request
+        // takes that fence as a renewal. Any other node may still grant it under a later fence, which costs a round. That can happen
+        // once at each node, so such a request gets one more round for each node.
         let max_rounds = if ballot.may_draw() { ROUNDS + ballot.nodes.len() as u32 } else { ROUNDS };
         let mut round = 0;
         let mut times_outbid = 0;
@@ -253,10 +255,10 @@ impl Inner {
             round += 1;
             // This counter is only a statistic.
             self.rounds.fetch_add(1, Relaxed);
+            // A fence is a time on the wall clock, so `now` can also be proposed as a fence.
             let now = self.fence_clock();
             if self.is_too_old(ballot, fence, now) {
-                // The nodes may have forgotten later fences, and would then accept this outdated one. A fence is a time on the wall
-                // clock, so we propose the present time instead.
+                // The nodes may have forgotten later fences, and would then accept this outdated one. So we propose a new one.
                 fence = now;
             }
             let should_draw = ballot.may_draw() && times_outbid >= OUTBID_BEFORE_DRAWING;
@@ -266,6 +268,7 @@ impl Inner {
                 None if round == 1 => Bid::First,
                 None => Bid::Later,
             };
+            // If we have drawn no fence, we propose `fence`. But it must not be one of the fences that other requests may draw.
             fence = drawn_fence.unwrap_or_else(|| avoid_fences_for_drawing(ballot, fence, own_fence));
 
             let (decision, mut errors) = self.run_round(ballot, fence, bid).await;
@@ -325,8 +328,8 @@ impl Inner {
             return AfterRefusal::Return(Reply { outcome: Outcome::Busy { ahead, retry_in }, ..refusal });
         }
 
-        // The home has granted the request, so nobody is ahead of it, but other nodes have refused it. Either the previous holder
-        // is about to release those nodes, or a rival has another home.
+        // Only `Kept::Grant` is left: the home has granted the request, so nobody is ahead of it. But other nodes have refused it. Either
+        // the previous holder has not yet released the lock at those nodes, or a rival with another home has got their votes.
         let busy = Reply { outcome: Outcome::Busy { ahead: 0, retry_in }, ..refusal };
         // Rivals with different homes keep each other from a majority. We may have chosen our home while the preferred node was down.
         // If that node is back, we give up our grant, so that the next call goes there. We also give up after too many lost rounds.

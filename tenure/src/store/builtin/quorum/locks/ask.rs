@@ -77,9 +77,10 @@ impl Inner {
         for (node, op) in ops {
             let inner = self.clone();
             let key = key.clone();
+            // The operation counts as under way until this guard is dropped. Before the client closes, `flush` waits for that.
             let under_way = self.background.begin_operation();
             let answer = async move {
-                // Before the client closes, `flush` waits until this guard is dropped.
+                // This moves the guard into the future, so that it lasts until the node has answered.
                 let _under_way = under_way;
                 (node, inner.apply_and_record(node, &key, &op).await)
             };
@@ -97,9 +98,10 @@ impl Inner {
         for (node, op) in ops {
             let inner = self.clone();
             let key = key.clone();
+            // The operation counts as under way until this guard is dropped. Before the client closes, `flush` waits for that.
             let under_way = self.background.begin_operation();
             let answer = async move {
-                // Before the client closes, `flush` waits until this guard is dropped.
+                // This moves the guard into the future, so that it lasts until the node has answered.
                 let _under_way = under_way;
                 let release = inner.apply_and_record(node, &key, &op);
                 let earlier_releases = inner.release_earlier_attempts(node, op.id());
@@ -135,9 +137,9 @@ impl Inner {
             let op = op.clone();
             async move { store.apply(&key, &op).await }.boxed()
         };
-        // The time limit depends on how many nodes the lock needs, and so on its number of permits. The limit is a function,
-        // because it may grow during the wait.
+        // A slow node gets more time if the quick nodes are too few for this lock. How many nodes the lock needs depends on its permits.
         let permits = || self.requests.lock().permits_of(op.id());
+        // The time limit is a function, because it may grow during the wait.
         let limit = || self.time_limit_for_lock(node, permits);
         let reply = self.node(node).query_with_growing_limit(&self.env, limit, watch_and_apply).await;
         self.record_reply(node, key, op, &reply);

@@ -135,8 +135,8 @@ impl Inner {
     /// Waits for the answers that are still to come, and then sends each unconfirmed release once more. It does not retry,
     /// because a node that is down must not keep the process from ending.
     pub(crate) async fn flush(&self) {
-        // Wait for the operations that are under way first, because a late grant needs a release of its own. The limit only matters if
-        // the nodes are slow, or other clients keep them busy.
+        // An operation that is still under way may yet be granted at a node, and that grant then has to be released too. So we first
+        // wait for these operations. The timeout only ends the wait if the nodes are slow, or other clients keep them busy.
         self.env.timeout(2 * self.node_timeout, self.background.until_idle()).await;
         let ids: Vec<ReleaseId> = self.background.releases.lock().unconfirmed.keys().copied().collect();
         for id in &ids {

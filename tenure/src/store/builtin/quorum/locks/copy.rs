@@ -62,8 +62,9 @@ impl Inner {
         if let Some(request) = self.requests.lock().get(id) {
             request.fence = grant.fence;
             request.held_until = until;
-            // The request has won. It no longer has a home, which is the node in whose queue it waits, and its losses no longer count.
+            // `home` is the node in whose queue the request waits. The request has the lock now, so it waits nowhere.
             request.home = None;
+            // The request has won this round of votes, so the count of the rounds that it has lost starts again.
             request.lost_rounds = 0;
             request.first_copies_receiver = Some(first_copies_receiver);
         }
@@ -92,8 +93,8 @@ impl Inner {
             self.env.sleep(self.env.jitter(pause)).await;
             let Some(missing) = self.missing_copies(hold, Attempt::Later) else { return };
             let ttl = if missing.is_lease {
-                // Another process may have released the lease meanwhile. So this asks the nodes for how long a majority still has it.
-                // With `None`, this attempt sends no copies.
+                // Another process may have released the lease meanwhile, and a copy must not bring it back. So a copy only lasts for as
+                // long as a majority of the nodes still has the lease. If no majority confirms the lease, `ttl` is `None`.
                 self.ttl_for_copies(&hold.key, hold.id, &missing.nodes).await
             } else {
                 Some(hold.until - self.env.now())
@@ -116,9 +117,9 @@ impl Inner {
         }
         let needs_copy = |node: &usize| match request.state(*node) {
             State::Holder => false,
-            // The node has queued a copy behind another request. A renewal does not extend that entry, but a new copy does. An ordinary
-            // hold is renewed regularly, and gets a new copy once the entry has expired. A lease may never be renewed again, so it
-            // sends one new copy now, in the first attempt.
+            // The node has another holder, so an earlier copy waits in the node's queue. That queue entry expires unless a new copy
+            // extends it. An ordinary hold can let it expire, because one of its regular renewals then leads to a new copy. A lease
+            // may never be renewed again, so the first attempt extends its entry now.
             State::Waiter => request.is_lease && attempt == Attempt::First,
             State::Absent | State::Asked | State::Unknown => true,
         };

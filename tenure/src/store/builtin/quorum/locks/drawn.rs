@@ -40,8 +40,8 @@ impl Ballot<'_> {
 impl Inner {
     /// A fence of at least `least` that no other request gets; `None` if the request's home gives none.
     pub(super) async fn draw_fence(&self, ballot: &Ballot<'_>, least: u64) -> Option<u64> {
-        // All clients sort the members in the same way, so they agree on whose block is whose. While the members change, the old
-        // ones count.
+        // All clients sort the members in the same way, so they agree on whose block is whose. While the members change, the blocks
+        // still belong to the old members.
         let members = self.by_preference(&self.view(), ballot.key, ballot.voters.old_members().to_vec());
         let home = self.choose_home(members.clone())?;
         let block_of_home = members.iter().position(|node| *node == home)? as u64;
@@ -53,8 +53,8 @@ impl Inner {
         let take_period = Op::Acquire(Acquire {
             // Only the fence of the grant matters, so the hold may expire at once.
             ttl: Duration::from_millis(1),
-            // If the home forgot the counter, a request that has not seen our fence could draw the same period again. So the counter
-            // stays for as long as the nodes may hold the lock for such a request.
+            // Another request may not have seen our fence, and so may ask for the same period. If the home had forgotten the counter by
+            // then, both would draw the same fence. So the counter must outlast such a request, whose hold lasts up to `longest_ttl`.
             retention: self.longest_ttl,
             // Ask for the first period that begins at `least` or later.
             fence: least.div_ceil(period_length),

@@ -80,8 +80,9 @@ impl Inner {
         let mut errors = Vec::new();
         loop {
             let next = if are_enough(voters, &answers) {
-                // The remaining answers are optional. Nodes that failed lately are probably still down. A node that is well is worth
-                // waiting for: twice its usual time limit lets it either answer or fail by that limit.
+                // The remaining answers are optional. Nodes that failed lately are probably still down, so we wait only briefly for them.
+                // A node that is well is worth waiting for. Its request usually times out after `node_timeout`, so we wait twice as long
+                // to get either its answer or its error.
                 let only_failed_nodes_are_left = well_and_pending.is_empty();
                 let limit = if only_failed_nodes_are_left { BRIEF_WAIT } else { 2 * self.node_timeout };
                 self.env.timeout(limit, pending.next()).await.flatten()

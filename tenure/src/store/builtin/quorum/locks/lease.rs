@@ -127,10 +127,11 @@ impl Survey {
     /// Corrects the survey by the answers to a release that was sent after it. The verdict then says whether the hold lasted until
     /// the release. `votes` has the answer of each node, with the role that the request had there.
     pub(super) fn update_after_release(&mut self, votes: &[Vote]) {
-        let had_ended = self.verdict() == Verdict::Ended;
+        let survey_had_proved_end = self.verdict() == Verdict::Ended;
         for (node, at_node) in &mut self.answers {
             match votes[*node].former_role() {
-                // The node lacked the lease in the survey, and has got a copy since. Its time is unknown, so it counts as zero.
+                // The node lacked the lease in the survey, and has got a copy since. We do not know how much time that copy had left.
+                // `Some(0)` counts the node as a holder, without claiming any time.
                 Some(Role::Holder) if !at_node.holds() => at_node.left = Some(0),
                 // The node had the lease both times.
                 Some(Role::Holder) => {}
@@ -140,8 +141,8 @@ impl Survey {
                 None => {}
             }
         }
-        if had_ended {
-            // The survey has proved the end already. A node that did not answer the release must not make that uncertain again.
+        if survey_had_proved_end {
+            // The step below removes answers, which could turn the verdict `Ended` into `Unknown`.
             return;
         }
         // A node that lacked the lease and did not answer the release may have got a copy in between. Its answer in the survey is
@@ -221,9 +222,9 @@ impl Inner {
                 Ok(Vouched::Lasts(survey.view))
             }
             Verdict::Ended => {
-                // A few nodes may still have entries of the hold. For a guard, we release those entries. For a lease, they must expire
-                // by themselves. A copy that is still under way may give the lease a majority again, and somebody may then extend it.
-                // Our release would end that lease.
+                // A few nodes may still have entries of the hold. We release the entries of a guard, but let those of a lease expire.
+                // The reason is that a copy of the lease may still be under way, and give the lease a majority again. Somebody with the
+                // ticket could then extend the lease, and our release would take it away from them.
                 let is_guard = self.requests.lock().get(id).is_some_and(|request| !request.is_lease);
                 if is_guard {
                     self.requests.lock().mark_over(id);
@@ -244,12 +245,13 @@ impl Inner {
     fn adopt_fence_if_plausible(&self, id: RequestId, fence: u64, survey: &Survey) {
         let mut requests = self.requests.lock();
         let Some(request) = requests.get(id) else { return };
-        let a_node_has_it = survey.entries().any(|entry| entry.fence == fence);
-        // A node that got its copy after other grants has the lease under a later fence, and in time that may be true of all nodes.
-        // So a caller's fence that is earlier than a node's is plausible too, unless this process knows the granted fence already.
-        let a_node_has_later_one = survey.entries().any(|entry| entry.fence > fence);
-        let may_be_original = a_node_has_later_one && !request.is_granted();
-        if a_node_has_it || may_be_original {
+        let a_node_has_same_fence = survey.entries().any(|entry| entry.fence == fence);
+        // A node that gets its copy after other grants stores the lease under a later fence than the granted one. In the end, no node
+        // may have the granted fence any more. So we also believe a `fence` that is earlier than a node's, unless this process knows
+        // the granted fence already.
+        let a_node_has_later_fence = survey.entries().any(|entry| entry.fence > fence);
+        let may_be_granted_fence = a_node_has_later_fence && !request.is_granted();
+        if a_node_has_same_fence || may_be_granted_fence {
             // The recorded fence is zero while it is unknown. A known fence may rise, because a client that passes the lock on to its
             // next task gives it a later fence. It never falls.
             request.fence = request.fence.max(fence);
@@ -327,8 +329,8 @@ impl Inner {
                     continue;
                 }
             }
-            // Each hold was granted by at least as many nodes as a mutex needs, usually a majority. With fewer answers than that, the
-            // survey could miss all nodes that have the hold.
+            // Too few answers could miss all nodes that have the hold. No kind of lock is granted by fewer nodes than a mutex, which
+            // usually needs a majority. So we demand as many answers as a mutex needs votes, whatever the kind of this lock.
             let must_answer = self.voters_that_know_all_holds(&survey.view, key, PERMITS_OF_MUTEX);
             if !survey.is_answered_by(&must_answer) {
                 return Err(too_few_error("answered", &must_answer, &survey.errors));
@@ -386,8 +388,9 @@ impl Inner {
             // Those nodes are probably still down.
             return Some(BRIEF_WAIT);
         }
-        // A long wait would use up the time of a hold that lasts. A hold that has ended has no time to lose.
+        // If the hold has ended, waiting does it no harm, so we set no limit.
         let Verdict::Lasts(left) = verdict else { return None };
+        // The hold lasts, and a long wait would use up the time that it has left.
         Some(self.limit_for_optional_nodes(left))
     }
 

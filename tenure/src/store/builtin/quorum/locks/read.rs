@@ -253,6 +253,8 @@ fn agreed_holder(
     original: &HolderAtNode<'_>,
     copies: &[HolderAtNode<'_>],
 ) -> Option<Entry> {
+    // The nodes vote on two durations below: the time that the hold has left, and the time for which it has been held. This gives
+    // one node's answer. `measure` says which of the two durations is meant.
     let duration_at = |node: usize, measure: fn(&HolderAtNode<'_>) -> Micros| {
         if let Some(copy) = copies.iter().find(|copy| copy.node == node) {
             return Some(measure(copy));

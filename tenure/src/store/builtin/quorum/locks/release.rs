@@ -57,8 +57,9 @@ impl Tally {
         self.voters.agree(|node| {
             let vote = self.votes[node];
             if !vote.confirms_release() {
-                // Such a node is free only if it needed no release, and it must be up to grant the lock.
-                return !self.asked.contains(&node) && is_well(node);
+                // This node has confirmed no release. It can still grant the lock if it never had the request, and is well.
+                let never_had_request = !self.asked.contains(&node);
+                return never_had_request && is_well(node);
             }
             // If the node did not know the request, the release may have overtaken the acquisition. That acquisition then still takes
             // the lock at this node for a moment.
@@ -83,9 +84,9 @@ impl Inner {
     ///
     /// If this process knows all nodes that have the request, it releases it there at once. Otherwise it surveys the nodes first.
     pub(crate) async fn release(self: &Arc<Self>, key: &Key, op: &Release) -> Result<Reply> {
-        // These are the defaults for a request that this process does not know. Such a request may be the lease of another process, and
-        // was granted if the caller has a fence for it.
+        // We begin with what we must assume if this process does not know the request: it may be the lease of another process.
         let mut may_be_lease = true;
+        // A fence above zero shows that the request was granted.
         let mut is_holder = op.fence > 0;
         let mut knows_its_nodes = false;
         if let Some(request) = self.requests.lock().get(op.id) {
@@ -105,8 +106,10 @@ impl Inner {
         }
 
         if may_be_lease {
-            // Another process may have noticed a change of members before this one, and copied the lease to new members.
-            let _ = self.read_members_if_older_than(READ_AGAIN).await;
+            // The quorum may have new members, and another process may already have copied the lease to them. The release has to reach
+            // them too, so we bring our list of members up to date.
+            let max_age = READ_AGAIN;
+            let _ = self.read_members_if_older_than(max_age).await;
         }
         let mut survey = self.survey(key, op.id).await?;
         // The survey may have found several attempts at a node. The earlier ones are released at the same time as the latest.
@@ -182,9 +185,9 @@ impl Inner {
         request.is_over = true;
 
         let mut asked = request.nodes_that_may_have_it();
-        // `held_until` is zero unless this process has seen a grant. Without one, or after a survey, another process may have sent
-        // the request to nodes that this one does not know of.
+        // `held_until` is zero unless this process has seen a grant.
         let was_granted_here = request.held_until != Moment::default();
+        // If we needed a survey, or have seen no grant, another process may have sent the request to nodes that `asked` lacks.
         let may_be_at_any_node = target.survey.is_some() || !was_granted_here;
         // The caller asks for tombstones if an acquisition may still be on its way, so every node needs one.
         let wants_tombstones = !op.tombstone.is_zero();
@@ -211,7 +214,8 @@ impl Inner {
     /// `lease_left` is the time that a lease had left, or zero.
     fn tombstone_at(&self, node: usize, request: &Request, lease_left: Duration) -> Duration {
         if request.may_arrive(node) {
-            // An operation of this process got no answer.
+            // An operation of this process got no answer, and may still bring the request to the node. So the tombstone lasts as long as
+            // the request could stay there, as a holder or as a waiter.
             let longest_stay = match &request.acquire {
                 Some(acquire) => longest_stay_of(acquire),
                 // This process does not know what the request has asked for, so we assume the most that the quorum allows.

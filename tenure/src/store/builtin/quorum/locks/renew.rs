@@ -84,8 +84,8 @@ impl Renewal<'_> {
     /// The reply that the hold has ended, if so many nodes lack it that the others are too few.
     fn reply_if_ended(&self) -> Option<Reply> {
         let may_hold = |node: usize| match self.votes[node] {
-            // The node does not hold the lock. But it may have a copy in its queue, which it can still grant. Without a granted
-            // fence, a queued entry is no copy, but a request that still waits.
+            // The node does not hold the lock. But a copy may be waiting in the node's queue, and may still be granted there. Only a
+            // granted hold has copies. So without a granted fence, a queued entry is just a waiter, and does not count.
             vote @ Vote::No(_) => self.granted_fence.is_some() && vote.is_queued(),
             Vote::Pending | Vote::Yes { .. } | Vote::Failed => true,
         };
@@ -128,7 +128,8 @@ impl Inner {
 
         let mut grant = self.await_renewal(&mut renewal, &mut pending).await;
         if grant.is_none() {
-            // Fewer nodes may be enough to vouch than to renew: neither new members nor the option `votes` count here.
+            // Vouching may need fewer nodes than renewing. While the members change, only the old ones vouch. And the user's option
+            // `votes`, which can demand more than a majority for a renewal, does not apply to vouching.
             let vouching_nodes = self.voters_that_know_all_holds(&view, key, permits);
             grant = self.restore(&mut renewal, &vouching_nodes).await;
         }
@@ -149,8 +150,8 @@ impl Inner {
         let mut requests = self.requests.lock();
         let remember_for = op.ttl;
         let request = requests.get_or_add(op.id, self.env.now(), remember_for);
-        // The remembered ttl must cover the longest time for which any node may keep the request. A node may get a copy that lasts as
-        // long as this renewal, so we raise that ttl.
+        // `acquire` is what the request first asked for. A later release reads from its ttl for how long a node may keep the request.
+        // A node may now get a copy that lasts as long as this renewal, so we raise that ttl.
         if let Some(acquire) = &mut request.acquire {
             acquire.ttl = acquire.ttl.max(op.ttl);
         }
@@ -243,8 +244,8 @@ impl Inner {
         if renewal.is_certain {
             self.record_and_copy_hold(renewal.key, id, grant, renewal.voters.nodes(), pending);
         } else {
-            // A lease may have ended at the first node while the last one answered, and a copy must not bring it back. So the
-            // time for the copies counts from when the renewal was sent.
+            // The nodes have answered at different times, so a lease may have expired at one node before the last one answered. A copy
+            // must not bring that lease back. So the copies get the granted time minus all the time since the renewal was sent.
             let elapsed = micros(self.env.now() - renewal.sent);
             let shortened = Grant { left: grant.left.saturating_sub(elapsed), ..grant };
             self.record_and_copy_hold(renewal.key, id, shortened, renewal.voters.nodes(), pending);
@@ -287,7 +288,7 @@ impl Inner {
         match vote {
             Vote::Yes { trust: Trust::NoVote, .. } => Some(self.no_vote_error(node)),
             Vote::Yes { grant, .. } => {
-                // If this process does not know the granted fence, it cannot tell which answers are right. Then no answer counts.
+                // If this process does not know the granted fence, it cannot tell which answers are right. So it reports each one.
                 let is_counted = granted_fence.is_some_and(|granted_fence| grant.fence >= granted_fence);
                 if is_counted {
                     None

@@ -51,8 +51,8 @@ impl Attempt {
             (Op::Acquire(acquire), Outcome::Busy { .. }) if !acquire.queue_ttl.is_zero() => State::Waiter,
             // A renewal leaves a waiter in the queue.
             (Op::Renew(_), Outcome::NotHeld { was: Role::Waiter }) => State::Waiter,
-            // The node lacks the request now. But any state except `Absent` shows that we have sent it an acquisition. The renewal may
-            // have overtaken that acquisition, so the node still needs a release.
+            // We have sent this node an acquisition, but the renewal has not found the request there. The renewal may have overtaken
+            // the acquisition, which would then arrive later. So the node may still get the request.
             (Op::Renew(_), _) if self.state != State::Absent => State::Unknown,
             // The node has refused this acquisition. But an earlier operation got no answer, and may still bring the request there.
             (Op::Acquire(_), _) if self.may_arrive => State::Unknown,

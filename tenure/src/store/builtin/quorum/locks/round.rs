@@ -57,7 +57,8 @@ impl Inner {
         let (first, others) = self.first_and_others(ballot);
         let mut pending = self.propose(ballot, &first, fence, bid);
         let votes = vec![Vote::Pending; self.node_count()];
-        // A request defers only once: in its very first round, and only if it is willing to wait.
+        // A request defers only once: in its very first round, and only if it is willing to wait. `Bid::First` only shows that this is
+        // the first round of the present call. A waiter calls many times, so we also check that no earlier call has lost a round.
         let has_never_lost = self.requests.lock().get(ballot.op.id).is_some_and(|request| request.lost_rounds == 0);
         let may_defer = has_never_lost && bid == Bid::First && ballot.may_wait();
         let mut round = Round { ballot, fence, votes, is_slow: false, is_fence_confirmed: false, may_defer };
@@ -105,6 +106,7 @@ impl Inner {
             }
             let needs_more_nodes = pending.is_empty() || round.needs_others();
             if needs_more_nodes && !unasked.is_empty() {
+                // These nodes get the round's fence too. But if the request's owner holds the lock already, they get the owner's fence.
                 pending.add(self.propose(ballot, &unasked, round.fence_for_others(), bid));
                 unasked.clear();
                 continue;
@@ -170,9 +172,10 @@ impl Inner {
             errors.push(error.clone());
         }
         let ballot = round.ballot;
+        // This tells whether we have given up an earlier attempt of this request at this node. The first arm of the match needs it.
         let has_earlier_attempt =
             || self.requests.lock().get(ballot.op.id).is_some_and(|request| request.has_given_up_at(node));
-        let vote = Vote::of(reply, |now| self.trust(ballot, node, now));
+        let vote = Vote::of(reply, |time_at_node| self.trust(ballot, node, time_at_node));
         if let Vote::Yes { trust: Trust::NoVote, .. } = vote {
             errors.push(self.no_vote_error(node));
         }
@@ -208,8 +211,8 @@ impl Inner {
         let mut ops = Vec::with_capacity(nodes.len());
         for &node in nodes {
             let op = if bid == Bid::Drawn && request.state(node) == State::Holder {
-                // This node has granted the request in an earlier round, so the drawn fence is sent as a renewal. A node takes the
-                // fence of a renewal even if it has granted later ones to other requests.
+                // This node has granted the request in an earlier round, and may have granted later fences to other requests since. It
+                // would then not take the drawn fence from an `Acquire`. A renewal has no such check, so we send the fence in a renewal.
                 Op::Renew(Renew { id: request.id_at(node), ttl: ballot.op.ttl, fence })
             } else {
                 // Only the home queues the request. A `queue_ttl` of zero tells the other nodes not to.
@@ -241,6 +244,7 @@ impl Inner {
         // The map leaves out the nodes that did not answer.
         let answers: BTreeMap<usize, FenceAtNode> = join_all(reads).await.into_iter().flatten().collect();
 
+        // A node *remembers* if it is reliable, and so cannot have forgotten the lock's last fence. It is *silent* if it did not answer.
         let remembers =
             |node: usize| has_reliably_granted(node) || answers.get(&node).is_some_and(|answer| answer.is_reliable);
         let remembers_or_is_silent = |node: usize| remembers(node) || !answers.contains_key(&node);

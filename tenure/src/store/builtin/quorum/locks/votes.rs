@@ -197,8 +197,8 @@ impl Round<'_> {
             return None;
         }
         let has_waiters_at_home = self.home_vote().is_some_and(|vote| vote.has_waiters());
-        // Waiters at the home always go first. A holder at the home only goes first in our first round, because the home may have
-        // missed that holder's release.
+        // Waiters at the home always go first. A holder whom only the home knows goes first only in our first round. The home may have
+        // missed that holder's release, so deferring in each round could keep us from a lock that is free.
         let others_go_first = has_waiters_at_home || self.defers_to_holder_at_home();
         // A node with `Trust::KnowsHolds` may have forgotten the lock's last fence. Its vote only counts once other nodes have confirmed
         // that they know no later fence.
@@ -332,9 +332,9 @@ impl Round<'_> {
         self.owner_fence().unwrap_or(self.fence)
     }
 
-    /// The fence under which the request's owner holds the lock already, if a node has answered with one. Such a fence is earlier
-    /// than the proposed one, which a node grants in no other case. If the nodes differ, the most frequent fence counts, and among
-    /// equally frequent ones the latest.
+    /// The fence under which the request's owner holds the lock already, if a node has answered with one. A node answers with an
+    /// earlier fence than the proposed one only in that case, so any earlier fence is the owner's. If the nodes differ, the most frequent
+    /// fence counts, and among equally frequent ones the latest.
     ///
     /// Proposing the owner's fence to the other nodes is safe. A node that holds the lock for the owner has granted the lock to no rival
     /// meanwhile. Any other node accepts the fence only if that node knows no later fence. For this check the nodes must still remember
@@ -376,14 +376,16 @@ impl Round<'_> {
         if self.owner_fence().is_some() {
             return true;
         }
-        // An owner that holds the lock has it at `votes_needed` nodes or more. If no more nodes than that may know the owner's fence,
-        // then all of them know it, or the owner has no hold. Either way, we need not wait for a slow one.
+        // An owner that holds the lock has it at `votes_needed` nodes or more. Suppose that at most so many nodes may still know the
+        // owner's fence. If the owner has a hold, each of them knows that fence, so a remaining node can tell it as well as a slow one.
+        // If the owner has no hold, there is no fence to wait for.
         let few_may_know_fence = |group: &Group| {
             let votes_needed = group.votes;
             // A node that has granted the proposed fence has no earlier hold of the owner.
             let nodes_that_may_know = group.count(|node| self.votes[node].fence() != Some(self.fence));
             nodes_that_may_know <= votes_needed
         };
+        // The voters are one group, or two while the members of the quorum change.
         self.is_slow && self.ballot.voters.groups().iter().all(few_may_know_fence)
     }
 

@@ -179,8 +179,8 @@ impl Inner {
                 }
             }
 
-            // The epoch is fixed before anything is written. If somebody else changes the members later, that change has a later
-            // epoch, and the nodes refuse this one.
+            // We choose the epoch once, before we write anything. If we are held up and somebody else begins a change meanwhile, that
+            // change gets a later epoch. The nodes then refuse our writes.
             both.membership.epoch = self.next_epoch(&before, &both).await;
             self.get_promise(&both).await?;
             // The promise stops only the changes that are written after it. So read the members again, to find one that came before.
@@ -213,21 +213,25 @@ impl Inner {
         for snapshot in join_all(reads).await.into_iter().filter_map(Result::ok) {
             latest = latest.max(snapshot.record.fence);
         }
-        // A node stores even a write that it refuses, under its last fence plus one. Such fences must not reach our epoch, so a whole
-        // step stays free. We add two steps, because the rounding may take one away. Like any fence, the epoch keeps up with the clock.
-        let unrounded = (latest + 2 * EPOCH_STEP).max(self.fence_clock());
+        // A node stores even a write that it refuses, under its last fence plus one. So the nodes' fences may still rise a little. They
+        // must not reach our epoch, so the epoch has to be at least one whole step above `latest`. We add two steps, because the
+        // rounding below takes away up to one.
+        let above_latest = latest + 2 * EPOCH_STEP;
+        // Like any fence, the epoch is not to fall behind the wall clock.
+        let unrounded = above_latest.max(self.fence_clock());
         // Round down to a multiple of the step.
         unrounded - unrounded % EPOCH_STEP
     }
 
-    /// Makes the nodes promise to take no earlier epoch than that of `both`. The promise is an empty entry with a fence just below
-    /// that epoch, because a node takes only fences that are later than its last one.
+    /// Makes the nodes promise to refuse all changes with an earlier epoch than that of `both`. A node takes only fences that are later
+    /// than its last one, so the promise is simply an empty entry that raises the node's last fence.
     async fn get_promise(self: &Arc<Self>, both: &View) -> Result<()> {
         let promise = Acquire {
             id: RequestId::new(self.env.random_bits()),
             // The entry may expire soon, because only the fence that it leaves in the record matters.
             ttl: Duration::from_secs(1),
             meta: Bytes::new(),
+            // This fence is above the epochs of earlier changes. It is below our own epoch, so that the nodes still take our next write.
             fence: both.membership.epoch - HALF_STEP,
             ..both.membership.op_to_store()
         };
@@ -237,8 +241,8 @@ impl Inner {
     /// Waits until nothing depends on the old members alone, copies the notes, and writes the new members.
     async fn end_change(self: &Arc<Self>, change: Change, progress: impl Fn(ChangeStep) + Send + Sync) -> Result<()> {
         let Change { both, new_members } = change;
-        // After the drain time, no client uses the old members alone, the holds of such clients have expired, and nobody needs their
-        // fences. `node_timeout` allows for a last request that is still on its way to a node.
+        // `drain_time` covers the three waits that the top of this file lists. `node_timeout` allows for a last request that is still
+        // on its way to a node.
         let wait = self.options(&both).drain_time() + self.node_timeout;
         progress(ChangeStep::Joint { wait_ms: wait.as_millis() as u64 });
         self.env.sleep(wait).await;

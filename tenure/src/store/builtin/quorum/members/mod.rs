@@ -199,8 +199,8 @@ impl Quorum {
             }
         }
         let view = inner.register(Registration::Init).await?;
-        // `register` has marked the nodes as never used, which gives them a vote at once. But a node must also say how long it has been
-        // running, because a restart may have lost data. So a node that still has no vote does not say that.
+        // `register` has marked the nodes as never used. Such a node votes at once, provided that it reports its uptime, by which we
+        // notice a restart. So if a node still has no vote, its uptime is unknown.
         if !view.enough_can_vote(&all) {
             return Err(inner.unknown_uptime_error());
         }
@@ -232,7 +232,8 @@ impl Inner {
             return Err(conflict.clone());
         }
         if !view.enough_can_vote(&voters) {
-            // Fail before any request for a lock reaches the nodes. Otherwise `init` would no longer find them unused.
+            // We fail here, before the request for the lock reaches the nodes. That request would leave a record there, and `init`
+            // refuses nodes that have the record of a lock.
             return Err(unavailable(format!(
                 "this quorum cannot grant locks yet: a node that is new or lost its data has no vote for {:?}. If nobody has \
                  used this quorum yet, run `tenure quorum init`",
@@ -448,7 +449,7 @@ impl Inner {
 
     /// Writes the members of a new quorum to each of them, and updates the view of this client.
     ///
-    /// All members have to store the list. Otherwise another client could name only a node that lacks it, and found a second quorum
+    /// All members have to store the list. Otherwise another client could name only a node that lacks it, and create a second quorum
     /// there. At the first use of a ring a majority is enough, because one dead store must not stop the others.
     async fn register(&self, reason: Registration) -> Result<Arc<View>> {
         let _view_update_guard = self.view_update.lock().await;
@@ -537,12 +538,13 @@ impl Inner {
     /// 1. The dissenter gets no vote before all clients have stopped using the dissenter's list of members.
     /// 2. That quorum has no majority without nodes that are also ours.
     fn may_overwrite(&self, dissenter: &Dissenter, ours: &Membership) -> bool {
-        // A client may read the dissenter's list until our write arrives, which takes up to `node_timeout`. That client then uses the
-        // list for `members_ttl`.
+        // Condition 1: a client may read the dissenter's list until our write arrives, which takes up to `node_timeout`. That client
+        // then uses the list for `members_ttl`.
         let members_used_until = dissenter.now + micros(self.members_ttl + self.node_timeout);
         if self.has_vote_at(dissenter.node, members_used_until) {
             return false;
         }
+        // Condition 2: the dissenter's quorum needs a majority in each of its groups. So it is enough if one group needs our nodes.
         let is_ours = |name: &String| ours.groups.iter().any(|group| group.contains(name));
         let needs_our_nodes = |group: &Vec<String>| {
             let foreign_nodes = group.iter().filter(|name| !is_ours(name)).count();

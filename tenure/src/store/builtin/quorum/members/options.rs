@@ -119,6 +119,7 @@ impl Quorum {
         }
         // The drain time is how long the holds and fences that were granted under the stored options can still matter.
         let drain_time = different.iter().map(Options::drain_time).max().unwrap_or_default();
+        // A client's last request may still be on its way to a node, so we wait for `node_timeout` longer.
         let wait = drain_time + inner.node_timeout;
 
         // Pause all clients, and wait until nothing is left of what they were granted. Any entry beside the options pauses them,
@@ -129,10 +130,11 @@ impl Quorum {
         inner.write_options_at_all(&view, &[Op::Acquire(pause)]).await?;
         progress(ChangeStep::Paused { wait_ms: wait.as_millis() as u64 });
         inner.env.sleep(wait).await;
-        // A quorum that becomes a ring, or the reverse, needs its notes (the stored state of jobs) at other nodes. The members do
-        // not change, so the same view stands for the members before and after.
+        // A quorum and a ring keep a note (the stored state of a job) at different nodes. The new options may turn one into the other,
+        // so we copy the notes. `copy_notes` takes the members to copy from, and those to copy to. Here they are the same.
         inner.copy_notes(&view, &view).await?;
-        // The options must be replaced while the pause lasts. So we go on only during the first half of the pause's spare time.
+        // The pause expires after `wait + SPARE`, and the options must be replaced before that. So we only begin to replace them if at
+        // least half of `SPARE` is left.
         let latest_start = paused_at + (wait + SPARE / 2);
         if inner.env.now() > latest_start {
             return Err(unavailable("the options were not changed, because this process was held up. Try again"));
@@ -206,8 +208,8 @@ impl Inner {
         if view.majority().agree(has_our_options) {
             return Agreement::Same;
         }
-        // No majority has our options. Then one node with other options is enough to refuse this client, because the other nodes
-        // may have lost their data while a hold under those options still lasts.
+        // No majority has our options. If even one node has different options, a majority may have had them too, and lost its data since.
+        // A hold that was granted under the different options may still last. So that one node is enough to refuse this client.
         let Some(differences) = differences_by_node.values().find(|differences| !differences.is_empty()) else {
             return Agreement::NotStored;
         };

@@ -66,6 +66,7 @@ pub(crate) fn op_to_add_entry(id: RequestId, value: &impl Serialize) -> Acquire 
         ttl: REMEMBERED,
         queue_ttl: Duration::ZERO,
         owner: None,
+        // This limit has no effect on a request without an owner.
         owner_limit: 1,
         retention: RETENTION_OF_EMPTY_RECORD,
         meta: Bytes::from(serde_json::to_vec(value).expect("names and numbers can be written as JSON")),
@@ -135,9 +136,11 @@ impl Membership {
                 *name = name.strip_prefix(WEIGHTED)?.to_owned();
             }
         }
-        // A client proposes the epoch as the entry's fence. A node that accepts the epoch keeps that fence. A node that knows a later
-        // epoch stores the entry under a later fence. The first epoch is zero, which is no fence, so it counts under any fence.
-        let is_accepted = membership.epoch == Self::FIRST_EPOCH || membership.epoch == entry.fence;
+        // A client proposes the epoch as the entry's fence. A node's fences only rise, so a node that knows a later epoch gives the
+        // entry a higher fence instead. So the node has accepted the epoch only if the entry has the proposed fence.
+        let has_proposed_fence = membership.epoch == entry.fence;
+        // The first epoch is zero, which cannot be a fence. So that epoch counts with any fence.
+        let is_accepted = membership.epoch == Self::FIRST_EPOCH || has_proposed_fence;
         // Clients remove an outdated membership by the id of its epoch. They would miss an entry with another id, so that does not count.
         let has_id_of_its_epoch = membership.id() == entry.id;
         if is_accepted && has_id_of_its_epoch { Some(membership) } else { None }
