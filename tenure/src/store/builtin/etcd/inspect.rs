@@ -37,6 +37,7 @@ impl EtcdHealth {
     /// It changes no key.
     pub async fn of(url: &str, waits_for_all: bool) -> Result<Self> {
         let config = url::parse(url)?;
+        // Once a usable cluster has answered, `dial::connect` waits this long for each answer from the remaining addresses.
         let further_answer_timeout = if waits_for_all { config.connect_timeout } else { Duration::ZERO };
         // This is a first connection, so there is no earlier cluster to recognise.
         let cluster_before = None;

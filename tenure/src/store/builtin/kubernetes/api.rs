@@ -155,9 +155,9 @@ impl Api {
         let mut lease = Lease::parse(json, now)?;
         // A namespace that has a Lease exists.
         self.trust_namespace();
-        // The hold of another library expires some time after the Lease's last write, so we need the time of that write. But the server
-        // records no such times for a Lease that was created empty. Like client-go, we then use the time at which we first saw the
-        // Lease's present version.
+        // A program may hold this Lease through another library than tenure. Its hold expires some time after the Lease's last write, so we
+        // need the time of that write. But if a Lease was created empty, the server does not record when it is written. Like client-go,
+        // we then use the time at which we first saw the Lease's present version.
         let has_no_times = lease.write_times().all(Value::is_null);
         if has_no_times {
             let mut versions = self.versions.lock();
@@ -289,11 +289,11 @@ impl Api {
             if written == Write::Done {
                 return Ok(result);
             }
-            // After the first conflict on a version, we have probably lost a race with another client, and pause for about the time of
-            // two attempts. That pause does not grow from race to race, because a renewal that has lost often is the most urgent one.
-            // Further conflicts on the same version have another cause, and get the longest pause.
+            // The first conflict on a version probably means that another client was faster. A repeated conflict on the same version has
+            // another cause.
             let is_race = conflicts.count == 1;
             let pause = if is_race {
+                // This pause does not grow from race to race. The more races a renewal has lost, the more urgent it is.
                 let attempt_took = env.now() - begun;
                 (2 * attempt_took).min(LONGEST_PAUSE)
             } else {

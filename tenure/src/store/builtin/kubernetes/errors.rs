@@ -15,17 +15,18 @@ pub(super) fn explain(code: u16, status: &Value, namespace: &str, verbs: &str) -
     let message = status["message"].as_str().unwrap_or("no reason given");
     // The server's message is shown to the user, so it is shortened and loses its control characters.
     let shown_message: String = message.chars().filter(|character| !character.is_control()).take(MAX_SHOWN).collect();
-    let add_rule = format!(
+    let advice_to_add_rule = format!(
         "Add this rule to the account's Role in the namespace {namespace}: \
          {{apiGroups: [coordination.k8s.io], resources: [leases], verbs: [{verbs}]}}. If the Role has it, check its RoleBinding"
     );
-    let is_policy =
+    let is_from_policy =
         shown_message.starts_with("admission webhook") || shown_message.contains("ValidatingAdmissionPolicy '");
     let is_timeout_or_overload = matches!(code, 408 | 429);
     // The user reads each advice after the words "the Kubernetes API server answered", with the code and the server's message.
+    // So an advice can call the API server "it".
     let (kind, advice) = match code {
         // An admission policy can refuse with any code that it likes, so this case comes first.
-        400..500 if is_policy && !is_timeout_or_overload => (ErrorKind::Denied, "Let that policy admit Leases"),
+        400..500 if is_from_policy && !is_timeout_or_overload => (ErrorKind::Denied, "Let that policy admit Leases"),
         401 => (ErrorKind::Denied, "The token is missing, wrong or expired: give a valid one"),
         403 if shown_message.contains("exceeded quota") => (ErrorKind::Denied, "Raise the namespace's quota of Leases"),
         403 if shown_message.contains("status unknown for quota") => {
@@ -33,7 +34,7 @@ pub(super) fn explain(code: u16, status: &Value, namespace: &str, verbs: &str) -
         }
         403 if shown_message.contains("being terminated") => (ErrorKind::Denied, "Use another namespace"),
         403 if verbs == NO_RIGHTS_NEEDED => (ErrorKind::Denied, "Log in, for example with token_file=FILE"),
-        403 => (ErrorKind::Denied, add_rule.as_str()),
+        403 => (ErrorKind::Denied, advice_to_add_rule.as_str()),
         404 if status["details"]["kind"] == "namespaces" => {
             (ErrorKind::Invalid, "Create the namespace, or name another")
         }

@@ -142,7 +142,7 @@ async fn missing_rights(api: &Api) -> Result<Vec<&'static str>> {
         let review = json!({ "spec": { "resourceAttributes": right } });
         let answer = api.connection.send(request(Method::POST, path, Some(&review))).await?;
         let Some(is_allowed) = answer.body["status"]["allowed"].as_bool() else {
-            // The server has refused to answer. Each user who has logged in may ask this question, so no right can be missing.
+            // The server has refused to answer. Asking needs only a login, so the error must not advise the user to add rights on Leases.
             return Err(api.explain_answer(&answer, NO_RIGHTS_NEEDED));
         };
         if !is_allowed {
@@ -159,7 +159,7 @@ async fn missing_rights(api: &Api) -> Result<Vec<&'static str>> {
 async fn clocks_apart(api: &Api) -> Result<Duration> {
     const SECOND: i64 = 1_000_000;
     let our_clock = || Env::system().now().0 as i64;
-    // All times and offsets are in microseconds.
+    // Each answer gives a range of offsets, in microseconds. The widest gap between two ranges lies between these two ends.
     let mut highest_lower_end = i64::MIN;
     let mut lowest_upper_end = i64::MAX;
     for _ in 0..CONNECTIONS {
@@ -169,8 +169,9 @@ async fn clocks_apart(api: &Api) -> Result<Duration> {
         probe.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         let server_time = api.connection.send(probe).await?.server_time()? as i64;
         let received = our_clock();
-        // The server has read its clock between `sent` and `received`, and has rounded the time down to a second.
+        // The offset is the server's time minus ours. It is lowest if the server has read its clock as late as `received`.
         let lower_end = server_time - received;
+        // It is highest if the server has read its clock as early as `sent`. We add a second, because `server_time` is rounded down.
         let upper_end = server_time + SECOND - sent;
         highest_lower_end = highest_lower_end.max(lower_end);
         lowest_upper_end = lowest_upper_end.min(upper_end);

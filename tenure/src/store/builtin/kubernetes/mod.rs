@@ -201,7 +201,8 @@ impl Kubernetes {
         }
         let mut by_key = HashMap::new();
         for lease in leases {
-            // A Lease is left out if no key leads to its name, for example if somebody has copied one of ours under a generated name.
+            // The name of a Lease is computed from its key. A Lease whose name matches no key is left out. For example, somebody may have
+            // copied one of our Leases under a generated name.
             if let Some(key) = lease.own_or_foreign_key(kind) {
                 by_key.insert(key, lease);
             }
@@ -248,6 +249,8 @@ impl Inner {
             let mut decision = locks::apply(lease, &key, &op, padding)?;
             let creates_lease = !lease.exists() && matches!(decision, Decision::Write(_));
             tried_to_create_at = creates_lease.then_some(lease.now);
+            // An earlier attempt may have removed the request, although it got a conflict. This attempt then finds nothing to release,
+            // which would look like a lost lock. So the reply gets the role that the earlier attempt has found.
             if is_release {
                 let reply = decision.result_mut();
                 released_role = role_before_release(reply.outcome, released_role);
@@ -364,7 +367,8 @@ impl Store for Kubernetes {
     fn capabilities(&self) -> Capabilities {
         Capabilities {
             notifications: false,
-            // A hold is stored with the padding, and the next reader's `Date` may be up to a second behind.
+            // A hold may expire so much later than its ttl says. The padding is added to its ttl. And the server's `Date` is rounded
+            // down, so a reader sees the expiry up to a second late.
             expiry_delay: micros(self.padding() + DATE_RESOLUTION),
             durable: true,
             // This value says that nobody knows since when the store has kept all its data.

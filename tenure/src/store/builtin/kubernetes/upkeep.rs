@@ -54,10 +54,11 @@ async fn clean_up(api: &Api, now: Micros) {
     let Ok(mut leases) = api.list_until(&selector, has_enough_abandoned).await else { return };
     leases.retain(is_abandoned);
     leases.truncate(MAX_DELETIONS);
-    // After a conflict the Lease stays, because somebody has just changed it. We do not try again, so we need no count of conflicts.
+    // If somebody has changed a Lease since our listing, its deletion conflicts, and the Lease stays. `try_delete` counts conflicts for
+    // callers that try again. We do not try again, so we ignore the count.
     let delete_once = |lease| async move {
-        let mut unused_count = Conflicts::default();
-        api.try_delete(lease, &mut unused_count).await
+        let mut ignored_conflicts = Conflicts::default();
+        api.try_delete(lease, &mut ignored_conflicts).await
     };
     for chunk in leases.chunks(DELETIONS_AT_ONCE) {
         let deleted = try_join_all(chunk.iter().map(delete_once)).await;

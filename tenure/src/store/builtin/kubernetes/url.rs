@@ -81,6 +81,7 @@ pub(super) fn parse(text: &str) -> Result<Config> {
     let server =
         options.take_parsed("server", "https://host:port, or http://host:port for `kubectl proxy`", parse_server)?;
     let token_file = options.take_parsed("token_file", "the path of a file", |path| std::path::absolute(path).ok())?;
+    // The skew is how far the clocks of the API servers may be apart.
     let skew = options.take_duration("skew", SKEW_RANGE)?.unwrap_or(DEFAULT_SKEW);
     let tls = Tls::of_url(TLS_CONVENTIONS, options)?;
     options.refuse_unknown()?;
@@ -130,8 +131,8 @@ impl Config {
     /// Returns the namespace, and the server with its login. If the URL names no server, the `pod` in which we run fills in what the
     /// URL leaves out. The pod's token never goes to a server that the URL names.
     pub(super) fn complete(self, pod: impl FnOnce() -> Option<Pod>) -> Result<(String, Endpoint)> {
-        // This advice is for the error below, in case we need a pod and there is none.
-        let advice = if self.has_connection_options() {
+        // The error for a missing pod ends with this advice. We choose it now, because `self` is taken apart next.
+        let advice_without_pod = if self.has_connection_options() {
             "Its options for a token or for TLS need a server: add server=https://host:port, or remove them"
         } else {
             "Run `kubectl proxy`, and use kubernetes://namespace?server=http://127.0.0.1:8001"
@@ -145,7 +146,7 @@ impl Config {
         }
         let Some(Pod { address, account }) = pod() else {
             return Err(invalid(format!(
-                "kubernetes:// finds no API server, because this is no pod (KUBERNETES_SERVICE_HOST is not set). {advice}"
+                "kubernetes:// finds no API server, because this is no pod (KUBERNETES_SERVICE_HOST is not set). {advice_without_pod}"
             )));
         };
         // The pod's files stand in for what the URL leaves out.

@@ -33,11 +33,12 @@ pub(super) fn apply(
     // Counting the clients is slow, so it is done only when needed, and only once. A batch adds no entries of other clients.
     let mut counted_clients = None;
     let mut last_outcome = None;
+    // If the last operation takes a shortcut, we have to repeat it through the rule after the loop.
     let mut last_op_if_shortcut = None;
     for op in ops {
         if matches!(op, Op::Acquire(_)) && may_be_full(record) {
             let clients = *counted_clients.get_or_insert_with(|| count_clients(record, now, inbox));
-            if let Err(error) = check_room(key, record, op, clients, now) {
+            if let Err(error) = refuse_if_overloaded(key, record, op, clients, now) {
                 replies.push(Err(error));
                 continue;
             }
@@ -73,7 +74,7 @@ fn try_shortcut(
     now: Micros,
     inbox: &Inbox,
 ) -> Option<Outcome> {
-    // The first operation of a batch needs the rule, which removes what has expired and grants what fits.
+    // The first operation of a batch needs the rule, which removes what has expired and grants the free permits to waiters.
     let last_outcome = last_outcome?;
     match (op, last_outcome) {
         (Op::Renew(op), _) => renew(record, op, now),
@@ -102,8 +103,9 @@ fn queue_waiter(record: &mut Record, op: &Acquire, retry_in: Duration, now: Micr
     let waits_in_order = op.owner.is_none() && !op.queue_ttl.is_zero();
     // The rule refuses a request that disagrees about the lock's number of permits.
     let has_same_limit = record.limit == op.permits.limit();
-    // Without a queue to wait behind, the request might fit.
-    if !waits_in_order || !has_same_limit || record.queue.is_empty() {
+    // If nobody waits, enough permits may be free for this request, and only the rule can grant them.
+    let might_be_granted = record.queue.is_empty();
+    if !waits_in_order || !has_same_limit || might_be_granted {
         return None;
     }
     let new = Entry {
@@ -120,7 +122,7 @@ fn queue_waiter(record: &mut Record, op: &Acquire, retry_in: Duration, now: Micr
     let ahead = match record.queue.iter().position(|waiter| waiter.id == op.id) {
         Some(index) => {
             let old = &mut record.queue[index];
-            // The request waits already. If it has changed its permits or dropped its owner since, it might fit now.
+            // The request waits already. If it has changed its permits or dropped its owner since, the rule might grant it now.
             if old.permits != new.permits || old.owner.is_some() {
                 return None;
             }
@@ -160,7 +162,7 @@ fn count_clients(record: &Record, now: Micros, inbox: &Inbox) -> usize {
 
 /// Refuses a new request if the lock has as many entries as [`MOST_WORK`] allows for so many `clients`. With more entries, the
 /// renewals would become too slow.
-fn check_room(key: &Key, record: &Record, op: &Op, clients: usize, now: Micros) -> Result<()> {
+fn refuse_if_overloaded(key: &Key, record: &Record, op: &Op, clients: usize, now: Micros) -> Result<()> {
     let max_entries = MOST_WORK / clients;
     // With few clients, the rule's own limit comes first.
     if max_entries >= Record::MAX_REQUESTS {
@@ -170,8 +172,9 @@ fn check_room(key: &Key, record: &Record, op: &Op, clients: usize, now: Micros) 
     if live_entries().count() < max_entries {
         return Ok(());
     }
-    let is_known = live_entries().any(|entry| entry.id == op.id());
-    if is_known {
+    // A request that already holds the lock or waits for it adds no entry.
+    let has_entry = live_entries().any(|entry| entry.id == op.id());
+    if has_entry {
         return Ok(());
     }
     let message = format!(

@@ -42,19 +42,20 @@ impl Clock {
         Ok(clock)
     }
 
-    /// Sets `zero` from this clock's row in the file, and adds that row if it is missing. Each batch of operations calls this again,
-    /// because a restore from a backup may have changed or removed the row.
+    /// Loads the offset from this clock's row in the file, and adds that row if it is missing. Each batch of operations calls this
+    /// again, because a restore from a backup may have changed or removed the row.
     pub(super) fn reload_offset(&self, connection: &Connection, format: Format) -> rusqlite::Result<()> {
         // The formats of the file store a clock's name in different columns.
         let name_sql = format.clock_name().select_sql;
+        // The offset is called `zero`, both in the table and in `self`.
         let mut find = connection.prepare_cached(&format!("SELECT zero FROM clock WHERE {name_sql} = ?1"))?;
         loop {
-            let stored_zero = find.query_row([&self.name], |row| row.get(0)).optional()?;
-            if let Some(zero) = stored_zero {
-                self.zero.set(zero);
+            let stored_offset = find.query_row([&self.name], |row| row.get(0)).optional()?;
+            if let Some(offset) = stored_offset {
+                self.zero.set(offset);
                 return Ok(());
             }
-            // Another process may add the row before us, with its own `zero`. So the loop reads the row again.
+            // Another process may add the row before us, with its own offset. So the loop reads the row again.
             self.add_row(connection, format)?;
         }
     }
@@ -62,16 +63,16 @@ impl Clock {
     /// Adds this clock's row, unless it exists. The clock begins at the present time, or at the latest time that any clock of the file
     /// has `seen`, if that is later.
     fn add_row(&self, connection: &Connection, format: Format) -> rusqlite::Result<()> {
-        // These are the SQL expressions for the new row. Their parameters are the clock's name (?1), the present time (?2), and the time
-        // since the machine was started (?3).
+        // The new row has three columns: the clock's name, its offset, and the latest time that it has seen. We build an SQL expression
+        // for each. Their parameters are the clock's name (?1), the present time (?2), and the time since the machine was started (?3).
         let name = format.clock_name().insert_sql;
         let latest_seen = "ifnull(max(seen), 0)";
         let clock_begins_at = format!("max(?2, {latest_seen})");
-        let zero = format!("{clock_begins_at} - ?3");
+        let offset = format!("{clock_begins_at} - ?3");
         let seen = "?2";
-        let insert = format!("INSERT OR IGNORE INTO clock SELECT {name}, {zero}, {seen} FROM clock");
+        let insert = format!("INSERT OR IGNORE INTO clock SELECT {name}, {offset}, {seen} FROM clock");
         // If a restore from a backup has removed our row, this clock is running already. It may be ahead of the wall clock, and must not
-        // go back. If the offset was never loaded, the wall clock is the later one.
+        // go back. If the offset was never loaded, `self.now()` cannot be ahead, so this is the time on the wall clock.
         let present = self.env.wall().max(self.now());
         connection.execute(&insert, params![self.name, present as i64, self.since_start() as i64])?;
         Ok(())

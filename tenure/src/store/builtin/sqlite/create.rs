@@ -50,8 +50,8 @@ pub fn create(path: &Path) -> Result<()> {
     // `new_file` has asked for the group's bits, so only the umask can have removed them.
     let umask_admits_group =
         || file.metadata().is_ok_and(|file| file.mode() & GROUP_READS_AND_WRITES == GROUP_READS_AND_WRITES);
-    // The group may read and write, or do neither. A user who may only read cannot take locks. But that user could find the secret ids of
-    // requests in the file, and with an id could tell a waiter falsely that it has got the lock.
+    // We never give the group the right to read alone. A user with only that right could take no locks, but could find the secret ids of
+    // requests in the file. With such an id, that user could tell a waiter falsely that it has got the lock.
     let mode = if folder_is_shared || umask_admits_group() { 0o660 } else { 0o600 };
     // An error is ignored, because some file systems have no modes.
     let _ = file.set_permissions(Permissions::from_mode(mode));
@@ -61,8 +61,8 @@ pub fn create(path: &Path) -> Result<()> {
 /// Whether the file is missing while another process has locks on its shared memory.
 fn was_removed_in_use(path: &Path) -> bool {
     let shared_memory = SideFiles::of(path).shared_memory;
-    // The order of these two checks matters. Another process may be creating the file and then its shared memory just now. If we looked
-    // for the file first, we could miss it and still find the shared memory.
+    // We look for the shared memory first. Another process may be creating the file and then its shared memory just now. If we looked
+    // for the file first, that process could create both between our two checks, and the new file would seem to have been removed.
     let has_only_shared_memory = shared_memory.is_file() && matches!(path.try_exists(), Ok(false));
     if !has_only_shared_memory {
         return false;

@@ -30,7 +30,7 @@ pub fn explain(path: &Path, error: rusqlite::Error) -> Error {
             let message = format!("{} cannot be written: {}", path.display(), why_denied(path));
             return Error::with_source(ErrorKind::Denied, message, error);
         }
-        // If the disk has no room for the shared memory, SQLite reports `SystemIoFailure`.
+        // A full disk can also show as `SystemIoFailure`: SQLite reports that if it cannot enlarge its helper file (`-shm`).
         Some(DiskFull | SystemIoFailure) => (ErrorKind::Unavailable, "cannot be written: its disk is full or fails"),
         Some(NotADatabase) => {
             (ErrorKind::Foreign, "is no SQLite database, or its header is damaged. It was left alone. Use another file")

@@ -246,9 +246,10 @@ impl File {
             return;
         }
         // Only for this checkpoint, SQLite itself waits up to 100 ms for other processes.
-        let cut = "PRAGMA busy_timeout = 100; PRAGMA wal_checkpoint(TRUNCATE); PRAGMA busy_timeout = 0";
-        let done = self.connection.execute_batch(cut);
-        // The log cannot be cut while somebody reads old data. Then the next attempt is made when the log has grown further.
+        let sql = "PRAGMA busy_timeout = 100; PRAGMA wal_checkpoint(TRUNCATE); PRAGMA busy_timeout = 0";
+        let done = self.connection.execute_batch(sql);
+        // The log is now empty, unless somebody reads old data and has prevented the cut. In both cases, the next checkpoint is due when
+        // the log has grown by `LOG_GROWS_BY`.
         let length_left = self.files.log_length();
         self.log_limit.set(length_left + LOG_GROWS_BY);
         tracing::debug!(path = %self.path.display(), left = length_left, ?done, "checkpoint");
@@ -307,7 +308,8 @@ fn refuse_removed_log(options: &Options) -> Result<()> {
         if is_new || missing_side_file(path).is_none() {
             return Ok(());
         }
-        // A side file is missing. That is fine if nobody has the file open, and only then does this connection succeed.
+        // A side file is missing. That is fine if nobody has the file open. We test that by connecting alone, which fails as busy if
+        // somebody has it open.
         connect_alone(path).map(drop)
     };
     // The log is also missing for a moment while another process opens or closes the file. So a busy file is checked again.

@@ -165,7 +165,8 @@ impl Sqlite {
         let format = file.format;
         let clock = Clock::of(&file)?;
         let hub = Hub::new();
-        // The store also works without a receiver, which only Linux has. Its waiters then ask from time to time.
+        // The receiver gets the notifications of other processes, and can only be made on Linux. Without it, the store still works: the
+        // tasks that wait for a lock then ask from time to time.
         let receiver = Receiver::new(hub.clone()).ok();
         let inbox = match &receiver {
             Some(receiver) => receiver.name.clone(),

@@ -188,8 +188,8 @@ impl Files {
     /// Checks that the paths still lead to the files that are open here. If they do not, other processes have created new files,
     /// and grant locks that are held here.
     ///
-    /// This also sets the times of files that look old to now. SQLite may write only to the log for hours, and a program that cleans up
-    /// old files would then remove the other two. `wall` is the present time.
+    /// SQLite may write only to the log for hours, and a program that cleans up old files would then remove the other two. So this also
+    /// touches each file that looks old. `wall` is the present time.
     pub(super) fn check_and_touch(&self, wall: Micros) -> Result<()> {
         let now_in_seconds = (wall / 1_000_000) as i64;
         for opened in [&self.database, &self.log, &self.shared_memory] {

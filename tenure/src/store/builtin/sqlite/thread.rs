@@ -24,10 +24,10 @@ impl FileThread {
     pub(super) fn of(path: &Path) -> Result<Self> {
         static THREADS: PerProcess<Mutex<HashMap<PathBuf, Weak<mpsc::Sender<Job>>>>> = PerProcess::new();
         let mut threads = THREADS.get().lock();
-        if let Some(jobs) = threads.get(path).and_then(Weak::upgrade) {
-            return Ok(Self(jobs));
+        if let Some(sender) = threads.get(path).and_then(Weak::upgrade) {
+            return Ok(Self(sender));
         }
-        let (jobs, queue) = mpsc::channel::<Job>();
+        let (sender, queue) = mpsc::channel::<Job>();
         let work = move || {
             for job in queue {
                 // A panic in the job of one store must not stop the other stores.
@@ -38,11 +38,11 @@ impl FileThread {
             let message = format!("the operating system refused a thread for {}: {error}", path.display());
             Error::with_source(ErrorKind::Unavailable, message, error)
         })?;
-        let jobs = Arc::new(jobs);
+        let sender = Arc::new(sender);
         // Forget the threads that no store uses any more.
         threads.retain(|_, other| other.strong_count() > 0);
-        threads.insert(path.to_owned(), Arc::downgrade(&jobs));
-        Ok(Self(jobs))
+        threads.insert(path.to_owned(), Arc::downgrade(&sender));
+        Ok(Self(sender))
     }
 
     /// Runs a job after all earlier ones.

@@ -75,7 +75,8 @@ impl Options {
 
 /// The path in the text between `sqlite:` and the options.
 fn decode_path(written: &str) -> Result<PathBuf> {
-    // This URL is only for error messages. It has no options, because the `tenure` command may have added some that the user never wrote.
+    // This URL is only for error messages. We leave its options out, because the `tenure` command may have added options that the
+    // user never wrote.
     let url = format!("sqlite:{}", shorten_for_message(written));
     // After `//`, a URL has its host. That must be empty, so a third slash has to follow.
     let encoded = match written.strip_prefix("//") {

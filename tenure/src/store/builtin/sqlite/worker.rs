@@ -52,7 +52,7 @@ impl Worker {
         self.add_arrived_requests(&mut requests);
         // A request is left out if its caller has given up.
         requests.retain(|request| !request.reply_to.is_closed());
-        // The sort is stable, so the operations on one lock keep their order.
+        // `carry_out` needs the requests of each lock side by side. The sort is stable, so those requests keep their order.
         requests.sort_by(|one, other| one.key.cmp(&other.key));
         let replies = match transaction.and_then(|tx| self.carry_out(tx, &requests)) {
             Ok(replies) => replies,

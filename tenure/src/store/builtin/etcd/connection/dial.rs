@@ -152,7 +152,7 @@ impl Cluster {
         // At most half of the addresses have answered, so we need two other signs. First, the group must list the same members as
         // our cluster did. Two missing lists do not count as the same list.
         let has_same_members = ours.member_ids.is_some() && ours.member_ids == theirs.member_ids;
-        // Second, one of these two facts must show that the URL means this group.
+        // Second, the group must advertise most addresses of the URL, or answer at an address where our cluster has answered before.
         let advertises_majority = is_majority(config, theirs.advertised);
         let has_known_address = group.members().any(|member| self.addresses.contains(&member.address));
         has_same_members && (advertises_majority || has_known_address)
@@ -253,8 +253,8 @@ async fn is_one_cluster(config: &Config, one: &Member, other: &Member) -> Result
     if one.identity.cluster_id != other.identity.cluster_id {
         return Ok(false);
     }
-    // The ids are equal, but separate clusters can have the same id. We need no test only if these are two different members, and the
-    // cluster of each advertises all addresses of the URL.
+    // The cluster ids are equal, but separate clusters can have the same id. If these are two different members, and the cluster of
+    // each advertises all addresses of the URL, that is proof enough. In any other case, we have to test it with a lease.
     let are_different_members = one.identity.member_id != other.identity.member_id;
     let advertises_all = |member: &Member| member.identity.advertised >= config.addresses.len();
     if are_different_members && advertises_all(one) && advertises_all(other) {

@@ -161,10 +161,10 @@ async fn greet(
         member_ids: None,
         advertised: 0,
     };
-    // The list helps to prove that the URL's addresses belong to one cluster, so a URL with one address does not need it.
-    // If etcd refuses the list, `advertised` stays zero, and the proof rests on the addresses that answer.
+    // If the URL has several addresses, `dial.rs` checks that they belong to one cluster. The list of members helps with that check.
     if config.addresses.len() > 1 {
         let listed = client.member_list().await;
+        // A failure to get the list is no error. The check then relies on the members that answer at those addresses.
         if let Ok(list) = listed {
             identity.member_ids = Some(list.members().iter().map(etcd_client::Member::id).collect());
             identity.advertised =

@@ -104,7 +104,8 @@ impl Connection {
             if session.is_usable() {
                 return current.clone();
             }
-            // We keep the unusable session. If its member answers while we connect again below, we go on with this session after all.
+            // A silent member may still answer before the new connection is open. `target` then returns this session in place of a new
+            // one, so it has to know this session.
             *target.last_session.lock() = Some(session);
         }
         // The session is not usable, or there is none: the last attempt to connect has failed, or the connection was closed.
@@ -228,8 +229,8 @@ impl Connection {
             let reply = self.read(vec![TxnOp::get(page_start, Some(page))]).await?;
             // The transaction has only one read.
             let keys = results_of_reads(&reply).next().unwrap_or_default().keys;
-            let keys_in_folder = keys.iter().filter_map(|key| key.key_str().ok()?.strip_prefix(&start));
-            names.extend(keys_in_folder.filter_map(name_in));
+            let rests_of_keys = keys.iter().filter_map(|key| key.key_str().ok()?.strip_prefix(&start));
+            names.extend(rests_of_keys.filter_map(name_in));
             let is_last_page = keys.len() < PAGE_SIZE as usize;
             if is_last_page {
                 break;
@@ -268,7 +269,8 @@ impl Connection {
         let session = self.session().await?;
         let mut client = session.client.lease_client();
         self.ask(&session, client.keep_alive(lease).boxed(), ErrorKind::NoReply).await?;
-        // The term in that reply may be stale, because the member fills it in before it asks the leader. A later read has the true one.
+        // We ignore the term in the reply to `keep_alive`. It may be stale, because the member fills it in before it asks the leader. The
+        // reply to a later read has the true term.
         let later_read = self.ping().await?;
         if raft_term(&later_read) != term_of_grant {
             return Ok(false);

@@ -45,8 +45,10 @@ impl Crowds {
 }
 
 impl Crowd {
-    /// Returns the lock with all its requests. If another operation has begun to read it since this call, this returns that result.
-    /// Otherwise it awaits `read`, and keeps the result for the operations that wait meanwhile.
+    /// Returns the lock with all its requests. Only one operation reads the lock at a time, so the caller may have to wait.
+    ///
+    /// If another operation begins a read during that wait, the caller gets the result of that read. Otherwise the caller's own `read`
+    /// runs, and its result is kept for the operations that wait meanwhile.
     ///
     /// A read that began before this call is never used, because it could lack a write that the caller knows of.
     pub(crate) async fn share_read(&self, read: impl Future<Output = Result<Lock>>) -> Result<Arc<Lock>> {

@@ -111,7 +111,8 @@ impl<'a> Operation<'a> {
         let guesser = self.clone();
         let wants_all_permits = matches!(op, Op::Acquire(acquire) if acquire.permits == Permits::EXCLUSIVE);
         let expects_free = wants_all_permits && self.recent.expects_free();
-        // Only one operation at a time guesses that this lock is free, because all others would conflict with it.
+        // If several operations of this process guessed at once that the lock is free, all but one would conflict. So only the one that
+        // gets the *right to grant* makes that guess. This right is a mutex that the operations on this lock share.
         let right_to_grant = if expects_free { guesser.shared.try_take_right_to_grant() } else { None };
         let may_guess_free = right_to_grant.is_some();
         let mut guess = pin!(guesser.guess(op, may_guess_free));
@@ -134,16 +135,16 @@ impl<'a> Operation<'a> {
             return reply;
         }
         // Only the result of the guess can tell whether `reply` is true.
-        let guessed = match error_of_guess {
+        let result_of_guess = match error_of_guess {
             Some(error) => Err(error),
             None => guess.await,
         };
-        let has_guessed_grant = matches!(op, Op::Acquire(_));
-        match guessed {
+        let is_acquire = matches!(op, Op::Acquire(_));
+        match result_of_guess {
             Ok(Guess::Right(reply_to_guess)) => Ok(reply_to_guess),
             // An etcd that has reached its quota may write the guessed grant and still report an error. But it never writes the grant
             // after that error, so a read shows whether the grant exists.
-            Err(error) if has_guessed_grant && is_full(&error) => {
+            Err(error) if is_acquire && is_full(&error) => {
                 let sample = self.read_sample(op).await;
                 let nothing_was_written = sample.is_ok_and(|lock| lock.entry(op.id()).is_none());
                 if nothing_was_written { reply } else { Err(error) }
@@ -213,7 +214,7 @@ impl<'a> Operation<'a> {
         let env = Env::system();
         let mut backoff = Backoff::default();
         loop {
-            // The backoff counts one failure for each pause below.
+            // Each failed attempt in this loop takes one delay from `backoff`, which counts them.
             let failed_attempts = backoff.failures();
             match self.attempt_after_conflict(op, failed_attempts).await {
                 Ok(Attempt::Done(reply)) => return Ok(busy_if_granted_late(reply, op, env.now() - self.begun)),
@@ -260,7 +261,7 @@ impl<'a> Operation<'a> {
         if written == Write::Conflict {
             return Ok(Attempt::TryAgain);
         }
-        // One transaction takes only so many grants. If ours was full, more waiters may fit.
+        // The number of grants in one transaction is limited. If ours has reached that limit, further waiters may be due a grant.
         if plan.may_leave_out_grants() {
             self.grant_waiters().await;
         }
@@ -287,7 +288,8 @@ impl<'a> Operation<'a> {
                     // Another operation of this process is writing the grants.
                     return Ok(Attempt::TryAgain);
                 };
-                // Two bases allow grants, and either of them may keep failing. So the attempts alternate between the two.
+                // Grants can be written under `Basis::ClockUnchanged` or `Basis::KeysUnchanged`, and either condition may keep failing.
+                // So `basis_of_grants` alternates between the two from attempt to attempt, where that is safe.
                 let basis = basis_of_grants(&lock, failed_attempts);
                 self.write_then_grant(&lock, op, basis).await
             }
@@ -338,8 +340,8 @@ impl<'a> Operation<'a> {
         // `plan.ttl` is how long the request's key has to stay. It is zero, for example, if a request that only tries gives up.
         let needs_no_key = plan.ttl == 0;
         let has_left = was_in_lock && (is_release || needs_no_key);
-        // A request that has left may have made room for waiters, and a full transaction may have left out some grants. In all other
-        // cases this operation writes no further grants: if all waiters tried that, they would only conflict.
+        // Waiters may be due a grant if this request has left the lock, or if our transaction has reached its limit of grants. Only
+        // then does this operation write further grants. If every waiter's operation tried to write them, they would only conflict.
         if has_left || plan.may_leave_out_grants() {
             self.grant_waiters().await;
         }
@@ -354,7 +356,7 @@ impl<'a> Operation<'a> {
         let lock = self.read_sample(op).await.ok()?;
         let own = lock.requests.get(&op.id())?;
         let plan = self.plan(&lock, op, Basis::OwnKeyOnly);
-        // A lease that is kept alive lasts as long as it did at first. So this only serves a renewal that asks for the same length.
+        // A keep-alive restarts a lease with the length that the lease was created with. So it only serves a renewal for that length.
         let lease_has_right_length = lease_seconds(plan.ttl) == lease_seconds(own.ttl);
         match op {
             Op::Renew(_) if lease_has_right_length => {
@@ -492,10 +494,11 @@ impl<'a> Operation<'a> {
             return Write::Done;
         }
         if plan.late_copy_may_move_hold(own.as_ref()) {
-            // A copy may still arrive and move a hold to the new lease. A revocation would end that hold, so we leave the lease alone.
+            // The request holds the lock, or may come to, and a late copy could still move its key to the new lease. Revoking that lease
+            // would then delete the key and end a valid hold. So we let the lease expire.
             return Write::Conflict;
         }
-        // The revocation also stops a late copy, or removes what that copy has written.
+        // No valid hold can come to depend on the new lease. Revoking it stops a late copy, or removes what that copy has written.
         self.connection.revoke(new_lease);
         Write::Conflict
     }

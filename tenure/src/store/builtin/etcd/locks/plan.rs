@@ -105,7 +105,8 @@ impl<'a> Plan<'a> {
         grants.truncate(MAX_GRANTS);
 
         let ttl = ttl_of_key(lock, op, reply.outcome);
-        // A waiter's lease may be longer than the ttl that it wants for its hold. After the grant, the hold then stays on that lease.
+        // A waiter's lease lasts for its `queue_ttl`, which may be longer than the ttl that it wants for its hold. If such a waiter is
+        // granted the lock later, its hold needs no new lease, and so depends on the lease that this plan writes.
         let lease_outlasts_hold =
             matches!(op, Op::Acquire(acquire) if lease_seconds(ttl) > lease_seconds(micros(acquire.ttl)));
         Self {
@@ -149,7 +150,8 @@ impl<'a> Plan<'a> {
         let Some(entry) = entries.find(|entry| entry.id == self.id) else { return };
         let now = self.lock.now;
         self.keeps_lease = self.only_reads || self.ttl <= lease.left;
-        let promised = if self.keeps_lease {
+        let promised_until = if self.keeps_lease {
+            // This is the time left according to the clients' clocks, which may be wrong. `time_left_of_entry` corrects it.
             let left_by_clocks = entry.until - now;
             let time_left = time_left_of_entry(lease, own.ttl, left_by_clocks);
             // The operation has asked for `self.ttl`. The lease was kept because it lasts that long, so the reply never promises less.
@@ -160,7 +162,7 @@ impl<'a> Plan<'a> {
             entry.until
         };
         if let Outcome::Held { until, .. } = &mut self.reply.outcome {
-            *until = promised;
+            *until = promised_until;
         }
     }
 
@@ -218,8 +220,9 @@ impl<'a> Plan<'a> {
             changes.push(change);
         }
 
-        // A notification is a key too, and needs a lease so that it goes away. We prefer the lease of our own request. The receiver
-        // replaces its lease each time that it asks or renews, and a write to an ended lease would make the whole transaction fail.
+        // A notification is a key too, and needs a lease so that it goes away. It can use our own request's lease or the receiver's.
+        // The receiver may replace its lease whenever it asks or renews, and a write to an ended lease makes the whole transaction fail.
+        // So we prefer our own lease.
         let own_lease = new_lease.or(self.lease_before());
         let notify = |notification: &Notification, lease_of_receiver: i64| match own_lease {
             Some(own_lease) => put_into_inbox(prefix, notification, own_lease),
@@ -236,7 +239,8 @@ impl<'a> Plan<'a> {
                 changes.push(put_on_same_lease(keys.request(grant.id), value));
             }
             changes.push(notify(grant, waiter.lease));
-            // The waiter must not have left since our read. We compare only when its key was created, so a refresh causes no conflict.
+            // The waiter must not have left since our read. A waiter writes its key again each time that it asks, and that must cause
+            // no conflict. So we compare the revision at which its key was created, and not that of the last write.
             conditions.push(Compare::create_revision(keys.request(grant.id), CompareOp::Equal, waiter.create_revision));
         }
         if let Some(wanted) = &self.wanted
@@ -302,13 +306,13 @@ impl<'a> Plan<'a> {
                 }
             }
             Basis::LockIsFree => {
-                // The time of this plan becomes the new fence. So the clock, which has the time of the last change, must be at
-                // least one `MIN_TIME_STEP` earlier.
+                // The time of this plan becomes the new fence, and fences must rise. So the lock's last change must be at least one
+                // `MIN_TIME_STEP` before this plan. The clock has the time of that change.
                 let latest_allowed_change = self.lock.now - MIN_TIME_STEP;
-                let first_time_too_late = latest_allowed_change + 1;
+                let earliest_forbidden_change = latest_allowed_change + 1;
                 // The clock's value is a time in microseconds, which has 16 digits, and etcd compares it as text. If this machine's
                 // time is so far behind that it has fewer digits, only leading zeros keep the comparison right.
-                let too_late_as_text = format!("{first_time_too_late:016}");
+                let too_late_as_text = format!("{earliest_forbidden_change:016}");
                 // This condition also fails if the clock has no key yet.
                 conditions.push(Compare::value(&*keys.clock, CompareOp::Less, too_late_as_text));
                 // In etcd, a missing key has the revision zero.
@@ -348,8 +352,9 @@ impl<'a> Plan<'a> {
         // A waiter's tombstone replaces its entry in the same key. Unless we write the clock, another client that is about to grant the
         // lock to this waiter would still find that key, and overwrite the tombstone.
         let creates_tombstone = after == Role::Absent && self.ttl > 0;
-        // A request that fits still joins the queue if it has seen a waiter there. If the queue is empty by then, that request would
-        // wait behind nobody. So it needs a conflict, after which it reads again and takes the lock.
+        // Another client may have read the lock while it had a waiter. That client then joins the queue, even if enough permits are
+        // free. If the queue is empty by then, that client would wait behind nobody. Our write of the clock gives it a conflict, after
+        // which it reads again and takes the lock.
         let is_queue_empty_afterwards = self.record.queue.is_empty();
         changes_holders || creates_tombstone || is_queue_empty_afterwards
     }
@@ -391,8 +396,9 @@ fn ttl_of_key(lock: &Lock, op: &Op, outcome: Outcome) -> Micros {
         (Op::Acquire(acquire), Outcome::Busy { .. }) => micros(acquire.queue_ttl),
         (Op::Renew(renew), Outcome::Held { .. }) => micros(renew.ttl),
         (Op::Release(release), _) if !release.tombstone.is_zero() => {
-            // If the new ttl is below the old one, `Plan::lease_that_may_last` costs a round trip to etcd. We avoid that by raising the
-            // tombstone's ttl to the old one. A tombstone that lasts too long harms nobody.
+            // If the new ttl is below the old one, the key's present lease may last long enough, and the caller asks etcd about that
+            // (`Plan::lease_that_may_last`). To save this round trip, the tombstone gets at least the old ttl. A tombstone that lasts
+            // too long harms nobody.
             let old_ttl = lock.requests.get(&release.id).map_or(0, |own| own.ttl);
             micros(release.tombstone).max(old_ttl)
         }

@@ -2,7 +2,7 @@
 //!
 //! The *rule* is `Record::apply`, which decides who holds a lock and who waits. Each request has a key of its own in etcd. A *sample*
 //! is a read of only some of these keys. The lock's *clock* is one more key, which each change of the holders writes. Several locks
-//! share one clock. Requests with the same *owner* do not exclude each other.
+//! share one clock. Requests with the same *owner* do not exclude each other. A request *fits* if the rule would grant it the lock now.
 //!
 //! Each write has a [`Basis`]: the condition under which etcd accepts it. If the condition fails, that is a *conflict*.
 //!
@@ -55,8 +55,8 @@ pub(super) fn first_step(lock: &Lock, op: &Op) -> FirstStep {
     // A reader is a holder that leaves permits for others.
     let leaves_permits = lock.entry(op.id()).is_some_and(|own| own.permits < lock.record.limit);
     let is_reader = lock.is_held_by(op.id()) && leaves_permits;
-    // A waiter that was granted the lock confirms this with another `Acquire`. Many readers do so at once, and would conflict on any
-    // other basis.
+    // An `Acquire` of a reader that holds the lock only confirms a grant that it got while it waited. Many readers confirm at once.
+    // Their writes would conflict with each other if they relied on more than their own keys.
     if is_reader && matches!(op, Op::Acquire(_)) {
         return FirstStep::Apply(Basis::OwnKeyOnly);
     }
@@ -87,7 +87,8 @@ fn may_rely_on_waiter(sample: &Lock, op: &Op) -> bool {
             let has_no_owner = acquire.owner.is_none();
             // A request that does not queue needs the whole lock too, because its first answer is final.
             let will_queue = !acquire.queue_ttl.is_zero();
-            // `count` is the number of all requests in etcd, also those outside of the sample.
+            // A lock with too many requests may have to refuse this one, which needs the whole lock as well. `count` is the number of all
+            // requests in etcd, also those outside of the sample.
             has_no_owner && will_queue && sample.count < max_requests(acquire)
         }
         Op::Renew(_) => true,
@@ -118,8 +119,8 @@ pub(super) fn next_step(lock: &Lock, acquire: &Acquire, by_rule: Outcome, has_jo
     // A waiter has zero as its fence.
     let is_holder = |entry: &Entry| entry.fence > 0;
     let owner_holds_lock = entries_of_owner(lock, acquire).any(is_holder);
-    // If this request joined the queue, its owner would both hold and wait. The rule refuses that as a deadlock if another owner does
-    // the same. So the request tries again to write its own grant, despite the risk of another conflict.
+    // If this request joined the queue, its owner would both hold the lock and wait for it. If two owners do that, the rule sees a
+    // deadlock and refuses one of them. So the request tries again to write its own grant, despite the risk of another conflict.
     if owner_holds_lock {
         return NextStep::Apply(Basis::ClockUnchanged);
     }

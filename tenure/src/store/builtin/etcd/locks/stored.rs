@@ -187,7 +187,7 @@ impl Lock {
         Ok(lock)
     }
 
-    /// Adds the holder, waiter or tombstone of one key.
+    /// Adds the holder, waiter or tombstone of one key. A *tombstone* stands for a released request, which must not be granted again.
     fn add_request(&mut self, key: &KeyValue) -> Result<()> {
         let id = request_id(key).ok_or_else(|| unreadable(ErrorKind::Foreign, key))?;
         let record_of_request = Record::from_bytes(key.value()).ok_or_else(|| unreadable(ErrorKind::Corrupt, key))?;
@@ -218,7 +218,8 @@ impl Lock {
         let limit_of = |entry: &Entry| requests.get(&entry.id).map_or(0, |request| request.limit);
         let first_entry = record.holders.first().or(record.queue.first());
         record.limit = first_entry.map_or(0, limit_of);
-        // A waiter can have another limit if the lock's limit changed just before it joined. It is refused when it asks again.
+        // A waiter can have another limit if the lock's limit changed just before it joined. We leave such a waiter out of the queue.
+        // When it asks again, the rule refuses it because of its limit.
         record.queue.retain(|waiter| limit_of(waiter) == record.limit);
 
         // A waiter whose owner holds the lock goes ahead of all other waiters. The sort is stable, and `false` comes first.

@@ -163,9 +163,10 @@ impl Direct {
         let answered = match Env::system().timeout(SUSPECT_AFTER, &mut sent).await {
             Some(answered) => answered,
             None => {
-                // The reply is slow, so the server may be dead. We close the idle connections, except those that have had a reply while
-                // we waited. Then we wait on.
-                self.idle.lock().retain(|idle| Env::system().now() - idle.since < SUSPECT_AFTER);
+                // The reply is slow, so the server may be dead, and the idle connections may lead to the same server. We close them,
+                // except those that have had a reply during the `SUSPECT_AFTER` that we have just waited. Then we wait on.
+                let has_replied_meanwhile = |idle: &Idle| Env::system().now() - idle.since < SUSPECT_AFTER;
+                self.idle.lock().retain(has_replied_meanwhile);
                 sent.await
             }
         };

@@ -145,12 +145,14 @@ impl Connection {
     async fn wait_for_end_of_pause(&self) -> Result<()> {
         let env = Env::system();
         // The difference is zero if the pause is over.
-        let pause = Moment(self.paused_until.load(Relaxed)) - env.now();
-        if pause > SHORT_PAUSE {
-            let message = format!("the Kubernetes API server is overloaded (Retry-After). Try again in {pause:.0?}");
+        let time_left = Moment(self.paused_until.load(Relaxed)) - env.now();
+        let is_too_long_to_wait = time_left > SHORT_PAUSE;
+        if is_too_long_to_wait {
+            let message =
+                format!("the Kubernetes API server is overloaded (Retry-After). Try again in {time_left:.0?}");
             return Err(Error::new(ErrorKind::Unavailable, message));
         }
-        env.sleep(pause).await;
+        env.sleep(time_left).await;
         Ok(())
     }
 }

@@ -47,7 +47,7 @@ pub(super) fn apply(lease: &mut Lease, key: &Key, op: &Op, padding: Duration) ->
         // The holder must not count on the padding.
         *until = until.saturating_sub(micros(padding)).max(now);
     }
-    // A reply that says `Held` always needs a write, because only its success proves that the Lease was still as we read it.
+    // Only a successful write proves that the Lease was still as we read it. So a reply that says `Held` always needs a write.
     let is_held = matches!(reply.outcome, Outcome::Held { .. });
     if !is_held && !is_worth_writing(&before, &record, op) {
         return Ok(Decision::Keep(reply));

@@ -21,7 +21,7 @@ const DURATION_AT_RELEASE: u64 = 1;
 pub(super) fn write_holders(lease: &mut Lease, record: &Record) {
     let now = lease.now;
     let old_spec_names_first_holder = names_first_holder(lease, record);
-    // The first holder of a new Lease does not count as a change of holder.
+    // `leaseTransitions` below counts the changes of holder. The first holder of a new Lease is no such change.
     let has_new_holder = lease.exists() && !old_spec_names_first_holder;
     let spec = &mut lease.json["spec"];
     let Some(first) = record.holders.first() else {
@@ -75,7 +75,8 @@ pub(super) fn is_ours(lease: &Lease, record: &Record) -> bool {
 
 /// Whether another library has taken the Lease since our first holder got it. That library's `renewTime` shows this.
 pub(super) fn was_taken_over(lease: &Lease, record: &Record) -> bool {
-    // A `spec` without a holder only counts if it looks like a release by client-go. Otherwise its `renewTime` may be from a manifest.
+    // The other library may still hold the Lease, or may have released it as client-go does. If the `spec` shows neither, its
+    // `renewTime` may come from a manifest, and proves nothing.
     let has_holder = holder_identity(lease).is_some();
     let is_released = lease.json["spec"]["leaseDurationSeconds"] == DURATION_AT_RELEASE;
     if !has_holder && !is_released {
@@ -83,9 +84,9 @@ pub(super) fn was_taken_over(lease: &Lease, record: &Record) -> bool {
     }
     let Some(renewed) = renew_time(lease) else { return false };
     let ours_since = record.holders.first().map_or(0, |first| first.since);
-    // The other library's clock may be behind ours, so a time shortly before our grant counts too.
-    let is_after_our_grant = renewed + FOREIGN_CLOCK_LAG > ours_since;
-    is_after_our_grant && !is_written_by_tenure(renewed)
+    // The other library's clock may be behind ours. So a write after our grant may show a time shortly before that grant.
+    let may_be_after_our_grant = renewed + FOREIGN_CLOCK_LAG > ours_since;
+    may_be_after_our_grant && !is_written_by_tenure(renewed)
 }
 
 /// Whether tenure has written this time of a `spec`. Our times are whole seconds, unlike those of client-go.
