@@ -125,7 +125,8 @@ where
     T: Send + 'static,
     F: Future<Output = Result<T>> + Send + 'static,
 {
-    // A listing has many answers. Only the store sees each of them, so the store also applies its own time limit to each.
+    // A listing takes many round trips, and our time limit only covers the whole of it. `under_limits_of_store` tells the `inner` store
+    // to apply its own time limit to each round trip.
     let send = move |inner| under_limits_of_store(list(inner));
     // A listing is not about one lock.
     let no_key = None;

@@ -130,10 +130,11 @@ where
         // An attempt without a lane or without a lock is sent at once, with all its operations.
         _ => None,
     };
-    let count = match &room {
+    let operations_to_send = match &room {
         Some(room) => room.operations_to_send(operations),
         None => operations,
     };
+    // The time limit counts from this moment, also if the operations have to be sent a second time.
     let sent = match &room {
         Some(room) => room.admitted_at,
         None => store.env.now(),
@@ -150,7 +151,7 @@ where
     let timed = loop {
         let due = || sent + current_limit();
         // `wait` records in `health_to_update` how long the answer takes.
-        match time_limit::wait(&store.env, health_to_update, due, send(count)).await {
+        match time_limit::wait(&store.env, health_to_update, due, send(operations_to_send)).await {
             // After the first hang-up, the loop sends once more, because a new connection may work. The server may only have closed an
             // idle connection, for example while this process was frozen.
             Timed::InTime(Err(error)) if error.is_hang_up() && !has_hung_up => {
@@ -181,7 +182,8 @@ where
     };
     if let Some(room) = room {
         let is_answered = matches!(ending, Ending::Answered(_));
-        // The room becomes free also if the answer is overdue. The time of the answer decides how much room there is from now on.
+        // We give our room back even if the answer is overdue. The *window* is the limit on the operations that are under way. This
+        // call widens or narrows it, depending on how long the answer took.
         room.free_and_adapt_window(is_answered, store.properties.load, store.env.now());
     }
     ending
@@ -194,10 +196,10 @@ impl<T: Send + 'static> Ending<T> {
             Self::Answered(answer) => Ok(answer),
             Self::Failed(error) => Err(error),
             Self::Overdue { error, late } => {
-                // The error of an overdue attempt is ambiguous only if the attempt may write.
-                let may_write = error.is_ambiguous();
-                if may_write {
-                    // Such attempts count for the node's health. So a background task measures how long the late answer takes.
+                // `record_overdue` makes the error ambiguous for exactly those attempts that count for the node's health.
+                let counts_for_health = error.is_ambiguous();
+                if counts_for_health {
+                    // A background task waits for the late answer, so that the health records how long it took.
                     store.late_answer_waiter.wait_in_background(&store.env, store.executor(), late);
                 }
                 Err(error)
@@ -218,12 +220,14 @@ pub(crate) fn record_unanswered_at_timeout(store: &ClientStore, sent: Moment) ->
     let waited = whole_millis(store.env.now() - sent);
     let usual_round_trip = store.health.longest_usual_answer().unwrap_or(ASSUMED_ROUND_TRIP);
     let has_waited_long = waited >= ROUND_TRIPS * usual_round_trip;
+    // We treat the request as overdue, as if its limit had been the time that we have waited.
     let error = record_overdue(store, Purpose::Request, sent, waited);
     if store.health.is_down() || has_waited_long { Some(error) } else { None }
 }
 
-/// Records in the node's health how it has answered, and returns the result for the caller. `first_send_error` is ambiguous, and
-/// is only set if the operation was sent twice.
+/// Records in the node's health how it has answered, and returns the result for the caller.
+///
+/// `first_send_error` is only set if the operation was sent twice, and the store may have carried it out the first time.
 fn record_result<T>(
     store: &ClientStore,
     purpose: Purpose,
@@ -236,7 +240,7 @@ fn record_result<T>(
     }
     match result {
         Ok(value) => Ok(Answer { value, first_send_error }),
-        // If both sends have failed, the caller gets the ambiguous error, because the store may have carried out the operation.
+        // If both sends have failed, the caller gets the first error, which says that the store may have carried out the operation.
         Err(error) => Err(first_send_error.unwrap_or(error)),
     }
 }

@@ -135,7 +135,7 @@ impl ClientStore {
     /// store has other members than before.
     pub(super) fn record_health(&self, sent: Moment, error: Option<&Error>) {
         let now = self.env.now();
-        // An error that is only about what was asked comes from a node that works, so it counts as an answer.
+        // Some errors are only about the request, and the node itself works. Such an error counts as an answer, and not as a failure.
         let failure = error.filter(|error| is_failure_of_node(error));
         let change = match failure {
             None => self.health.record_answer(sent, now),

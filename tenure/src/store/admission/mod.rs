@@ -135,7 +135,7 @@ impl Gate {
             let further_room = admitted.gate.free_room.forget_permits(wanted - 1);
             admitted.room += further_room;
         }
-        // If we had to wait for room, the window was full before we came. Then we are not the one who has filled it.
+        // We have filled the window if it had room when we came, and has none now.
         let has_filled_window = had_room_at_once && admitted.gate.free_room.available_permits() == 0;
         if has_filled_window {
             // The time until a stall counts from now, because the window has only just become full.
@@ -210,7 +210,7 @@ impl Admitted {
             // A store may ask for quicker answers than the time limit does.
             limit: self.limit.min(load.answer_within),
             is_answered,
-            // The window counts as full if less room is free than these operations have taken.
+            // Only a full window grows. It counts as full if another group of as many operations would not fit into its free room.
             was_full: self.gate.free_room.available_permits() < self.room,
         };
         let freed_room = self.gate.window.lock().adapt_size_and_free_room(sample, now);

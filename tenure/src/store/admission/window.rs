@@ -71,7 +71,9 @@ impl Window {
             largest_size,
             // Any first answer is faster than this.
             fastest: Duration::MAX,
+            // `shrink` rounds up and down in turns, so either value will do for a start.
             rounds_up: false,
+            // The default `Moment` is the earliest possible time. It says that none of these things has happened yet.
             filled_at: Moment::default(),
             answered_at: Moment::default(),
             paused_until: Moment::default(),
@@ -87,7 +89,7 @@ impl Window {
         if is_answered && room > 0 {
             self.note_answer(took, now);
         }
-        // A distant store is slow without any load. So only the time beyond the fastest answer counts as a wait in the store.
+        // A distant store is slow without any load. So we subtract the time of the fastest answer. The rest is a wait in the store.
         let waited_in_store = took.saturating_sub(self.fastest);
         // The window has to shrink well before the operations reach their time limit.
         let is_slow = waited_in_store > limit / 4 || took > limit / 2;
@@ -166,8 +168,8 @@ impl Window {
         }
 
         let until_next_check = if has_stalled {
-            // This operation may go beyond the window only after another one has ended there. We cannot know when that will be, so
-            // we check at intervals.
+            // This lock has an operation beyond the window already, or too many other locks have one. We cannot know when such an
+            // operation will end, so we check at intervals.
             time_to_stall
         } else {
             stalls_at - now

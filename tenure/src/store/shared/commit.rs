@@ -179,8 +179,8 @@ impl Verdict {
                 let message = "it was resolved before it was committed".to_owned();
                 Some(NotCommitted { error_kind: ErrorKind::RolledBack, metric_label: "resolved", message })
             }
-            // The commit has reached the store after its time was over, so the store has refused it. That is a rollback, because no
-            // earlier attempt can have committed: after an attempt without a reply, the client reports an unknown outcome instead.
+            // The commit has reached the store after its time was over, so the store has refused it. If an earlier attempt got no
+            // reply, it may have committed. But the client then reports an unknown outcome, and never gets here. So this is a rollback.
             Self::TooLate => {
                 // "Was committed" refers to the user's call of `commit`. Nothing was written.
                 let message = "it was committed too late: see outcome_retention".to_owned();

@@ -176,11 +176,13 @@ impl Capabilities {
             queue: true,
             fence: true,
             notifications: true,
+            // No program without tenure takes the same locks.
             polled: false,
             expiry_delay: 0,
             durable: false,
             stale_reads: false,
             kept_since: SINCE_ALWAYS,
+            // The store is not made of other stores, so it has no members that could change.
             members: 0,
         }
     }

@@ -167,10 +167,11 @@ fn is_login_unclear(dialect: Dialect, login: Option<&str>, hosts: &str, path: &s
     if !hosts.is_empty()
         && let Some((_, after_at)) = path.split_once('@')
     {
-        let is_at_allowed = dialect.allows_at_in_path && login.is_some();
+        // Some dialects allow an `@` in the path, but only if an earlier `@` has already ended the login.
+        let path_may_have_at_sign = dialect.allows_at_in_path && login.is_some();
         // Even where a path may contain an `@`, a `host:port` or a `host/path` after it shows that it was meant to end the login.
         let looks_like_address = after_at.contains([':', '/']);
-        if looks_like_address || !is_at_allowed {
+        if looks_like_address || !path_may_have_at_sign {
             return true;
         }
     }
@@ -391,8 +392,8 @@ impl<'a> Options<'a> {
         self.refuse_unknown_and_list(&self.known.join(", "))
     }
 
-    /// Like [`refuse_unknown`](Self::refuse_unknown), but the error describes the valid options with the text `known`.
-    pub(crate) fn refuse_unknown_and_list(&self, known: &str) -> Result<()> {
+    /// Like [`refuse_unknown`](Self::refuse_unknown), but the error describes the valid options with the text `valid_options`.
+    pub(crate) fn refuse_unknown_and_list(&self, valid_options: &str) -> Result<()> {
         // The store has taken all options that it knows, so any option that is left is unknown.
         let Some(Pair { name, may_be_part_of_password, .. }) = self.not_taken.first() else { return Ok(()) };
         let scheme = self.scheme.name;
@@ -404,7 +405,7 @@ impl<'a> Options<'a> {
             }
             None => format!("{scheme} URLs have no option {:?}.", shorten_for_message(name)),
         };
-        Err(invalid(format!("{problem} The options are {known}")))
+        Err(invalid(format!("{problem} The options are {valid_options}")))
     }
 
     /// The known name that is nearest to `unknown`, if the difference is small enough for a typing error.

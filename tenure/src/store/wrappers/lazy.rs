@@ -127,7 +127,8 @@ impl Lazy {
             };
             let _ = sender.send(opening);
         });
-        // Each attempt forgets the requests that nobody watches any more, so that the map does not grow during an outage.
+        // Only a successful attempt empties `watched`, so it would keep growing during an outage. So each new attempt removes the
+        // requests that nobody watches any more.
         before_open.watched.retain(|id, _| self.0.hub.is_waiting(*id));
         before_open.attempt = Some(attempt.clone());
         attempt

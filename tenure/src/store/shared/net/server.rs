@@ -28,10 +28,10 @@ impl KnownServer {
         let now = Env::system().now();
         servers.retain(|_, server| {
             let is_used = Arc::strong_count(server) > 1;
-            // An overdue attempt to connect that still runs in the background has a reference to the health.
-            let is_awaited = Arc::strong_count(&server.health) > 1;
+            // An attempt to connect goes on in the background after its time limit. It holds a clone of `health` until it ends.
+            let has_overdue_attempt = Arc::strong_count(&server.health) > 1;
             // The time of the slowest answer is zero if the server has no recent answer.
-            is_used || is_awaited || server.health.slowest_recent_answer(now) > Duration::ZERO
+            is_used || has_overdue_attempt || server.health.slowest_recent_answer(now) > Duration::ZERO
         });
         servers.entry(name.to_owned()).or_default().clone()
     }
@@ -50,6 +50,7 @@ impl KnownServer {
     ) -> Option<Result<T>> {
         let env = Env::system();
         let begun = env.now();
+        // The limit may grow during the wait. So `wait` gets a function, with which it computes the deadline again.
         let due = || begun + self.grown_limit(usual);
         // The caller polls the attempt at first. If the attempt becomes overdue, tenure's own thread has to finish it, and the caller's
         // runtime may have ended by then. So the attempt uses the timers of tenure's thread from the start.

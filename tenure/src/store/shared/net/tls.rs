@@ -248,8 +248,9 @@ impl Tls {
         let key =
             provider.key_provider.load_private_key(key_der).map_err(|why| bad_file_error(key_option, key_path, why))?;
 
-        // The private key must belong to the client's own certificate, which is the first in the chain. The check is skipped if either
-        // public key cannot be read. We do not leave it to rustls, because its check refuses a certificate of X.509 version 1.
+        // The first certificate in the chain is the client's own, and the private key must belong to it. So we compare the public half of
+        // that key with the public key in the certificate, if both can be read.
+        // rustls has such a check too, but that one refuses a certificate of X.509 version 1.
         if let Some(public_half_of_key) = key.public_key()
             && let Ok(key_in_certificate) = public_key(&chain[0])
             && public_half_of_key != key_in_certificate

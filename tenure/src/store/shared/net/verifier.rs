@@ -49,6 +49,7 @@ impl Verifier {
 
         let is_self_issued = leaf.subject == leaf.issuer;
         let is_root = is_self_issued && trust.roots.iter().any(|root| root == der);
+        // A certificate of version 1 is also trusted if one of the roots has issued it.
         let is_issuer = |root: TbsCertificate| {
             root.subject == leaf.issuer && may_sign(&root, now) && self.has_signed(&root, &certificate, &signed_bytes)
         };

@@ -97,18 +97,18 @@ impl Circuit {
 
     /// The error for a request that the open circuit refuses.
     fn refusal_error(&self, status: &Status, open: Open, now: Moment) -> Error {
-        let next = if open.has_trial {
+        let when = if open.has_trial {
             "when the present trial is answered".to_owned()
         } else {
             format!("in {:?}", open.trial_at - now)
         };
-        let last = match &status.last_error {
+        let last_failure = match &status.last_error {
             Some(error) => error.to_string(),
             None => "it did not answer".to_owned(),
         };
         let message = format!(
-            "the circuit breaker of the {} store is open after {} failures in a row, the last one: {last}. Nothing was sent. The \
-             next request passes {next}",
+            "the circuit breaker of the {} store is open after {} failures in a row, the last one: {last_failure}. Nothing was \
+             sent. The next request passes {when}",
             self.kind, self.failures
         );
         match &status.last_error {

@@ -153,9 +153,11 @@ impl Inner {
             by_node_and_pass.entry((node, pass)).or_default().push(position);
         }
         let mut batches: Vec<Vec<usize>> = by_node_and_pass.into_values().collect();
-        // Lists compare by their first element, so this sorts the batches by the position of their first item, and they are sent in
-        // that order. Otherwise a later renewal could be answered first, which closes an open circuit. An earlier request for a
-        // lock would then pass, although it should have failed fast.
+        // The batches are sent in the order of this list, and that order matters while a circuit is open. Suppose that `items` has an
+        // `Acquire` and then a `Renew`. If the `Renew` went first, its answer could close the circuit. The `Acquire` would then pass,
+        // although it should have failed fast.
+        //
+        // So we sort the batches by the position of their first item. A plain sort does that, because lists compare by their first element.
         batches.sort_unstable();
         batches
     }
@@ -292,6 +294,7 @@ impl BreakerBuilder {
         }
         check_range("cool_down", cool_down, (Duration::from_millis(1), Duration::from_secs(3600)))?;
         check_range("silence", silence, (Duration::from_millis(1), Duration::from_secs(600)))?;
+        // The circuit names the kind of store, such as "redis", in its messages.
         let kind = store.capabilities().kind;
         let circuit = Circuit { kind, failures, cool_down, silence, env, status: Default::default() };
         Ok(Breaker(Arc::new(Inner { store, main_circuit: Arc::new(circuit), nodes: Mutex::default() })))
