@@ -92,6 +92,7 @@ async fn run(
         Ending::Overdue { error, late: pending_answer } => {
             // A late grant is still of use, so a background task awaits the answer for some more time.
             let env = store.env.clone();
+            // The whole wait lasts as long as a grant is of use, and at least for the `op_timeout`. Of that time, `limit` has passed.
             let whole_wait = request.terms.longest_useful_wait().max(request.terms.op_timeout);
             let rest_of_wait = whole_wait.saturating_sub(limit);
             let overdue_error = error.clone();
@@ -144,7 +145,8 @@ impl Sending {
             None => store.inner.apply(key, &self.op).await?,
             Some(own_releases) => {
                 let is_queued_if_busy = !queue_ttl.is_zero();
-                // This call may send the operation only after the releases, or once more after them. Then it updates `self.sent`.
+                // This call usually sends the operation at once. In some cases it waits for the releases, and sends or repeats the
+                // operation after them. It then sets `self.sent` to that later time.
                 apply_during_own_releases(
                     own_releases,
                     store,

@@ -72,7 +72,9 @@ impl HeldLock {
         };
         // The hold is never passed on to another task.
         let time_for_passing_on = Duration::ZERO;
-        let hold = Hold::new(env, terms, granted, Estimate::default(), NO_SERIAL, time_for_passing_on);
+        // The store's speed only decides when a hold is renewed, and this hold is never renewed.
+        let unknown_store_speed = Estimate::default();
+        let hold = Hold::new(env, terms, granted, unknown_store_speed, NO_SERIAL, time_for_passing_on);
         Self { client, owner: None, hold, task: None, stage: Stage::Held, lost: None, span: Trace::default() }
     }
 
@@ -118,7 +120,8 @@ impl HeldLock {
         self.stage = Stage::Released;
         let was_last_guard = client.sharing.leave(self.owner.as_ref(), &self.hold);
         if !was_last_guard {
-            // Other guards keep the hold, so the store is not asked. Only the client's own knowledge can show a loss.
+            // Other guards keep the hold, so the store is not asked. The report of the release says whether the lock was still ours.
+            // Without an answer of the store, we assume that it was, unless this client knows of a loss.
             self.lost = client.holds.loss(&self.hold);
             let was_ours = self.lost.is_none();
             self.report_release_unless_lost(was_ours);
@@ -126,8 +129,8 @@ impl HeldLock {
         }
         // The holder of a mutex leaves the local queue of this process, which may pass the hold on to the next task.
         if let Some(task) = self.task {
-            let stays_in_process = client.queue.release(&client.holds, task, &self.hold);
-            if stays_in_process {
+            let hold_stays_in_this_process = client.queue.release(&client.holds, task, &self.hold);
+            if hold_stays_in_this_process {
                 return None;
             }
         }

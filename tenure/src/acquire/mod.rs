@@ -44,7 +44,7 @@ pub(crate) mod wait;
 mod wait_limits;
 
 /// How long `close` waits for the log and the `on_event` callback, which may block for ever.
-const LAST_EVENTS: Duration = Duration::from_secs(5);
+const EVENTS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What the locks and guards of one client share.
 #[derive(Debug)]
@@ -109,7 +109,8 @@ impl ClientCore {
         // Then we wait for the releases that have begun in the background. We do not wait for guards that still exist.
         releasing::all_released(&self.holds).await;
         self.store.close().await;
-        self.store.env.timeout(LAST_EVENTS, self.store.telemetry.until_events_are_handled()).await;
+        // The last events may still be on their way to the log and to the `on_event` callback.
+        self.store.env.timeout(EVENTS_TIMEOUT, self.store.telemetry.until_events_are_handled()).await;
     }
 }
 

@@ -23,7 +23,7 @@ pub(super) async fn apply_during_own_releases(
 ) -> Result<Reply> {
     let env = &store.env;
     let key = request.key();
-    // The releases get a third of the `op_timeout`, so that they and two operations fit into that time.
+    // We may send `op`, wait for the releases, and send `op` again. These three steps share one `op_timeout`, so the wait gets a third.
     let time_for_releases = request.terms.op_timeout / 3;
     let wait_until = env.now() + time_for_releases;
     // The answer "busy" can make the task give up if the request is not queued, or if the user has limited its retries.
@@ -32,8 +32,8 @@ pub(super) async fn apply_during_own_releases(
     // An owner may hold the lock several times. If its request overtook the release, the request would enter the old hold again,
     // and get the old fence.
     let could_enter_old_hold = request.may_reenter;
-    // Before a task gives up, its request is sent a second time below. On a store without a queue, such as a quorum of nodes, the
-    // first operation could stay at a slow node, and block the second one.
+    // Before a task gives up, its request is sent a second time below. A store without a queue, such as a quorum of nodes, may then block
+    // it: a slow node can still have the first attempt, and refuse the second one because of that.
     let could_block_itself = may_give_up_if_busy && !store.properties.has_queue;
     if could_enter_old_hold || could_block_itself {
         // Such a request waits for the releases before it asks at all.

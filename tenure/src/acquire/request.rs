@@ -63,7 +63,7 @@ impl Request {
             queue_ttl,
             owner: self.owner.clone(),
             owner_limit: self.reentry_limit,
-            // The request does not ask the store to remember the fence of a free lock.
+            // The retention is how long the store must remember the last fence once the lock is free. This request does not need that.
             retention: Duration::ZERO,
             meta: self.meta.clone(),
             // Zero lets the store choose the fence.

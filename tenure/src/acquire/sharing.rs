@@ -78,8 +78,9 @@ impl Sharing {
 
     /// Removes a guard. Returns true if no other guard has its hold: the guard was the last one, or the hold is not shared at all.
     pub(crate) fn leave(&self, owner: Option<&Owner>, hold: &Hold) -> bool {
+        let is_reader = hold.shared.terms.permits == Permits::SHARED;
         // Only owners and readers share holds.
-        let may_be_shared = owner.is_some() || hold.shared.terms.permits == Permits::SHARED;
+        let may_be_shared = owner.is_some() || is_reader;
         if !may_be_shared {
             return true;
         }
@@ -132,7 +133,7 @@ fn enter_as_reader(entries: &mut [Entry], request: &Request, begun: Moment, now:
         return None;
     }
     latest.guards += 1;
-    // This reader has had the lock only since now.
+    // The hold was granted earlier. This reader's copy gets `since: now`, so that its holding time starts when it joins.
     Some(Hold { since: now, ..latest.hold.clone() })
 }
 

@@ -137,7 +137,8 @@ impl StoreRequest {
             answer = self.send_and_receive(if_busy) => return answer,
             () = env.sleep_until(give_up_at), if give_up_at < NEVER => {}
         }
-        // The task's time is over. If the client's load limit has held the operation back so far, the store is not to blame.
+        // The task's time is over. If no operation is under way, the client's load limit has held it back so far. The store has not
+        // seen the operation then, and is not to blame.
         let Some(sent) = self.under_way_since() else { return Ok(Answer::TimedOut) };
         self.sent = sent;
         // The operation stays under way. The store is only to blame if it is down, or if a working store would have answered by now.
@@ -414,7 +415,8 @@ impl StoreRequest {
         let mut until = now + self.backoff.next_jittered_delay(&store.env);
         // On a store that is known to be slow, an early second operation would only get in the way of the first.
         if self.awaits_late_reply() {
-            // `grown_limit` raises a time limit to what the store's recent slow answers have needed.
+            // `grown_limit` returns the time that the store's recent slow answers have needed, with a margin, but at least
+            // `shortest_limit`. We want only that time, so we set no minimum.
             let shortest_limit = Duration::ZERO;
             let time_for_slow_answer = store.health.grown_limit(shortest_limit, now);
             until = until.max(self.sent + time_for_slow_answer);
@@ -432,7 +434,8 @@ impl StoreRequest {
         let time_for_position = if is_far_back { (usual + self.waited()).min(4 * usual) } else { usual };
         // On a slow store, the entry must not expire between two operations. Otherwise each grant would come too late.
         let slowest = self.slowest_answer();
-        let is_store_slow = slowest > usual / 3;
+        let usual_time_between_operations = usual / 3;
+        let is_store_slow = slowest > usual_time_between_operations;
         let extra_for_slow_store = if is_store_slow { SLOW_ANSWERS_TO_OUTLAST * slowest } else { Duration::ZERO };
         // When the store grants the lock to a waiter, the hold keeps the expiry of the waiter's entry, and nothing can shorten a hold.
         // So the entry must not last longer than the ttl.
@@ -449,12 +452,13 @@ impl StoreRequest {
         self.holds.store.health.slowest_recent_answer(self.sent)
     }
 
-    /// How long a queued request rests before it is sent again. Its entry lasts for `queue_ttl`, and `ahead` waiters are before it.
+    /// How long a queued request rests before it is sent again. Its entry lasts for `entry_ttl`, and `ahead` waiters are before it.
     /// The store has said that no holder or waiter expires before `retry_in` has passed.
-    fn time_to_rest(&self, queue_ttl: Duration, ahead: u32, retry_in: Duration) -> Duration {
+    fn time_to_rest(&self, entry_ttl: Duration, ahead: u32, retry_in: Duration) -> Duration {
         let store = &self.holds.store;
-        // A waiter usually refreshes its entry after a third of the configured `queue_ttl`, or of a shorter one that it has asked for.
-        let refresh = queue_ttl.min(self.request.queue_ttl) / 3;
+        // A waiter usually refreshes its entry after a third of the configured `queue_ttl`. An entry that is shorter than that is
+        // refreshed after a third of its own ttl.
+        let refresh = entry_ttl.min(self.request.queue_ttl) / 3;
         if !store.inner.capabilities().notifications {
             // The waiter has to poll. It polls less often the longer it has waited, and the further back it is.
             let (shortest, longest) = store.properties.waiting.poll;
@@ -471,7 +475,7 @@ impl StoreRequest {
                 // A usual entry lasts for `3 * refresh`, so `2 * refresh` is left when its waiter asks again. A waiter far back keeps
                 // the same reserve, plus time for slow answers.
                 let reserve = 2 * refresh + SLOW_ANSWERS_TO_OUTLAST * self.slowest_answer();
-                queue_ttl.saturating_sub(reserve).max(refresh)
+                entry_ttl.saturating_sub(reserve).max(refresh)
             }
         }
     }
@@ -481,6 +485,7 @@ impl Drop for StoreRequest {
     /// Releases the request in the background, if the store may have it or may still get it.
     fn drop(&mut self) {
         self.cancel_and_enter(State::Over);
+        // An operation that got no reply may have reached the store, or may still do so.
         let may_reach_store = self.is_ambiguous;
         let needs_release = self.is_queued() || may_reach_store;
         if !needs_release {
@@ -499,6 +504,7 @@ impl Drop for StoreRequest {
             terms: terms.clone(),
             op: Release { tombstone, ..Release::new(self.id) },
             expires: now + expires_in,
+            // A failed release is repeated for longer, until the request has expired even if one of its operations arrives late.
             retry_until: now + longest_stay + terms.op_timeout,
             held_for: None,
             span: self.span.clone(),

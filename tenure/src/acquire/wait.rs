@@ -46,7 +46,8 @@ pub(crate) async fn wait(
     let mut acquisition = Acquisition::new(client, request);
     let result = acquisition.report.span().instrument(acquisition.wait(give_up_at, longest_outage)).await;
     match result {
-        // The process may have begun to exit while the grant was on its way. Then we release the lock, and stop as above.
+        // The process may have begun to exit while the grant was on its way. Then this call releases the lock, and waits for the end of
+        // the process. Otherwise it returns the lock at once.
         Ok(held) => keep_unless_process_exits(held).await,
         Err(error) => {
             acquisition.report.failed(&error);
@@ -62,7 +63,8 @@ pub(crate) async fn try_lock(client: &Arc<ClientCore>, request: &Arc<Request>) -
     let mut acquisition = Acquisition::new(client, request);
     let result = acquisition.report.span().instrument(acquisition.try_lock()).await;
     match result {
-        // The process may have begun to exit while the grant was on its way. Then we release the lock, and stop as above.
+        // The process may have begun to exit while the grant was on its way. Then this call releases the lock, and waits for the end of
+        // the process. Otherwise it returns the lock at once.
         Ok(Some(held)) => keep_unless_process_exits(Some(held)).await,
         Ok(None) => {
             acquisition.report.busy();
@@ -139,7 +141,8 @@ impl<'a> Acquisition<'a> {
         // 3. The task asks the store, which grants the lock or queues the request. Then it rests, and asks again.
         loop {
             self.client.check_open()?;
-            // A request that the task has inherited may have been sent a moment ago, and still be resting.
+            // After each attempt, a request *rests* until it is time to ask again. A request that the task has inherited may still be
+            // resting, and then the task does not send it yet.
             let is_resting = self.ensure_store_request().rests_until().is_some();
             if !is_resting {
                 match self.ask(IfBusy::Queue, give_up_at).await? {
@@ -158,7 +161,8 @@ impl<'a> Acquisition<'a> {
         if let Some(held) = self.join_shared_hold()? {
             return Ok(Some(held));
         }
-        // Only a mutex whose hold may be passed on joins the local queue. There it finds a kept hold, or a task that is ahead of it.
+        // The task only joins the local queue if it asks for a mutex whose hold may be passed on. The queue then shows whether this
+        // process keeps an unused hold (`keep_for`), and whether another task is ahead of this one.
         if self.request.may_pass_on {
             self.join_local_queue();
         }
@@ -219,7 +223,8 @@ impl<'a> Acquisition<'a> {
                 if let Some(held) = self.ask_early(limits.give_up_at).await? {
                     return Ok(Some(held));
                 }
-                // The owner asks again after as long as it has waited so far, but no sooner than after a `queue_ttl`.
+                // The pause before the next early request is as long as the whole wait so far, so the pauses double. The shortest pause
+                // is `queue_ttl`, the time for which an entry lasts in the store's queue.
                 let waited = self.now - self.report.begun;
                 ask_early_at = self.now + self.request.queue_ttl.max(waited);
             }
@@ -261,7 +266,8 @@ impl<'a> Acquisition<'a> {
         if let Some(ahead) = position.ahead() {
             self.report.waiting(ahead);
         }
-        // A task at the front might never be polled again. So this task wakes after each `queue_ttl` to remove such tasks.
+        // Another task may be stuck at the front, because nobody polls it any more. So our task wakes after one `queue_ttl` at the
+        // latest, and then calls `remove_stale_front` below.
         let wake_at = latest.min(self.now + request.queue_ttl);
         let next = tokio::select! {
             biased;
@@ -476,10 +482,11 @@ impl<'a> Acquisition<'a> {
         // The outage may have begun before this task reached the front.
         self.outage.inherit(self.outage_of_the_front());
         let sent = self.ensure_store_request().sent;
-        // When the task's timeout cuts a request off, the answer is `Failed` if the store should have answered by then. Otherwise the
-        // answer is `TimedOut`, which is not the store's fault, and adds nothing to the outage.
+        // The answer is `Failed` or `TimedOut` here. `TimedOut` means that the task's own timeout has cut the request off before the
+        // store's answer was due. That is not the store's fault, so it adds nothing to the outage.
         let Answer::Failed(error) = answer else { return };
-        // The error of a request that was cut off only says that no answer came. An earlier error says more about the cause.
+        // A request that was cut off after its answer was due counts as `Failed`. Its error only says that no answer came, so we
+        // prefer an earlier error, which says more about the cause.
         let was_cut_off = self.now >= give_up_at;
         let earlier_error = if was_cut_off { self.outage.last_error().cloned() } else { None };
         let cause = earlier_error.as_ref().unwrap_or(error);

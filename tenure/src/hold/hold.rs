@@ -205,8 +205,8 @@ impl SharedHold {
             None => self.exit_limit.set_deadline(state.deadline()),
             // The limit stays until the store has answered the release.
             Some(End::Released) => {}
-            // Work may still run without the lock, and the program may exit in order to stop that work. After `note_loss`, the process
-            // exits without waiting for its releases.
+            // The hold is lost, but work may still run under it. The program may exit in order to stop that work, so the exit must not be
+            // delayed. After `note_loss`, the process exits without waiting for its releases.
             Some(End::Lost(_)) => self.exit_limit.note_loss(),
         }
         result

@@ -100,6 +100,7 @@ impl Holds {
 
     /// Begins a hold, which is renewed from now on.
     pub(crate) fn begin(self: &Arc<Self>, terms: Arc<Terms>, mut granted: Granted) -> Hold {
+        // The hold plans its renewals by this estimate of how long a request takes, and how often one fails.
         let estimate = self.store.health.estimate();
         // Tasks may pass the hold on for longer if the store will tell us when another process wants the lock.
         let notifies_holders = self.notifies_holders.load(Ordering::Relaxed);

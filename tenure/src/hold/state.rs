@@ -221,8 +221,8 @@ impl State {
         let is_renewal_planned = state.renew_at < NEVER;
         if is_renewal_planned {
             // A hold can begin with much less than its ttl, for example if it continues a lock that an earlier process has taken (a lease).
-            // `plan_renewal` only corrects a renewal that would miss the deadline, and not one that would come just before it.
-            // So we limit the wait for the first renewal to a third of the time that is left.
+            // The planned renewal could then come just before the deadline, and leave no time for a retry. So the first renewal comes
+            // after a third of the time that is left, at the latest.
             let time_left = state.deadline - now;
             state.renew_at = state.renew_at.min(now + time_left / 3);
         }
@@ -281,7 +281,7 @@ impl State {
             Duration::from_micros(1)
         } else {
             let age = sent - self.since;
-            // With the option `keep_for`, a young hold has `keep_for` as its ttl. But a renewal never asks for more than `terms.ttl`.
+            // This is `terms.ttl`, except at the start of a hold with the option `keep_for`, where it is `keep_for`.
             terms.ttl_at_age(age).min(terms.ttl)
         };
         // The store should not have the hold for much longer than `max_hold`.
@@ -361,16 +361,16 @@ impl State {
         }
         let age = sent - self.since;
         let ttl = terms.ttl_at_age(age);
-        // The ttl differs from the whole ttl only at the start of a hold with `keep_for`.
-        let has_whole_ttl = ttl == terms.ttl;
+        // At the start of a hold with the option `keep_for`, `ttl` is `keep_for`, and may be shorter than the configured `terms.ttl`.
+        let has_configured_ttl = ttl == terms.ttl;
         let interval = match terms.renewal {
-            // The program's own interval was chosen for the whole ttl, and may be too long for another one.
-            Renewal::Every(interval) if has_whole_ttl => interval,
+            // The program chose its interval for the configured ttl. The interval may be too long for a shorter ttl.
+            Renewal::Every(interval) if has_configured_ttl => interval,
             _ => estimate.renewal_interval(ttl, terms.op_timeout),
         };
         self.renew_at = sent + interval;
-        // A renewal asks for less than the ttl if its task is near the end of `max_hold`. If the hold is passed on while that renewal
-        // is on its way, `max_hold` begins again for the next task. The hold then needs renewals, but may end within one interval.
+        // The interval assumes that the last renewal has asked for all of `ttl`. But near the end of `max_hold`, a renewal asks for less.
+        // If the hold is passed on meanwhile, `max_hold` begins again, and the hold needs another renewal before its early deadline.
         let would_miss_deadline = self.renew_at >= self.deadline;
         if would_miss_deadline {
             self.renew_at = sent + (self.deadline - sent) / 3;
@@ -424,7 +424,8 @@ impl State {
         // The hold is not passed on if no reply has told us the store's time, because the check of the fence below needs that time.
         let store_clock = self.store_clock?;
         // The store takes its fences from its clock, in microseconds, and its next grant must get a higher fence than ours. So the
-        // next task waits until that clock has passed the new fence (see `fence_usable_at`). That wait must be short.
+        // next task has to wait until that clock has passed the new fence (see `fence_usable_at`).
+        // If the new fence is `MAX_FENCE_LEAD` or more ahead of that clock, the wait is too long, and the hold is not passed on.
         let store_time = store_clock.earliest_at(now);
         let fence = Fence::new(self.fence.get() + 1);
         if fence.get() >= store_time + MAX_FENCE_LEAD {

@@ -141,13 +141,13 @@ impl Record {
     fn set_expiry(&mut self, now: Micros, was_in_use: bool) {
         // The record of a lock that is or was in use has to outlast its entries and its last fence, by the `retention`.
         if was_in_use || !self.is_empty() {
-            let last_use = self.entries().map(|entry| entry.until).max().unwrap_or(now);
+            let in_use_until = self.entries().map(|entry| entry.until).max().unwrap_or(now);
             // A fence is a time, and a new record takes its fences from the clock. So this record has to stay until the clock is past
             // the last fence.
             let clock_passes_fence_at = self.fence + 1;
             // But a fence from a client with a wrong clock must not keep the record for years.
-            let keep_for_fence_until = clock_passes_fence_at.min(last_use + MAX_FENCE_RETENTION);
-            self.expires = last_use.max(keep_for_fence_until) + self.retention;
+            let keep_for_fence_until = clock_passes_fence_at.min(in_use_until + MAX_FENCE_RETENTION);
+            self.expires = in_use_until.max(keep_for_fence_until) + self.retention;
         }
         // Each record also stays until its tombstones have expired.
         for tombstone in &self.tombstones {
@@ -249,8 +249,8 @@ impl Record {
     /// Adds a holder, and returns its fence.
     fn add_holder(&mut self, entry: Entry, least_fence: u64) -> u64 {
         let owner = entry.owner.as_ref();
-        let owner_has_as_many = self.holds_of(owner).any(|hold| hold.permits >= entry.permits);
-        let fence = if owner_has_as_many {
+        let owner_has_these_permits = self.holds_of(owner).any(|hold| hold.permits >= entry.permits);
+        let fence = if owner_has_these_permits {
             // The owner gains no permits by this hold, so the hold shares the owner's latest fence.
             self.holds_of(owner).map(|hold| hold.fence).max().unwrap_or_default()
         } else {
@@ -334,6 +334,7 @@ impl Record {
         queue_index: Option<usize>,
         is_reentry: bool,
     ) -> Outcome {
+        // If the request is queued already, we take its entry out. If it goes on waiting, it gets a refreshed entry below.
         let mut old_entry = None;
         if let Some(index) = queue_index {
             old_entry = Some(self.queue.remove(index));
@@ -357,7 +358,7 @@ impl Record {
             }
             self.queue.insert(position, entry);
         }
-        // Until something expires, only another operation can change the answer.
+        // Unless another operation comes, the answer stays the same until something expires. So the client should ask again then.
         let next_expiry = self.next_expiry().unwrap_or(now);
         Outcome::Busy { ahead: position as u32, retry_in: Duration::from_micros(next_expiry - now) }
     }

@@ -155,7 +155,8 @@ impl LocalQueue {
         position: &mut Position,
     ) -> Option<Next> {
         let mut next = match &mut position.stage {
-            // If the sender is dropped without a message, the task tries to ask the store. `try_accept_to_ask` may refuse that.
+            // The queue sends the step when the task reaches the front. Should the sender be dropped without a message, we assume the
+            // step `Ask`. That is safe, because we check below whether the task is at the front.
             Stage::Waiting { receiver, .. } => receiver.await.unwrap_or(Next::Ask { inherited: None }),
             Stage::Offered(hold) => Next::Take(hold.clone()),
             // The task has accepted its step already.
@@ -196,7 +197,9 @@ impl LocalQueue {
         outage: &Outage,
     ) {
         let request = &store_request.request;
-        let event = Event::NotGranted { task: position.task, abandoned_at: request.abandoned_at(asks_at) };
+        // If the task has not reported again by this time, it counts as abandoned.
+        let abandoned_at = request.abandoned_at(asks_at);
+        let event = Event::NotGranted { task: position.task, abandoned_at };
         let mut queues = self.queues.lock();
         let Some(queue) = queues.queue_if_at_front(request.key(), position) else { return };
         queue.handle_and_restart_streak(event, asks_at);
@@ -229,9 +232,10 @@ impl LocalQueue {
             *unused_request = Some(inherited);
         }
 
-        // A hold is wanted if others are queued in the store. If nobody is, more tasks may ask at once, except for a mutex.
+        // The *width* of the front is the number of tasks that may ask the store at once. For a mutex it never changes. For other
+        // locks it may grow if the hold is not wanted, which means that nobody is queued in the store.
         let may_widen_front = kind == Kind::Others && !hold.shared.is_wanted();
-        // The width is the number of tasks that may be at the front. `None` leaves the width as it is.
+        // `None` leaves the width as it is.
         let new_width = if may_widen_front { Some(grants_to_fill_lock(request)) } else { None };
         if let Some(queue) = queues.get_mut(hold.key(), kind) {
             // The grant ends an outage.
@@ -391,7 +395,7 @@ impl Queues {
         let key = request.key();
         self.remove_stale_front(key, now);
         let kind = self.kind_for(request);
-        // Without a pause, `pause_end` is in the past.
+        // The task must not ask the store during a pause. Without a pause, `pause_end` is in the past, so the task may ask now.
         let pause_end = self.pause_end(key, kind);
         let earliest_attempt = now.max(pause_end);
         let queue = self.of_kind(kind).entry(key.clone()).or_insert_with(|| LockQueue {
@@ -404,7 +408,7 @@ impl Queues {
         let ahead = queue.state.waiting() as u32;
         let abandoned_at = request.abandoned_at(earliest_attempt);
         let joined = Event::Joined { task, accepts_within: request.queue_ttl, abandoned_at };
-        // No other task reaches the front because this one joins. So an action is for this task.
+        // The queue returns an action for each task that reaches the front. When a task joins, only that task can get there.
         let own_action = queue.state.handle(joined, now).pop();
         let stage = match own_action {
             Some(Action::Ask(_)) => Stage::AtFront { asks_from: pause_end },

@@ -149,8 +149,9 @@ impl<H: Clone> Queue<H> {
                 Kind::Mutex => self.set_if_at_front(task, Front::Holding { task, hold }),
                 // Any other task leaves the queue with its grant.
                 Kind::Others => {
-                    // `new_width` is set if nobody is queued in the store. Then more tasks may ask at once. A task behind the front
-                    // does not change the width, because it may have got its hold without asking the store.
+                    // `new_width` is set if nobody is queued in the store. Then more tasks may ask at once.
+                    // A task behind the front can get the lock too, by sharing a hold that this process has already. Such a task has
+                    // not seen the store's queue, so it does not change the width.
                     if let Some(width) = new_width
                         && self.is_at_front(task)
                     {

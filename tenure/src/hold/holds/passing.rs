@@ -36,10 +36,10 @@ pub(crate) fn keep(holds: &Arc<Holds>, hold: &Hold) -> bool {
 
 /// Passes the hold on with `Event::Offered` or `Event::Kept`, and reports that. False if the hold has to be released instead.
 fn pass_on(holds: &Arc<Holds>, hold: &Hold, event: Event<'_>) -> bool {
-    // Each pass adds one to the fence. Some stores leave room for only `max_passes` fences between two of their grants.
-    // Other stores have no such limit.
+    // Each pass adds one to the fence, and the store's next grant must still get a higher fence. Some stores can only promise that
+    // for up to `max_passes` passes. Other stores have no such limit.
     let are_passes_used_up = holds.store.properties.max_passes.is_some_and(|max_passes| hold.passes() >= max_passes);
-    // At `pass_until` the lock goes back to the store, so that other processes get their chance.
+    // A hold may only be passed on until the time `pass_until`. Then it goes back to the store, so that other processes get a chance.
     if are_passes_used_up || holds.store.env.now() >= hold.shared.pass_until {
         return false;
     }
@@ -73,8 +73,9 @@ pub(crate) async fn restore_ttl(holds: &Arc<Holds>, hold: &Hold) {
         let _ = task.await;
     }
 
-    // A fence is a time on the store's clock, and the caller has to wait until that clock has passed the fence. The renewal has just
-    // read the clock again. If the clock was set back, the wait could use up much of the hold's time.
+    // A fence is a time on the store's clock. The next task may only use the hold once that clock has passed the hold's fence. The
+    // renewal has just read the clock again. If the clock was set back, the task's wait could use up much of the hold's time, so we
+    // decline the hold then.
     let longest_wait_for_clock = whole_time / 10;
     let is_fence_far_ahead = hold.shared.fence_usable_at() > holds.store.env.now() + longest_wait_for_clock;
     // The time is measured from before the renewal, so that the renewal's own round trip does not count against the hold.

@@ -58,7 +58,8 @@ pub(crate) fn release_hold(holds: &Arc<Holds>, hold: &Hold, held_for: Option<Dur
     let terms = hold.shared.terms.clone();
     let now = holds.store.env.now();
     let (deadline, has_open_renewals) = hold.shared.read(|state| (state.deadline(), state.has_open_renewals()));
-    // The deadline is a little before the expiry in the store, because the two clocks may drift apart. We allow 2 % for that.
+    // We estimate when the hold expires in the store. That is usually a little after the deadline, which leaves a margin for clock
+    // drift. Adding 2 % of the ttl covers that margin.
     let drift_margin = terms.ttl / 50;
     // The store may have the hold for a whole ttl if a renewal got no reply, or if the option `max_hold` has cut the deadline short.
     let may_outlast_deadline = has_open_renewals || terms.max_hold.is_some();
@@ -96,10 +97,9 @@ pub(crate) fn release(holds: &Arc<Holds>, mut release: PendingRelease) {
     let mut schedule = holds.schedule();
     let now = holds.store.env.now();
     schedule.pending_releases += 1;
-    // The store may have the request for longer than the client knows. So the release gets the time for one attempt, even if the
-    // request seems to have expired.
+    // A closing client waits for this release until the request has expired. But the store may have the request for longer than the
+    // client knows, so the client waits at least for the time of one attempt.
     let worth_waiting_until = release.expires.max(now + release.terms.op_timeout);
-    // A closing client waits for its pending releases, but not beyond `schedule.wait_for_releases_until`.
     schedule.wait_for_releases_until = schedule.wait_for_releases_until.max(worth_waiting_until);
     holds.ensure_task_runs(&mut schedule);
     match runtime_to_send_at_once(&schedule) {
@@ -161,13 +161,14 @@ pub(crate) async fn all_released(holds: &Arc<Holds>) {
 /// Makes one attempt for each of these releases, which are all for one node. The client limits its load on a node, so the batch
 /// may be sent in several parts.
 pub(super) async fn send(holds: &Holds, batch: Vec<PendingRelease>) {
-    let limit = batch.iter().map(|release| release.terms.op_timeout).max().unwrap_or_default();
+    let time_limit = batch.iter().map(|release| release.terms.op_timeout).max().unwrap_or_default();
     let store = &holds.store;
     let mut unanswered = Unanswered { holds, batch };
     while let Some(first) = unanswered.batch.first() {
-        let operations = unanswered.batch.len();
+        let remaining_count = unanswered.batch.len();
         // All keys of the batch are at the same node, so the first one stands for all.
-        let plan = Plan { purpose: Purpose::Release, key: Some(&first.terms.key), operations, limit };
+        let key = Some(&first.terms.key);
+        let plan = Plan { purpose: Purpose::Release, key, operations: remaining_count, limit: time_limit };
         // `carry_out` waits until the node has room. Then it calls `send_some` with the number of releases that fit.
         let mut sent_count = None;
         let send_some = |count: usize| {
@@ -178,7 +179,7 @@ pub(super) async fn send(holds: &Holds, batch: Vec<PendingRelease>) {
         // An answer that has missed its time limit becomes an error.
         let result = attempt::carry_out(store, plan, send_some).await.into_timely_result(store);
         // If `carry_out` has failed before it sent anything, its error applies to all releases.
-        let attempted_count = sent_count.unwrap_or(operations);
+        let attempted_count = sent_count.unwrap_or(remaining_count);
         let replies = match result {
             Ok(answer) => answer.value,
             Err(error) => vec![Err(error); attempted_count],
@@ -209,8 +210,8 @@ pub(super) fn handle_reply(holds: &Holds, mut release: PendingRelease, reply: Re
     }
     // The release is over, with or without success. Its reply says whether the request still held the lock.
     let was_ours = reply.is_ok_and(|reply| reply.outcome == Outcome::NotHeld { was: Role::Holder });
-    // We remove the hold's exit limit even if the store no longer had the hold. An earlier attempt may have released the hold, so
-    // such a reply does not show a loss.
+    // If the hold's exit limit kept its deadline, the hold could count as lost, and an exiting process would not wait for any release.
+    // We remove the deadline even if `was_ours` is false, because an earlier attempt of this release may have ended the hold.
     if let Some(hold) = &release.hold {
         hold.exit_limit.remove_deadline();
     }

@@ -87,7 +87,8 @@ pub(crate) async fn refresh(holds: &Arc<Holds>, hold: &Arc<SharedHold>) -> Resul
 /// Sends a batch, and gives each of its holds the result. `limit` is the time limit for the answer.
 async fn renew(holds: Arc<Holds>, batch: Vec<Renewal>, limit: Duration) -> Result<()> {
     let store = &holds.store;
-    // With a `key`, the batch would have to wait under the client's load limit. Renewals must never wait, so the plan has no key.
+    // The client limits the load on each node. If a plan names a lock in `key`, `carry_out` may wait until that lock's node is below
+    // the limit. Renewals must never wait, so this plan names no lock.
     let plan = Plan { purpose: Purpose::Renewal, key: None, operations: batch.len(), limit };
     // `carry_out` passes the number of operations that may be sent. Without a key, that is always the whole batch.
     let send = |_allowed_count| call_store(store, &batch);
@@ -120,8 +121,8 @@ async fn renew(holds: Arc<Holds>, batch: Vec<Renewal>, limit: Duration) -> Resul
 
 /// Calls the store with the operations of a batch.
 fn call_store(store: &ClientStore, batch: &[Renewal]) -> impl Future<Output = Result<Replies>> + use<> {
-    // A single renewal goes through `apply` and not `apply_many`. Then the store is free to send it together with other operations,
-    // and still answers it on its own.
+    // A batch of one renewal uses `apply`, and not `apply_many`. With `apply`, the store may send the renewal in one round trip with the
+    // operations of other callers. The renewal still gets a reply of its own.
     if let [renewal] = batch {
         let store = store.inner.clone();
         let key = renewal.hold.terms.key.clone();
@@ -255,7 +256,8 @@ fn answer_from(reply: &Result<Reply>, hold: &SharedHold, store: &ClientStore) ->
         // Another program has overwritten the lock's record with its own data.
         Err(error) if error.kind() == ErrorKind::Foreign => Answer::Gone,
         Err(error) => {
-            let backoff = if error.cause() == Cause::Silent { AFTER_SILENCE } else { Backoff::default() };
+            let usual_retry_delays = Backoff::default();
+            let backoff = if error.cause() == Cause::Silent { AFTER_SILENCE } else { usual_retry_delays };
             let earlier_failures = u32::from(hold.read(State::failures));
             let delay = backoff.after_failures(earlier_failures).next_jittered_delay(&store.env);
             Answer::Failed { may_reach_store: error.is_ambiguous(), backoff: delay }

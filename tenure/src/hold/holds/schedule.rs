@@ -261,13 +261,13 @@ impl Schedule {
     /// Decides until when the renewal task sleeps, or that it ends. `is_task_idle` says that the task awaits no reply.
     pub(crate) fn plan_sleep(&mut self, is_task_idle: bool, now: Moment) -> NextStep {
         if self.client_is_gone && is_task_idle && self.is_empty() {
-            // The task ends itself, so nobody may take it for running.
+            // The task is about to end, so it must no longer count as running.
             self.task = None;
             return NextStep::End;
         }
         let due = self.next_due();
-        // We never postpone a wake time that is still ahead, even if its hold has ended. A new hold has to wake the task if it is due
-        // before `wakes_at`, so an early `wakes_at` saves such wake-ups.
+        // A new hold has to wake the task if the hold is due before `wakes_at`. The earlier `wakes_at` is, the fewer holds have to do
+        // that. So we never postpone a `wakes_at` that is still ahead, even if nothing is due at that time any more.
         let is_planned_time_ahead = self.wakes_at > now;
         self.wakes_at = if is_planned_time_ahead { due.min(self.wakes_at) } else { due };
         NextStep::SleepUntil(self.wakes_at)

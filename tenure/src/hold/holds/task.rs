@@ -58,19 +58,19 @@ async fn send_what_is_due(holds: &Arc<Holds>) {
     let store = &holds.store;
     let mut under_way = UnderWay::new();
     loop {
-        // `queue_due_work_and_take_expired` moves the renewals and releases that are due into one waiting list for each node. It sends nothing yet.
-        // It returns the holds whose time is over, and `TimePassed` ends them.
+        // This moves the renewals and releases that are due into one waiting list for each node, and sends nothing yet. It also
+        // returns the holds whose time is over. The event `TimePassed` ends those.
         let expired = holds.schedule().queue_due_work_and_take_expired(store.env.now(), |key| store.inner.node_of(key));
         for hold in &expired {
             holds.handle(hold, Event::TimePassed);
         }
 
         let max_under_way = store.properties.load.renewals;
-        // `take_work_and_reserve_room` takes from those lists as much as each node has room for, and reserves that room. Each batch frees its part later.
+        // This takes from the waiting lists as much as each node has room for. Each batch frees its part of that room later.
         let work_to_send = holds.schedule().take_work_and_reserve_room(max_under_way);
         let estimate = store.health.estimate();
-        // A node that cannot keep up with the renewals gets no new requests for locks for a while. `allowed_silence` is how long
-        // a working node may take without answering anything.
+        // A node that cannot keep up with the renewals gets no new requests for locks for a while. That pause is twice as long as
+        // a working node may be silent.
         let nodes_behind = holds.schedule().nodes_behind(store.env.now());
         for node in nodes_behind {
             store.pause_requests(node, 2 * estimate.allowed_silence);
@@ -126,6 +126,7 @@ struct Room<'a> {
 impl Room<'_> {
     /// Renews a batch, which takes this room until the function returns.
     async fn renew(mut self, batch: Vec<Arc<SharedHold>>, estimate: Estimate) {
+        // We read the ttls now, because sending consumes the batch. They limit the pause after a failure below.
         let shortest_ttl = batch.iter().map(|hold| hold.terms.ttl).min().unwrap_or(Duration::MAX);
         let pause_after_failure = PAUSE_AFTER_FAILED_RETRY.min(shortest_ttl / 10);
         let span = span::renewals(batch.iter().map(|hold| hold.span()));
@@ -134,6 +135,7 @@ impl Room<'_> {
         // A retry that has failed keeps its room for a moment. Otherwise the retries at a dead node would follow each other without a
         // pause, and leave no time for other nodes.
         let is_failed_retry = result.is_err() && self.kind == Kind::Retries;
+        // If the node was silent, `await_batch` has freed the room already.
         let still_has_room = self.operations > 0;
         if is_failed_retry && still_has_room {
             self.holds.store.env.sleep(pause_after_failure).await;
