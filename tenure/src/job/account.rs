@@ -85,10 +85,12 @@ impl Visit<'_> {
             // The job is new, so no slot was expected.
             return Ok(());
         }
-        // We record the slots of the stored schedule. We use our own schedule if it is the same, or if we cannot parse the stored one.
-        let other_schedule =
+        // We record the slots of the stored schedule. We only have to parse that schedule if it differs from ours.
+        let parsed_schedule =
             if self.plan.has_same_schedule(self.state) { None } else { Schedule::of_text(stored_text) };
-        let slots = self.slots(other_schedule.as_ref().unwrap_or(&self.plan.schedule))?;
+        // Our own schedule stands in if the stored one is the same, or cannot be parsed.
+        let schedule = parsed_schedule.as_ref().unwrap_or(&self.plan.schedule);
+        let slots = self.slots(schedule)?;
         let findings = self.findings(&slots).await?;
 
         // This machine has a local copy of the stored gaps. `alerts` keeps that copy, because the gaps are a source of alerts.
@@ -112,7 +114,8 @@ impl Visit<'_> {
         let now = self.clock.now();
         // We round the stored time to the nearest slot, because it may come from a machine with different data for the time zone.
         let expected = schedule.nearest(self.state.timetable.next)?;
-        // `self.at` is a slot of our own schedule. In another schedule, the clock has to choose the present slot.
+        // Usually the present slot is that of our visit, `self.at`. But that is a slot of our own schedule. If the stored schedule is
+        // another one, we take its latest slot that is due now.
         let present_time = if is_other_schedule { now } else { self.at };
         let (present, next) = schedule.around(present_time)?;
         let our_previous_slot = self.plan.schedule.slot_before(self.at)?;
@@ -145,11 +148,12 @@ impl Visit<'_> {
         {
             causes.push(Entry::cause_without_detail(slots.present..slots.next, reason));
         }
-        // Nobody knows when the schedule was edited. We assume that the edit came right after our previous slot, so the old schedule's
-        // slots from then on count as skipped.
-        // But if an obstacle has kept us from running our previous slot, the job is stuck. The edit must not hide that.
+        // If an obstacle has kept us from running our previous slot, the job is stuck. Its slots must then count as missed, even if the
+        // schedule has changed.
         let was_kept_from_running = slots.is_our_previous_slot_left_out() && self.obstacle.is_some();
         if slots.is_other_schedule && !was_kept_from_running {
+            // Nobody knows when the schedule was edited. We assume that the edit came right after our previous slot, so the old
+            // schedule's slots from then on count as skipped.
             let after_our_previous = slots.our_previous_slot + 1;
             causes.push(Entry::cause_without_detail(after_our_previous..slots.next, GapReason::ScheduleChanged));
         }
@@ -169,10 +173,11 @@ impl Visit<'_> {
         let ended = run.ended.unwrap_or(run.started);
         // The run has blocked the slots before the one in which it ended. That last slot could still have started after the run.
         let mut blocked_until = slots.containing(ended)?;
-        if let Some(late) = self.plan.late {
-            // When the run ended, each slot before `oldest_allowed` was too late to start. So the run has blocked all of those slots.
-            let oldest_allowed = ended.saturating_sub(late.as_micros() as Micros);
-            blocked_until = blocked_until.max(oldest_allowed);
+        if let Some(allowed_delay) = self.plan.late {
+            // The option `late` limits how long after its time a slot may start. Slots that were older than that when the run ended could
+            // not start any more. So the run has blocked all of them.
+            let oldest_startable_time = ended.saturating_sub(allowed_delay.as_micros() as Micros);
+            blocked_until = blocked_until.max(oldest_startable_time);
         }
         // A run that still holds the lock also blocks the present slot.
         if is_running(&self.plan.client, &self.plan.key, run).await? {
@@ -185,10 +190,12 @@ impl Visit<'_> {
     fn add_obstacle(&self, findings: &mut Findings, obstacle: &Obstacle, slots: &Slots<'_>) -> Result<()> {
         let run = self.state.run.as_ref();
         let since = self.clock.wall_time_of(obstacle.span.start);
-        // An obstacle that is still there ends in the future. `wall_time_of` returns the present time for a moment in the future.
+        // An obstacle that is still there ends in the future, and `wall_time_of` caps that end at the present time. So `until` is only in
+        // the past if the obstacle is over.
         let until = self.clock.wall_time_of(obstacle.span.end);
         let is_over = until < slots.now;
         let first_blocked = slots.containing(since)?;
+        // A range does not include its end, but the cause has to cover `until` too.
         let just_after_obstacle = until + 1;
         findings.causes.push(obstacle.cause(first_blocked..just_after_obstacle, run, self.clock));
         if is_over {
@@ -199,7 +206,8 @@ impl Visit<'_> {
         let tried_for = self.clock.since(since.max(slots.present));
         // The job must also be overdue. We ask the pause, because a job is not overdue during a pause or shortly after it.
         let is_stuck = tried_for >= MISSED_AFTER && self.pause.is_job_overdue(self.state, slots.now);
-        // If the obstacle is an outage, we have just reached the store again, so the slot is about to start.
+        // We only get here after the store has answered. So if the obstacle is an outage of the store, it has just ended, and the slot is
+        // about to start.
         let is_present_missed = is_stuck && obstacle.reason != GapReason::StoreFailed;
         if is_present_missed {
             findings.left_out_until = slots.next;
@@ -219,8 +227,10 @@ impl Visit<'_> {
         let run = self.state.run.as_ref();
         // A slot may have run after it was recorded in a gap, as after the end of a pause.
         gaps.remove_slot_of(run);
-        // Gaps that are far in the future were recorded with a wrong clock.
-        let horizon = slots.next.max(slots.now).saturating_add(MAX_SKEW.as_micros() as Micros);
+        // No gap can lie after the next slot or the present time, whichever is later, except by the allowed difference between clocks. A
+        // gap beyond that `horizon` was recorded with a wrong clock.
+        let clock_difference = MAX_SKEW.as_micros() as Micros;
+        let horizon = slots.next.max(slots.now).saturating_add(clock_difference);
         gaps.drop_after(horizon);
 
         // We ignore the errors of `add`. It only fails for a time that the schedule's calendar does not reach, and the calendar has
@@ -243,6 +253,7 @@ impl Visit<'_> {
         if !self.is_late() {
             return Fallback::UNKNOWN;
         }
+        // The option `late` *excuses* a slot that is too late: the slot counts as skipped, and not as missed.
         let excused = Fallback { reason: GapReason::TooLate, detail: None };
         if !slots.is_our_previous_slot_left_out() {
             return excused;
@@ -253,6 +264,7 @@ impl Visit<'_> {
             Some(GapReason::Paused) => excused,
             // The cause of the slot before is unknown, and this slot joins that gap.
             Some(reason) if reason == Fallback::UNKNOWN.reason => Fallback::UNKNOWN,
+            // `CannotStart` makes this slot count as missed.
             _ => Fallback { reason: GapReason::CannotStart, detail: Some(LATE_AGAIN) },
         }
     }

@@ -48,7 +48,8 @@ impl Alert {
         let runs = history.runs.iter().chain(&history.last_failure);
         let mut all: Vec<Self> = runs.filter_map(|run| Self::of_attempt(key, run)).collect();
         for gap in &history.gaps {
-            // `Various` is the reason of old gaps that were joined to save space. They may contain skipped slots, and slots that have run.
+            // To save space, old gaps with different reasons are joined into one, with the reason `Various`. Such a gap may contain
+            // slots that were skipped or have run, so we do not report it as missed.
             let needs_no_report = gap.reason.is_skipped() || gap.reason == GapReason::Various;
             if !needs_no_report {
                 all.push(Self::of_gap(key, attempts, gap));

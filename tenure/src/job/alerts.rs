@@ -239,6 +239,7 @@ impl Alerts {
         }
 
         let reporter = Reporter { host: host_name(), has_failed: self.has_failed.load(Relaxed) };
+        // A claim stores the time of the alert's next try. It adds a random delay, so that two machines never write the same marks.
         let random_number = self.env().random_bits() as Micros;
         let random_delay = random_number % RANDOM_DELAY_LIMIT;
         let claim_in = |marks: &mut Marks| {
@@ -272,6 +273,7 @@ impl Alerts {
         let Some(observed) = observe(client, key).await? else { return Ok(None) };
         let marks = self.ensure_marks(&observed.state).await;
         let now = self.now().await;
+        // A machine with a wrong clock may have run a slot that is still in the future. That blocks the job, and needs an alert.
         let has_future_run = observed.state.has_future_run(now);
         let latest_slot = observed.state.run.as_ref().map_or(0, Record::slot);
 
@@ -290,9 +292,11 @@ impl Alerts {
 
         let history = History::of(observed, gaps_to_horizon, pages, latest_failure);
         let mut alerts = self.alerts_of(&history, has_future_run);
-        // We add the store's error to the alerts about missed slots. It may be their real cause, as when a run cannot release the lock.
+        // A failing store may be the real cause of missed slots. For example, a run cannot release the job's lock, which then blocks
+        // the next slots. So if the store has just failed, we add its error to the alerts about missed slots.
         if let Err(error) = gaps_synced {
             for alert in &mut alerts {
+                // Only an alert about an attempt has a `run`.
                 let is_about_slots = alert.run.is_none();
                 if is_about_slots && !alert.blames_store {
                     alert.cause += &format!(". The store fails now: {error}");

@@ -126,6 +126,7 @@ async fn write_end(client: &Client, key: &Key, run: &Record, begun: &State) -> R
     let Some(stored) = State::read(client, key).await? else { return Ok(FoundJob::Gone) };
     // The version of a state only rises. A lower one shows that the job was forgotten and created again, without our attempt.
     let is_new_job = stored.version() < begun.version();
+    // The state of a new job does not know our attempt, so we then build on the state from our beginning.
     let mut state = if is_new_job { begun.clone() } else { stored };
     state.run = Some(run.clone());
     // `previous_failure` is only shown while an attempt runs, and our attempt has ended.
@@ -135,9 +136,11 @@ async fn write_end(client: &Client, key: &Key, run: &Record, begun: &State) -> R
         // After a success, an operator's pending request for one more attempt is dropped.
         state.retry = false;
     }
-    // The store only takes a higher version. Versions are ordered by the attempt, then by whether it has ended, and last by the revision.
-    // So our write wins with any revision. We choose 0, because we may repeat this write after a lost reply. The repeated write then
-    // cannot overwrite a change that an operator has made after the end.
+    // The store only takes a higher version. Versions are ordered by the attempt, then by whether it has ended, and last by the revision,
+    // which counts other changes, such as an operator's. So our end replaces our beginning, whichever revision we give it.
+    //
+    // We may repeat this write after a lost reply, and an operator may have changed the state in between. That change has a revision
+    // above 0. So with revision 0, the repeated write cannot overwrite it.
     state.revision = 0;
     state.write_if_newer(client, key).await?;
     Ok(if is_new_job { FoundJob::New } else { FoundJob::Same })

@@ -40,8 +40,9 @@ impl Clock {
         Self::of_store_or(client, key, Self::own(client))
     }
 
-    /// Reads the store's clock. The reading ages on its way here, so it is never ahead of the real clock there. For a store without a
-    /// wall clock, this returns `fallback`.
+    /// Reads the store's clock. For a store without a wall clock, this returns `fallback`.
+    ///
+    /// The reply takes some time to get here. So the returned clock is a little behind that of the store, and never ahead of it.
     pub(super) async fn of_store_or(client: &Client, key: &Key, fallback: Self) -> Result<Self> {
         let store = &client.core.store;
         if store.properties.wall_clock == WallClock::None {

@@ -208,7 +208,8 @@ pub(super) fn data_of<T: DeserializeOwned>(note: &Note) -> Option<T> {
 impl<T: Default + Serialize + DeserializeOwned> Companion<T> {
     pub(super) async fn read(client: &Client, job: &Key, part: Part, purpose: ReadFor) -> Result<Self> {
         let key = part.key(job);
-        // In a quorum, `get` may have to complete a write that was cut short. `peek` never writes.
+        // In a store of several nodes, an earlier write may have reached only some of them. `get` completes that write, so it needs
+        // the right to write. `peek` never writes, but a later read may then return an older note.
         let note = match purpose {
             ReadFor::Decision => with_notes(client, &key, |notes, key| notes.get(key)).await?,
             ReadFor::Display => with_notes(client, &key, |notes, key| notes.peek(key)).await?,
@@ -263,14 +264,14 @@ impl<T: Default + Serialize + DeserializeOwned> Companion<T> {
 
     /// Writes the data, and returns `false` if another write came first. Afterwards `self` has what is stored.
     pub(super) async fn write_and_reload(&mut self, client: &Client, data: &T) -> Result<bool> {
-        let revision = if self.version < u128::from(u32::MAX) {
+        let next_version = if self.version < u128::from(u32::MAX) {
             self.version as u32 + 1
         } else {
             // Clients of 0.1.1 cannot read a version above `u32::MAX`. So we delete the note, and count from 1 again.
             remove(client, &self.key).await?;
             1
         };
-        let note = Note::new(u128::from(revision), encode(revision, data))?;
+        let note = Note::new(u128::from(next_version), encode(next_version, data))?;
         // The store only takes the note if its version is higher, and returns the note that it has afterwards.
         let stored = raise_note(client, &self.key, note.clone()).await?;
         self.set_from(&stored);

@@ -9,7 +9,7 @@ use crate::base::key::Key;
 use crate::client::client::Client;
 
 /// How long a run may take to record its end, after it has seen that the job exists.
-const LAST_WRITES: Duration = Duration::from_secs(2);
+const WAIT_FOR_LAST_WRITES: Duration = Duration::from_secs(2);
 
 /// Deletes the job from the store. If a run is just ending, this deletes the job a second time after that run has written.
 pub(super) async fn forget(client: &Client, key: &Key) -> Result<()> {
@@ -22,9 +22,9 @@ pub(super) async fn forget(client: &Client, key: &Key) -> Result<()> {
     remove(client, key).await?;
     let Some(unfinished) = unfinished else { return Ok(()) };
 
-    // A run that ends from now on sees that the job is gone, and writes nothing. But a run that has seen the job just before we deleted
-    // it writes the job again. So we wait until the run has released the lock, and delete what it has left.
-    holder::until_released(client, key, &unfinished, LAST_WRITES).await;
+    // Before a run records its end, it checks that the job exists. If the unfinished run made that check just before our deletion, its
+    // write brings the job back. So we wait until the run has released the lock, and then delete what it has written.
+    holder::until_released(client, key, &unfinished, WAIT_FOR_LAST_WRITES).await;
     let run_may_have_written = match State::read(client, key).await? {
         // The run has written this state if the state names the run. Any other state is from a machine that has scheduled the job
         // again, and has to stay.

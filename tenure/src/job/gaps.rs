@@ -95,7 +95,7 @@ impl GapReason {
 
     /// A name for programs, such as `too-late`.
     pub fn as_str(self) -> &'static str {
-        // The store has these names too.
+        // Gaps are stored with these names, so the names must not change.
         match self {
             Self::Paused => "paused",
             Self::TooLate => "too-late",
@@ -255,8 +255,9 @@ impl Gaps {
             self.entries.remove(index);
             return;
         }
-        // The gap has to end one slot earlier. We only know that slot for the newest gap, so an older gap stays as it is.
+        // Only the newest gap ends after `second_last_slot`, which is the slot before that gap's last one.
         let is_newest_gap = self.second_last_slot < entry.last;
+        // The gap has to end one slot earlier. We only know that slot for the newest gap, so an older gap stays as it is.
         if is_newest_gap {
             entry.last = self.second_last_slot;
             entry.slots = entry.slots.map(|slots| slots.saturating_sub(1));
@@ -312,17 +313,18 @@ impl Gaps {
         let (slot_up_to_gap_end, first_slot_after_gap) = schedule.around(newest.last)?;
         let slot = start.max(first_slot_after_gap);
 
-        // A gap that was recorded under another schedule may end between two slots of `schedule`.
+        // It remains to find out whether anything has run between the newest gap and `slot`. No slot has, if the two are neighbours in
+        // `schedule`. A gap that was recorded under another schedule may end between two slots, and then has no neighbour.
         let gap_ends_on_slot = slot_up_to_gap_end == newest.last;
-        let is_adjacent = gap_ends_on_slot && slot == first_slot_after_gap;
-        // So after a change of the schedule, `is_adjacent` may be false although nothing has run since the gap. But no slot has run from
-        // `start` on. If the gap reaches `start`, no slot can have run between the gap and `slot`.
+        let are_neighbours = gap_ends_on_slot && slot == first_slot_after_gap;
+        // The caller knows that no slot has run from `start` on. So if the gap reaches `start`, no slot has run since the gap, whatever
+        // schedule the gap was recorded under.
         let reaches_start = newest.last >= start;
         // An operator's retry or trigger, which `retries` counts, starts a run without using up a slot. Such a run still ends the gap,
         // so that the next missed slot raises a new alert.
         let extra_run = run.filter(|run| run.retries > 0);
         let has_run_between = extra_run.is_some_and(|run| (newest.last..slot).contains(&run.started));
-        Ok(Unrecorded { slot, follows_newest_gap: (is_adjacent || reaches_start) && !has_run_between })
+        Ok(Unrecorded { slot, follows_newest_gap: (are_neighbours || reaches_start) && !has_run_between })
     }
 
     /// Keeps the cause of the present slot. The cause of the first machine stays, because machines with different causes would

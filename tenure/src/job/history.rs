@@ -59,8 +59,9 @@ impl History {
         }
         runs.extend(pages.entries().map(|entry| RunInfo::of_past(entry.record())));
 
-        // An attempt may be in several notes, and we want the copy with the longest texts. The failure's note has the longest, then the
-        // state, and then a page. So the failure's copy goes to the front. A failure that is too old for the pages stays out of `runs`.
+        // An attempt may be in several notes, and `dedup_by_key` below keeps only its first copy. That should be the copy with the longest
+        // texts. The failure's note has the longest, then the state, and then a page. So the failure's copy goes to the front.
+        // A failure that is too old for the pages stays out of `runs`.
         let mut unlisted_failure = None;
         if let Some(failure) = failure {
             if runs.iter().any(|run| run.id() == failure.id()) {
@@ -113,6 +114,7 @@ impl Entry {
             attempts: run.attempts,
             fence: run.fence,
             pid: run.pid,
+            // If the attempt started before its slot, the subtraction wraps around, and the cast turns the result into a negative number.
             delay: run.started.wrapping_sub(run.slot()) as i64,
             duration: run.ended.map(|ended| ended.saturating_sub(run.started)),
             exit_code: run.exit_code,

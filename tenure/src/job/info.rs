@@ -161,6 +161,7 @@ impl JobInfo {
         // One reading of the clock serves all jobs, unless each job has the clock of its own node.
         let common_clock = match client.core.store.properties.wall_clock {
             WallClock::PerNode => None,
+            // `clock_of` reads the store's clock at any one job. If the store has no wall clock, it gives the clock of this machine.
             WallClock::Common | WallClock::None => Some(clock_of(client, first).await?),
         };
         let common_clock = common_clock.as_ref();

@@ -94,9 +94,13 @@ impl Marks {
 
     /// Begins a try. Of the open alerts that are due, it chooses the one that has had the fewest tries.
     ///
-    /// `alerts` are those of the history. `random_delay` is added to the stored time, so that two machines never write the same note.
+    /// `alerts` are those of the history.
+    ///
+    /// Two machines may claim an alert at the same moment. If they wrote equal notes, each would take the stored note for its own, and
+    /// both would report the alert. So `random_delay` is added to the alert's `next_try_at`, which makes the notes differ.
     pub(super) fn claim(&mut self, alerts: &[Alert], reporter: &Reporter, now: Micros, random_delay: Micros) -> Claim {
-        // An alert stays open while it has tries left, or while its last try may still run.
+        // An alert stays open while it has tries left, or while its last try may still run. During a try, `next_try_at` is the time at
+        // which that try counts as dead.
         self.open.retain(|open| open.tries_begun < MAX_TRIES || open.next_try_at > now);
 
         let due_at = |entry: &Open| match entry.find_in(alerts) {
@@ -226,8 +230,8 @@ impl Reporter {
         if self.has_failed && open.tries_begun > 0 {
             time = time.saturating_add(OTHERS_FIRST);
         }
-        // If the attempt has failed on another machine, that machine goes first. An interrupted attempt has no duration, and its machine
-        // may be dead.
+        // If the attempt has failed on another machine, that machine gets a head start. It gets none if the attempt has no duration:
+        // such an attempt was interrupted, so its machine may be dead.
         if let Some(run) = &alert.run
             && run.host != self.host
             && let Some(duration) = run.duration

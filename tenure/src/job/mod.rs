@@ -106,6 +106,7 @@ impl Client {
             when: None,
             zone: None,
             attempts: 1,
+            // By default, there is no limit on how long after its slot an attempt may start.
             late: None,
             ttl: self.options.ttl,
             max_hold: self.options.max_hold,
@@ -358,8 +359,8 @@ impl Job {
                 plan.env().sleep(RECORD_AFTER_SHUTDOWN).await;
             };
             let log = |notice| log_notice(&lock, notice);
-            // This future runs beside the attempt. It stops its work at the shutdown, because an operator may delete the job or change its
-            // schedule afterwards.
+            // This future runs beside the attempt, and records gaps and logs alerts. After the shutdown it does neither, because an
+            // operator may then delete the job or change its schedule.
             let beside_attempt = async {
                 let time_to_next_slot = slot.until_next();
                 // If further slots become due during the run, this future records them as gaps.
@@ -404,8 +405,8 @@ impl Job {
         let now = to_system_time(env.wall());
         let period = plan.schedule.period_at(now)?;
         let longest_wait = self.timeout.unwrap_or(period);
-        // `of_caller` chooses the slot by `started_at`, and waits if that slot is a few seconds ahead. The command passes the start of its
-        // process there. In a program, this call is the start.
+        // `of_caller` chooses the slot in which its caller was started, and waits if that slot is a few seconds ahead. Here, the
+        // start is this call of `run_once`.
         let started_at = now;
         let mut slot = Slot::of_caller(&plan, started_at, now, longest_wait).await?;
         let give_up_at = env.now() + longest_wait;
@@ -594,10 +595,10 @@ async fn next_run<'a>(scheduler: &mut Scheduler<'a>, lock: &Lock) -> Result<(Slo
         let asked_at = env.now();
         // The wait is limited, so that the scheduler reads the job again when the slot is over, and at least once a minute.
         let locked = lock.lock().timeout(slot.time_left().min(LONGEST_SLEEP)).await;
-        // A denial of access comes within `op_timeout`. If we have waited longer, the store had accepted our request. Earlier denials then
-        // no longer count towards giving up.
-        let was_accepted = env.now() - asked_at > slot.plan.client.options.op_timeout;
-        if was_accepted {
+        // If the store keeps denying us access, the scheduler gives up. Such a denial comes within `op_timeout`. So a longer wait
+        // shows that the store has allowed our request, and the series of denials is over.
+        let had_access = env.now() - asked_at > slot.plan.client.options.op_timeout;
+        if had_access {
             scheduler.denials.end_series();
         }
         match locked {
@@ -624,7 +625,7 @@ fn report_outcome(
     match outcome {
         Ok(Outcome::Succeeded) => scheduler.finish_slot(slot, Skip::Done),
         Ok(Outcome::Skipped(skip)) => scheduler.finish_slot(slot, skip),
-        // The slot is not finished, because it may get a further attempt. `ended` sets the sleep before that attempt.
+        // Only the attempt has ended, and the slot may get another one. `ended` sets the pause before that next attempt.
         Ok(Outcome::Failed(_)) => scheduler.ended(slot),
         Err(error) => {
             let severity = scheduler.record_error(&error);

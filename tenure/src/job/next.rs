@@ -63,8 +63,9 @@ impl NextAttempt {
         match latest {
             Some(run) => Self { slot: run.slot(), retries: run.retries + 1, attempt: run.attempt, attempts: TRIGGERED },
             None => {
-                // The job has never run, so we make up an earlier slot. An attempt is stored under the time `slot + retries`, in
-                // microseconds. That time must stay before the present slot, or the present slot would count as begun.
+                // The job has never run, so there is no attempt to retry, and we make up a slot. An attempt is stored under the time
+                // `slot + retries`, in microseconds. If that time reached the present slot, the present slot would count as begun. So
+                // the made-up slot lies far enough back for the highest number of retries.
                 let room_for_retries: Micros = MAX_RETRIES + 1;
                 let slot = present_slot.saturating_sub(room_for_retries);
                 Self { slot, retries: 1, attempt: 0, attempts: TRIGGERED }
@@ -83,8 +84,9 @@ impl Next {
     /// The next attempt at a slot. `period` is the time from that slot to the next one.
     pub(super) fn for_slot(plan: &Plan, state: &State, period: Range<Micros>, clock: &Clock) -> Result<Self> {
         let slot = period.start;
+        let max_delay = plan.late;
         // An operator's retry may begin at any time.
-        let is_late = !state.retry && plan.late.is_some_and(|late| clock.since(slot) > late);
+        let is_late = !state.retry && max_delay.is_some_and(|max_delay| clock.since(slot) > max_delay);
         let begin_unless_late = |next: NextAttempt| if is_late { Self::Skip(Skip::TooLate) } else { Self::Begin(next) };
 
         let first_attempt = NextAttempt { slot, retries: 0, attempt: 1, attempts: plan.attempts };
@@ -108,8 +110,8 @@ impl Next {
                 attempts: plan.attempts,
             }));
         };
-        // Only an operator's retry can start the job now. A retry repeats the latest run, but only a run of the present period.
-        // We do not test `run.slot() == slot`: after a change of the schedule, the run's slot may lie inside the period.
+        // Only an operator's retry can start the job now. A retry repeats the latest run, unless that run belongs to a later period.
+        // We do not test `run.slot() == slot`: after a change of the schedule, the run's slot may lie anywhere in the present period.
         let is_before_next_slot = run.slot() < period.end;
         if state.retry && is_before_next_slot {
             return Ok(Self::Begin(NextAttempt::retry_of(run)));
@@ -120,8 +122,8 @@ impl Next {
     /// The run that a trigger asks for. `period` is the time from the present slot to the next one.
     pub(super) fn for_trigger(plan: &Plan, state: &State, period: Range<Micros>, clock: &Clock) -> Result<Self> {
         let slot = period.start;
-        // If the slot is waiting for a second or later attempt, or for a retry, that attempt begins instead. A slot gets no further
-        // attempt after a triggered run, so the attempt would be lost otherwise.
+        // The slot may be waiting for a second or later attempt, or for a retry. A triggered run would end the slot's attempts, so
+        // that attempt would be lost. So we begin that attempt instead of the triggered run.
         if let Self::Begin(next) = Self::for_slot(plan, state, period, clock)?
             && (next.attempt > 1 || state.retry)
         {

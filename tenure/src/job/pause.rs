@@ -88,7 +88,8 @@ impl Pause {
         if self.lasts_at(now) {
             return false;
         }
-        // A run with a wrong clock has taken a slot in the future, so nothing starts until then.
+        // A machine with a wrong clock has run a slot that is still in the future. No attempt starts before that slot, so the job
+        // misses all slots until then, and counts as overdue.
         if state.has_future_run(now) {
             return true;
         }
@@ -98,23 +99,23 @@ impl Pause {
 
     /// The time at which the job becomes overdue, after this pause has ended.
     fn postponed_overdue(&self, timetable: &Timetable) -> Micros {
-        let mut overdue = timetable.overdue;
+        let mut overdue_at = timetable.overdue;
         let end = match self.until {
             Some(end) if end >= timetable.next => end,
             // There was no pause, or it ended before the expected slot. That excuses nothing.
-            _ => return overdue,
+            _ => return overdue_at,
         };
-        // If the pause covers the expected slot, the first slot after the pause counts instead.
+        // If the pause covers the expected slot, we expect the first slot after the pause instead. The job is overdue that much later.
         if self.span().contains(&timetable.next)
             && let Some(schedule) = Schedule::of_text(&timetable.schedule)
             && let Ok(first_after_pause) = schedule.slot_at_or_after(end)
         {
-            let excused = first_after_pause.saturating_sub(timetable.next);
-            overdue = overdue.saturating_add(excused);
+            let postponed_by = first_after_pause.saturating_sub(timetable.next);
+            overdue_at = overdue_at.saturating_add(postponed_by);
         }
         // The machines need time to notice the end of the pause.
         let noticed_by = end.saturating_add(MAX_SKEW.as_micros() as Micros);
-        overdue.max(noticed_by)
+        overdue_at.max(noticed_by)
     }
 
     fn lasts_at(&self, now: Micros) -> bool {
@@ -173,17 +174,19 @@ async fn record_gaps_of_last_pause(client: &Client, key: &Key, now: Micros) -> R
     let Some(schedule) = Schedule::of_text(&state.timetable.schedule) else { return Ok(()) };
 
     // The slots in this range of time were due before the pause ended, and have not begun.
-    let left_out = state.timetable.next..pause_span.end.min(now);
-    if left_out.is_empty() {
+    let time_of_gaps = state.timetable.next..pause_span.end.min(now);
+    if time_of_gaps.is_empty() {
         return Ok(());
     }
-    let Ok(last_slot) = schedule.slot_before(left_out.end) else { return Ok(()) };
-    let Ok(next_slot) = schedule.slot_at_or_after(left_out.end) else { return Ok(()) };
-    let are_all_before_pause = last_slot < pause_span.start;
-    if are_all_before_pause {
+    let Ok(last_slot) = schedule.slot_before(time_of_gaps.end) else { return Ok(()) };
+    let Ok(next_slot) = schedule.slot_at_or_after(time_of_gaps.end) else { return Ok(()) };
+    // If even the last of these slots was before the pause, the pause has covered none of them, and there is nothing to explain.
+    let are_all_slots_before_pause = last_slot < pause_span.start;
+    if are_all_slots_before_pause {
         return Ok(());
     }
 
+    // The slots within the pause get the reason `Paused`.
     let causes = [Entry::cause_without_detail(pause_span, GapReason::Paused)];
     let add_slots = |gaps: &mut Gaps| {
         let latest_run = state.run.as_ref();
@@ -191,7 +194,8 @@ async fn record_gaps_of_last_pause(client: &Client, key: &Key, now: Micros) -> R
         gaps.remove_slot_of(latest_run);
         // We do not know why the slots before the pause did not run.
         let reason_before_pause = Fallback::UNKNOWN;
-        let _calendar_error = gaps.add(&schedule, left_out.clone(), latest_run, &causes, reason_before_pause);
+        // `add` fails if the schedule cannot compute a slot. The gaps then stay incomplete.
+        let _calendar_error = gaps.add(&schedule, time_of_gaps.clone(), latest_run, &causes, reason_before_pause);
     };
     // `Kept` is a local copy of a stored value. We need no copy here, but only its `change`, which reads the stored gaps, applies
     // `add_slots`, and writes the gaps back.

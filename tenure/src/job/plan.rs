@@ -26,7 +26,8 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Checks the options. `attempts` is how often a scheduled time may be started, and `late` is how long after that time at most.
+    /// Checks the options. `attempts` is how often the job may be started for one scheduled time. `late` is the longest allowed delay
+    /// between that time and a start.
     ///
     /// # Errors
     ///

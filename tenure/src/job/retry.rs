@@ -1,4 +1,6 @@
 //! An operator's retry: the flag `retry` in the job's stored state, which allows one more attempt. That attempt clears the flag.
+//!
+//! A *slot* is a scheduled time of the job. A *trigger* is an operator's request for a run outside the schedule.
 
 use std::time::Duration;
 
@@ -28,14 +30,14 @@ pub(super) async fn retry(client: &Client, key: &Key, required_fence: Option<Fen
         }
     }
     check_idle(client, key, &stored, "retry").await?;
-    // A triggered run is one that an operator has asked for outside the schedule. It has no slot of its own that a retry could repeat.
+    // A triggered run is outside the schedule, so it has no slot of its own that a retry could repeat.
     let is_failed_triggered_run = stored.run.as_ref().is_some_and(|run| run.is_triggered() && !run.has_succeeded());
     if is_failed_triggered_run {
         return Err(invalid(format!(
             "the failed run of the job {key:?} was triggered, and a retry would repeat the slot before it: trigger the job again"
         )));
     }
-    // Usually the first round writes the flag, and the second round finds the flag in the state that the write has returned.
+    // Our write has no effect if another write comes first. So we repeat it until the state that it returns has the flag.
     for _ in 0..MAX_ROUNDS {
         // If the reply to our write was lost, a new attempt may have used up our flag already. We must not set the flag again then.
         let has_another_begun = stored.run.as_ref().map(Record::id) != latest_id;
@@ -49,8 +51,9 @@ pub(super) async fn retry(client: &Client, key: &Key, required_fence: Option<Fen
     Err(contended(key))
 }
 
-/// Returns an error if the job is running, or if its slot has had the most extra runs. `action` names the operator's request in the
-/// message: a retry, or a trigger, which asks for a run outside the schedule.
+/// Returns an error if the job is running, or if its latest slot has already had [`MAX_RETRIES`] retries and triggers.
+///
+/// `action` is the verb for the error's message: "retry" or "trigger".
 pub(super) async fn check_idle(client: &Client, key: &Key, state: &State, action: &str) -> Result<()> {
     let Some(run) = &state.run else { return Ok(()) };
     if run.retries >= MAX_RETRIES {

@@ -36,7 +36,7 @@ where
             return Ok(Outcome::Skipped(skipped.skip));
         }
     };
-    // We report the attempt before ours if it has recorded no end.
+    // If the previous attempt has recorded no end, it counts as interrupted, and we log that.
     if let Some(earlier) = attempt.interrupted() {
         tracing::warn!(lock = guard.name(), attempt = earlier.attempt, host = earlier.host, "the job was interrupted");
     }

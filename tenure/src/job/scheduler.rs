@@ -108,6 +108,7 @@ impl<'a> Scheduler<'a> {
             warned_in: None,
             obstacle: None,
             is_in_outage: false,
+            // This is a placeholder. `due` sets the field before each read.
             asked_at: Moment::default(),
             source: None,
             last_alert_check: None,
@@ -154,11 +155,12 @@ impl<'a> Scheduler<'a> {
                 Ok(Some(slot)) => return Ok(slot),
                 Ok(None) => {
                     self.end_error_series();
-                    // An idle job would otherwise notice an outage only at its next read, which may be a minute away.
+                    // The job is idle, and its next read may be a minute away. To notice an outage sooner, we wake up when the store fails.
                     on_failure = OnFailure::Wake;
                 }
                 Err(error) => {
                     self.back_off(error, self.asked_at, &mut notify)?;
+                    // We know that the store fails, so another failure must not cut the backoff short.
                     on_failure = OnFailure::Sleep;
                 }
             }
@@ -193,16 +195,16 @@ impl<'a> Scheduler<'a> {
         since: Moment,
         notify: impl FnMut(Notice),
     ) -> Result<bool> {
-        let holder = match Obstacle::read_holder(self.plan, since).await {
-            Ok(holder) => holder,
+        let holder_as_obstacle = match Obstacle::read_holder(self.plan, since).await {
+            Ok(obstacle) => obstacle,
             Err(error) => {
                 self.back_off(error, since, notify)?;
                 return Ok(false);
             }
         };
         self.end_error_series();
-        let Some(holder) = holder else { return Ok(true) };
-        self.note_obstacle(holder, notify);
+        let Some(obstacle) = holder_as_obstacle else { return Ok(true) };
+        self.note_obstacle(obstacle, notify);
         self.set_sleep_for_busy_lock(slot);
         Ok(false)
     }
@@ -218,7 +220,8 @@ impl<'a> Scheduler<'a> {
         let since = plan.env().now();
         // If the lock is busy, we read its holder from the store as the obstacle. Any other reason is itself the obstacle.
         let is_lock_busy = reason == GapReason::Busy;
-        // During an outage we leave out the delay. Otherwise we could miss the end of this outage, and count a later outage as the same one.
+        // We do not read the store during the delay. An outage could end unnoticed in that time, and we would take a later outage for
+        // the same one. So during an outage we leave out the delay.
         let mut pause = if self.is_in_outage { Duration::ZERO } else { delay };
         loop {
             plan.env().sleep(pause.max(SHORTEST_WATCH_PAUSE)).await;
@@ -262,6 +265,7 @@ impl<'a> Scheduler<'a> {
         }
 
         if state.has_trigger_at(slot.clock.now()) {
+            // The slot itself is not to be run, but an operator has triggered a run. With this flag, the decision is about that run.
             slot.is_triggered = true;
             if let Decision::Run(_) = slot.decide_and_record_gaps(&state).await? {
                 return Ok(Some(slot));
@@ -279,7 +283,8 @@ impl<'a> Scheduler<'a> {
     async fn read_job(&mut self, notify: &mut impl FnMut(Notice)) -> Result<(Slot<'a>, State)> {
         let Plan { client, key, alerts, .. } = self.plan;
         client.core.check_open()?;
-        // We choose the slot before we read the state. With an older state, slots that have run would look missed.
+        // We choose the slot first, and read the state afterwards. In the other order, a slot could run between the two steps. The
+        // state would lack that run, and the slot would look missed.
         let mut slot = self.present_slot().await?;
         let stored = State::read(client, key).await?;
 
@@ -360,11 +365,16 @@ impl<'a> Scheduler<'a> {
         let Plan { client, key, .. } = self.plan;
         let is_new_job = stored.is_none();
         let done_up_to = self.new_done_up_to(slot, stored.as_ref());
-        let just_before_slot = slot.at.saturating_sub(1);
-        // The stored schedule begins with the first slot after `since`. A job that an operator has deleted looks new, but we may still
-        // remember an old `done_up_to`. That would make the job overdue at once. So a new job expects no slot before the present one.
-        let since = if is_new_job { done_up_to.max(just_before_slot) } else { done_up_to };
-        // A scheduler starts each slot on time.
+        // The stored schedule begins with the first slot after `since`.
+        let since = if is_new_job {
+            // The job may only look new because an operator has deleted it. Our `done_up_to` may then be old, and a schedule that began
+            // there would be overdue at once. So the schedule begins with the present slot at the earliest.
+            let just_before_slot = slot.at.saturating_sub(1);
+            done_up_to.max(just_before_slot)
+        } else {
+            done_up_to
+        };
+        // The lag says how long after its time a slot is expected to start. A scheduler starts each slot on time.
         let lag = Duration::ZERO;
         // We check the schedule at each read, because a machine with another schedule may have overwritten ours, and be gone by now.
         let state = slot.ensure_schedule_stored(stored, since, lag).await?;
@@ -387,8 +397,8 @@ impl<'a> Scheduler<'a> {
         let remembered = self.done_up_to.filter(|done| slot.clock.until(*done) <= MAX_SKEW);
         match stored {
             Some(state) if self.plan.has_same_schedule(state) => {
-                // The stored schedule begins with the first slot after `since`. A clock that is ahead may have stored that time. So we cap
-                // the time at the present slot, and no later slot counts as done.
+                // The stored schedule begins with the first slot after `timetable.since`. If a machine's clock was ahead, that time may
+                // be in the future. Future slots must not count as done, so we cap the time at the present slot.
                 let stored_start = state.timetable.since.min(slot.at);
                 // A value that we remember wins, because it also covers the slots that we have finished.
                 let done = remembered.unwrap_or(stored_start);
@@ -505,7 +515,7 @@ impl<'a> Scheduler<'a> {
             return Err(error);
         }
         if error.kind() == ErrorKind::Mismatch {
-            // A mismatch, such as a run in the future, is found in an answer of the store. So the store works again.
+            // A mismatch means that the store has answered, but with data that we cannot accept. So the store itself works.
             if self.obstacle.as_ref().is_some_and(|obstacle| obstacle.reason == GapReason::StoreFailed) {
                 self.obstacle = None;
             }

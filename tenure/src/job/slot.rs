@@ -85,11 +85,11 @@ pub struct Slot<'a> {
 }
 
 impl<'a> Slot<'a> {
-    /// The slot in which the caller was `started`. That time and `now` are on the caller's own clock. It waits until the store's
-    /// clock has reached the slot. A caller that was started a few seconds before a slot gets that slot.
+    /// The slot in which the caller was `started`. That time and `now` are on the caller's own clock. This function waits until the
+    /// store's clock has reached the slot. A caller that was started a few seconds before a slot gets that slot.
     ///
-    /// The caller's clock chooses, because cron reads the same one. By the store's clock, a machine that is a second ahead would
-    /// get the slot before.
+    /// The caller's clock chooses the slot, because cron has started the caller by that clock. If the caller's clock is ahead, the
+    /// store's clock is still in the previous slot at that moment, and would choose the wrong one.
     ///
     /// # Errors
     ///
@@ -218,9 +218,10 @@ impl<'a> Slot<'a> {
         {
             warn(message);
         }
-        // If our schedule is new to the store, it begins with the first slot after this one.
-        let since = self.at;
-        let ensure_schedule = || self.ensure_schedule_stored(stored.clone(), since, self.lag());
+        // If our schedule is new to the store, it begins with the first slot after this one. The caller is expected to come as late for
+        // that slot as it has come for this one, which is `self.lag()`.
+        let begins_after = self.at;
+        let ensure_schedule = || self.ensure_schedule_stored(stored.clone(), begins_after, self.lag());
         let state = repeat_in_outage(client, retry_for, ensure_schedule).await?;
         if plan.alerts.has_hook {
             // The *marks* are the stored record of which alerts have been reported. When they are created, all earlier failures count as
@@ -317,7 +318,8 @@ impl<'a> Slot<'a> {
         let capped_run_slot = latest_run_slot.min(self.at);
         // The first slot of the new schedule comes after `since`, and also after the slots that have run.
         let slot_before_first = self.moved_to(since.max(capped_run_slot))?;
-        // No slot of the new schedule has begun, so we must not store the value that says so.
+        // In a timetable, `since` is either a time or a marker. The caller may have copied the marker `SLOT_HAS_BEGUN` from an earlier
+        // timetable. But no slot of the new schedule has begun, so we store the marker `START_UNKNOWN` in its place.
         let since_to_store = if since == SLOT_HAS_BEGUN { START_UNKNOWN } else { since };
         let timetable = slot_before_first.timetable_expecting_next_slot(since_to_store, lag);
         let new_state = State { timetable, ..state };
@@ -374,7 +376,8 @@ impl<'a> Slot<'a> {
         if expects_later_slot {
             return Ok(());
         }
-        // The state also gets a copy of the pause's end, for readers that cannot reach the server of the pause.
+        // The pause is stored apart from the state, perhaps on another server. In case that server goes down, we copy the pause's end
+        // into the state.
         let paused_until = Some(pause.until.map_or(UNTIL_RESUMED, micros));
         let timetable = self.timetable_expecting_next_slot(state.timetable.since, self.lag());
         let new_state = State { timetable, paused_until, ..state.clone() };
@@ -393,10 +396,11 @@ impl<'a> Slot<'a> {
         if !(is_excused && is_expected) {
             return;
         }
+        // The lag only matters for a job without the option `late`.
         let lag = Duration::ZERO;
         let overdue = self.overdue_time_of_next_slot(lag);
-        // `overdue` includes `clock_behind`, which differs for each caller. We only write if `overdue` is later than the stored time even
-        // without that part.
+        // `overdue` includes `clock_behind`, which differs for each caller. We compare without that part. Otherwise each caller whose clock
+        // is a little further behind would write the state again for the same slot.
         let overdue_without_skew = overdue - self.clock_behind.as_micros() as Micros;
         if overdue_without_skew > state.timetable.overdue {
             let schedule = self.plan.schedule.to_string();
@@ -456,8 +460,9 @@ impl<'a> Slot<'a> {
             return Ok(Decision::Run(attempt));
         }
 
-        // An operator who pauses the job only waits a little longer than `SLOW_START` for our record, and may have seen the job idle
-        // since. So we read the pause again, and do not start the work if there is one.
+        // An operator may have paused the job while we were writing our attempt. The operator's call waits for that write, but only a
+        // little longer than `SLOW_START`. We were slow, so the operator may now believe that nothing runs. So we read the pause again,
+        // and do not start the work if there is one.
         let read_pause = || Pause::read(client, key, &attempt.state, ReadFor::Decision);
         let latest_pause = repeat_in_outage(client, retry_for, read_pause).await?;
         let Some(pause) = latest_pause.active_at(self.clock.now()) else { return Ok(Decision::Run(attempt)) };
@@ -530,7 +535,8 @@ impl<'a> Slot<'a> {
             stored.timetable.clone()
         } else {
             let is_retry = run.retries > 0;
-            // A retry may repeat a slot of an earlier schedule, so a retry does not show that a slot of the present schedule has begun.
+            // Once a slot of the present schedule has begun, the marker `SLOT_HAS_BEGUN` replaces the schedule's start time in `since`.
+            // A retry may repeat a slot of an earlier schedule, so a retry leaves `since` as it is.
             let since = if is_retry { stored.timetable.since } else { SLOT_HAS_BEGUN };
             self.timetable_expecting_next_slot(since, self.lag())
         };

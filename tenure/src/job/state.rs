@@ -273,7 +273,7 @@ pub(super) async fn with_notes<T: Send + 'static>(
 ) -> Result<T> {
     let limit = client.options.op_timeout;
     let client_store = &client.core.store;
-    // `for_job_with_timeout` calls the closure, and waits for its future until the `limit`. If the server hangs up, it calls the closure a second time.
+    // If the server hangs up, `for_job_with_timeout` tries once more, and so `operation` runs a second time.
     let request = ask::for_job_with_timeout(client_store, key, limit, move |store, key| {
         let notes = notes_of(store);
         match notes {

@@ -44,9 +44,9 @@ pub(super) async fn trigger(client: &Client, key: &Key) -> Result<RunInfo> {
     let expires_at = clock.now() + (WAIT_FOR_MACHINE + skew).as_micros() as Micros;
     let mut announce_error = None;
     while store.env.now() < give_up_at {
-        // The trigger of a later caller expires later than ours, and serves us too.
-        let is_stored = state.trigger.is_some_and(|stored| stored >= expires_at);
-        if !is_stored {
+        // A later caller may have replaced our trigger with one that expires later. That trigger starts a run too, so it counts as ours.
+        let is_trigger_stored = state.trigger.is_some_and(|stored| stored >= expires_at);
+        if !is_trigger_stored {
             // The trigger may be gone because a run has used it up.
             if let Some(run) = triggered_run_after(client, key, fence_before).await? {
                 return Ok(run);
@@ -63,12 +63,13 @@ pub(super) async fn trigger(client: &Client, key: &Key) -> Result<RunInfo> {
     }
 
     withdraw(client, key, state, expires_at).await?;
-    // A machine may have taken the trigger at the last moment. So we wait until the holder of the lock has recorded its run.
-    let is_free_or_recorded = holder::until_lock_free_or_attempt_recorded(client, key).await;
+    // A machine may have taken the trigger at the last moment. It then holds the job's lock, but records its run only a little later.
+    // So we wait for that record before we look for the run a last time.
+    let is_lock_free_or_run_recorded = holder::until_lock_free_or_attempt_recorded(client, key).await;
     if let Some(run) = triggered_run_after(client, key, fence_before).await? {
         return Ok(run);
     }
-    let advice = if !is_free_or_recorded {
+    let advice = if !is_lock_free_or_run_recorded {
         "Somebody holds its lock. See `tenure show` and the job's history before you try again".to_owned()
     } else if let Some(error) = announce_error {
         format!("The machines could not be notified: {error}. Try again")

@@ -106,10 +106,11 @@ impl Sleeper {
             }
             store.note_watch.keep_reading(&store.env, POLL_INTERVAL, read).await
         };
-        let mut latest = store.note_watch.subscribe();
+        // This receives each new copy of the note, whether our `poll` or another task of the client has read it.
+        let mut latest_note = store.note_watch.subscribe();
         let job_changed = async {
             // `wait_for` calls the closure with the present note, and then with each new one, until the closure returns `true`.
-            let _ = latest.wait_for(|note| self.mark_seen_and_check_job_changed(key, note.as_ref())).await;
+            let _ = latest_note.wait_for(|note| self.mark_seen_and_check_job_changed(key, note.as_ref())).await;
         };
         tokio::select! {
             biased;

@@ -58,26 +58,27 @@ pub(super) fn has_begun(plan: &Plan, state: &State, slot: Micros) -> bool {
     if !has_shifted_slot(plan, state) {
         return false;
     }
+    // The latest attempt may have been for this very slot, under the time that the other machine gives it.
     if our_slot_for(plan, last_stored_slot) == Some(slot) {
         return true;
     }
-    // The slot has also begun if the state already expects a later one.
+    // `next` is the first slot that has not begun. If it stands for a later slot than `slot`, then `slot` counts as begun too.
     our_slot_for(plan, state.timetable.next).is_some_and(|expected| expected > slot)
 }
 
-/// A new schedule begins with the first slot after the stored time `since`. This returns our slot for that time, or `None` if our
-/// data of the time zone makes no difference.
+/// A new schedule begins with the first slot after the stored time `since`, which is usually a slot itself. This returns what `since`
+/// would be with our data of the time zone, or `None` if that data makes no difference.
 pub(super) fn our_start_of_schedule(plan: &Plan, state: &State) -> Option<Micros> {
     let timetable = &state.timetable;
     let has_no_start_time = matches!(timetable.since, SLOT_HAS_BEGUN | START_UNKNOWN);
     if has_no_start_time || !plan.schedule.has_zone() {
         return None;
     }
-    // Two stored times show where the schedule starts, and either one may be shifted. One is `since` itself. The other is `next`, which
-    // is the first slot after `since`, so we go back one slot from there.
+    // The stored times `next` and `since` both show where the schedule starts, and either one may be shifted. `next` is the first slot
+    // after the start, so we go back one slot from there.
     let our_first_slot = our_slot_for(plan, timetable.next);
-    let by_next = our_first_slot.and_then(|first| plan.schedule.slot_before(first).ok());
-    let by_since = our_slot_for(plan, timetable.since);
+    let start_by_next = our_first_slot.and_then(|first| plan.schedule.slot_before(first).ok());
+    let start_by_since = our_slot_for(plan, timetable.since);
     // We take the later result, so that we run no slot from before the start. `None` is less than any time.
-    by_since.max(by_next)
+    start_by_since.max(start_by_next)
 }

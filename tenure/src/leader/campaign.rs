@@ -64,13 +64,13 @@ impl<'a> Campaign<'a> {
         let Election { client, ttl, .. } = self.election;
         let env = self.election.env();
         let mut pause = self.pause;
+        // The store may deny us access for a moment, as when a password is being replaced. We give up if a series of denials lasts long.
         let mut denials = Denials::default();
         loop {
             sleep_unless_closed(client, pause).await;
             let asked_at = env.now();
             let locked = self.lock.lock().await;
-            // A denial of access comes within `op_timeout`. If we have waited longer, the store had accepted our request. Earlier denials
-            // then no longer count towards giving up.
+            // A denial comes within `op_timeout`. If we have waited longer, the store had accepted our request, which ends the series.
             let was_accepted = env.now() - asked_at > client.options.op_timeout;
             if was_accepted {
                 denials.end_series();
@@ -88,7 +88,7 @@ impl<'a> Campaign<'a> {
                     pause = PAUSE_AFTER_ERROR
                 }
                 Err(error) => {
-                    // Of all other errors, we only wait through a short series of denials, as when a password is being replaced.
+                    // Any other error is `Lasting`, unless it is a denial in a series that is still short.
                     let severity = denials.record_error(client, &error);
                     if severity == Severity::Lasting {
                         return Err(error);
@@ -101,10 +101,12 @@ impl<'a> Campaign<'a> {
 
     /// Counts a term that has `lasted` this long, and returns the pause before the next campaign.
     pub fn end_term(&mut self, end: TermEnd, lasted: Duration) -> Duration {
+        // We take the longest pause between two terms as the measure for a long term, too.
+        let was_long_term = lasted > LONGEST_PAUSE;
         self.failures = match end {
             TermEnd::Stopped | TermEnd::Returned => 0,
             // The work has run well for a long time, so this counts as its first failure.
-            TermEnd::Failed if lasted > LONGEST_PAUSE => 1,
+            TermEnd::Failed if was_long_term => 1,
             TermEnd::Failed => self.failures.saturating_add(1),
         };
         let env = self.election.env();

@@ -280,10 +280,10 @@ impl Election {
         };
         drop(ending_sender);
         if let Some(result) = ended_by_itself {
-            return self.end_after_error(result).unwrap_or(TermEnd::Returned);
+            return self.end_if_failed_or_lost(result).unwrap_or(TermEnd::Returned);
         }
         match env.timeout(grace, protected_work).await {
-            Some(result) => self.end_after_error(result).unwrap_or(TermEnd::Stopped),
+            Some(result) => self.end_if_failed_or_lost(result).unwrap_or(TermEnd::Stopped),
             None => {
                 let name: &str = &self.name;
                 tracing::warn!(lock = name, "the leader's work did not end within {grace:?}, so it was dropped");
@@ -294,7 +294,7 @@ impl Election {
 
     /// The end of a term whose work has failed or has lost the lock. `None` if the work has succeeded. `protected` is the result of
     /// [`Guard::protect`] for the work. This logs an error of the work.
-    fn end_after_error(&self, protected: Result<Result<(), WorkError>>) -> Option<TermEnd> {
+    fn end_if_failed_or_lost(&self, protected: Result<Result<(), WorkError>>) -> Option<TermEnd> {
         let Ok(result_of_work) = protected else {
             // The lock was lost. The client reports that.
             return Some(TermEnd::Stopped);

@@ -27,7 +27,7 @@ struct Candidate {
     address: Option<String>,
 }
 
-/// The same with further fields at its end.
+/// The metadata of a candidate, followed by one more JSON field for each of the `details`.
 #[derive(Serialize)]
 struct Detailed<'a> {
     #[serde(flatten)]
@@ -36,7 +36,7 @@ struct Detailed<'a> {
     details: BTreeMap<&'a str, String>,
 }
 
-/// The metadata of this process as a candidate, with further fields.
+/// The metadata of this process as a candidate, in JSON. Each of the `details` is the name and the value of one more field.
 pub(super) fn metadata(
     purpose: Option<String>,
     address: Option<String>,

@@ -48,8 +48,8 @@ impl Started {
         let shutdown = async move { stop.notified().await }.boxed();
         let main_loop = run_until(shutdown);
         let task = async move {
-            // The panics of the program's work are caught before they get here. So a panic here is the one that tokio raises in a runtime
-            // without timers, and we report it as `Unsupported`.
+            // In a runtime without timers, tokio panics when the main loop sleeps. We report that as `Unsupported`. We expect no other
+            // panic here, because the main loop itself catches the panics of the program's work.
             let result = AssertUnwindSafe(main_loop).catch_unwind().await.unwrap_or_else(|panic| {
                 let subject = format!("the {role} {:?}", report.name);
                 Err(Error::new(ErrorKind::Unsupported, panicked(&subject, panic.as_ref())))

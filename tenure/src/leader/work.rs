@@ -93,8 +93,8 @@ pub(crate) fn exclusive_lock(
         queue_ttl: client.options.queue_ttl,
         op_timeout: client.options.op_timeout,
         purpose: client.options.purpose.clone(),
-        // A local queue would pass the lock on inside this process. But observers must find each holder's own fence and metadata in
-        // the store.
+        // With a local queue, the lock may pass from task to task of this process without the store. But other clients read from the
+        // store who leads or runs the job, so each holder's own fence and metadata must be there.
         local_queue: false,
         ..Options::default()
     };
@@ -163,7 +163,8 @@ impl Denials {
         if !was_ever_accepted {
             return Severity::Lasting;
         }
-        // Callers try again within about a minute. So if the last denial is twice as old as that, this one begins a new series.
+        // After a denial, callers try again within about a minute, which is also the `ROTATION_TIME`. So denials that are at least two
+        // minutes apart are not in a row, and the later one begins a new series.
         let first = match self.series {
             Some(series) if now - series.last < 2 * ROTATION_TIME => series.first,
             _ => now,

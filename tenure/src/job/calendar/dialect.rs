@@ -146,13 +146,13 @@ fn translate_aws_fields(words: &[&str]) -> Result<When, String> {
 fn translate_fields(words: &[&str]) -> Result<When, String> {
     match *words {
         _ if words.len() == 5 => Ok(When::Fields(words.join(" "))),
-        // Six fields either end with the year or begin with the second. A question mark can only be a day or a weekday, so its
-        // position shows which of the two it is.
-        // Here the question mark is the third or the fifth word, as in `0 9 ? * mon *`.
+        // Six fields either end with a year or begin with seconds. Only the day or the weekday can be a question mark, so the position
+        // of a question mark tells the two forms apart.
+        // This form ends with a year, as in `0 9 ? * mon *`.
         [minute, hour, day, month, weekday, year] if day == "?" || weekday == "?" => {
             convert(ON_THE_MINUTE, [minute, hour, day, month, weekday], year, &[Dialect::Aws, Dialect::Cron])
         }
-        // Here the question mark is the fourth or the sixth word, as in `0 0 9 ? * mon`.
+        // This form begins with seconds, as in `0 0 9 ? * mon`.
         [second, minute, hour, day, month, weekday] if day == "?" || weekday == "?" => {
             convert(second, [minute, hour, day, month, weekday], EACH_YEAR, &[Dialect::Quartz, Dialect::Spring])
         }
@@ -173,11 +173,12 @@ fn translate_fields(words: &[&str]) -> Result<When, String> {
 fn ambiguous_six(words: [&str; 6]) -> String {
     let mut fixes = String::new();
 
-    let [second, without_first @ ..] = words;
+    // The first word may be the seconds, as in Spring.
+    let [seconds, without_first @ ..] = words;
     if let Some(five) = Dialect::Spring.to_ours(without_first)
         && fields::read(&five).is_ok()
     {
-        let fix = if is_zero(second) { format!("write {five:?}") } else { without_seconds(second, &five) };
+        let fix = if is_zero(seconds) { format!("write {five:?}") } else { without_seconds(seconds, &five) };
         fixes += &format!(". If the first is the second, as in Spring, {fix}");
     }
 
@@ -228,10 +229,10 @@ impl Dialect {
             }
             // In Spring, 0 is the Sunday before the week, and 7 is the Sunday at its end. In `from` both are "sun", so we look at `item`.
             let starts_at_zero = item.starts_with("0/");
-            // A step from 0 goes through the whole week, so `0/2` becomes `0-6/2`. With a step of 7 or more, only Sunday is left, and
-            // we treat the item like a step from any other single day.
+            // A step of 7 or more reaches no day but Sunday. Then it does not matter which Sunday is meant, and the code below handles it.
             let is_step_within_week = step.parse::<u8>().is_ok_and(|step| (1..7).contains(&step));
             if starts_at_zero && is_step_within_week {
+                // The steps go through the whole week, from Sunday (0) to Saturday (6).
                 return Some(format!("0-6/{step}"));
             }
         }
@@ -287,7 +288,7 @@ fn convert(second: &str, five: [&str; 5], year: &str, dialects: &[Dialect]) -> R
         let fixes: Vec<String> = meanings.iter().map(fix).collect();
         return Err(format!("schedulers number the weekdays differently. Write {}", fixes.join(", or ")));
     }
-    // The advice below quotes the five fields, so we check them first.
+    // The two errors below advise the user to write `text`. That advice must be valid, so we first fail if `text` cannot be read.
     fields::read(text)?;
     if !is_zero(second) {
         return Err(format!("it has seconds: {}", without_seconds(second, text)));

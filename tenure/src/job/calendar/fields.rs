@@ -81,7 +81,8 @@ pub(in crate::job) fn read(written: &str) -> Result<Parsed, String> {
         .seconds(Seconds::Disallowed)
         .year(Year::Disallowed)
         .dom_and_dow(needs_both)
-        // When daylight saving time repeats an hour, a job without `*` or a step in its minute and hour only runs the first time.
+        // A job has a fixed time if its minute and hour have no `*` and no step. When daylight saving time ends, an hour occurs twice.
+        // A job with a fixed time then runs only in the first of these two hours.
         .fixed_time_rule(FixedTimeRule::NoWildcard)
         .build();
     match parser.parse(&text) {
@@ -127,7 +128,8 @@ fn day_and_weekday_warning(day: &str, weekday: &str) -> Option<String> {
     if is_explicit {
         return None;
     }
-    // We need both if either field begins with a wildcard. Kubernetes needs both if either field has an item that stands for every day.
+    // For us, day and weekday must both match if one of them begins with a wildcard. For Kubernetes, they must both match if one of
+    // them has an item that stands for every day.
     let begins_with_wildcard = |word: &str| word.starts_with('*') || word.split(',').next() == Some("?");
     let has_every_day = |word: &str| word.split(',').any(|item| ["*", "?", "*/1", "?/1"].contains(&item));
     let we_need_both = begins_with_wildcard(day) || begins_with_wildcard(weekday);
@@ -261,7 +263,7 @@ impl Field {
         // This is `None` if an end is no valid value of the field, such as `*`.
         let values: Option<Vec<u16>> = ends.iter().map(valid_value).collect();
         let step = suffix.strip_prefix('/').and_then(|step| step.parse::<usize>().ok()).filter(|step| *step > 0);
-        // The parser knows a range such as `fri-sun`, although that range wraps around.
+        // A range such as `fri-sun` wraps around, but the parser knows it. So we must not rewrite a range that ends with `sun`.
         let ends_with_name_sun = ends.last() == Some(&"sun");
         let rewritten = match values.as_deref() {
             // A step from a single value, such as `5/15`.
@@ -322,8 +324,9 @@ impl Field {
         let value_count = last - first + 1;
         let advice = |unit: char| format!("For equal intervals, write \"@every {step}{unit}\"");
 
-        // The step begins again with each hour or day. So the minutes `*/45` are 45 and then 15 minutes apart.
-        // A shorter step such as `*/25` gets no warning, because most of its intervals are as long as the step.
+        // A step starts again with each hour or day. So `*/45` means the minutes 0 and 45, which are 45 and then 15 minutes apart.
+        // A shorter step such as `*/25` gets no warning, because most of its intervals are as long as the step. Nor does `*/60`,
+        // because all its intervals are.
         let is_long_and_uneven = step > value_count / 2 && step != value_count;
         if range == "*" && self.is_minute_or_hour() && is_long_and_uneven {
             let cycle = if *self == MINUTE { "hour" } else { "day" };
@@ -343,12 +346,12 @@ impl Field {
         None
     }
 
-    /// A warning for a step after a range of names, such as `mon-fri/2`.
+    /// A warning for a step after a range of names, such as `mon-fri/2`. Quartz ignores such a step, but we do not.
     fn named_step_warning(&self, item: &str) -> Option<String> {
         let (range, step) = item.split_once('/')?;
         let (first_name, last_name) = range.split_once('-')?;
         let step: usize = step.parse().ok()?;
-        // For a single value or a step of 1, it makes no difference whether a scheduler ignores the step.
+        // With a single value or a step of 1, the step changes nothing. It then does no harm that Quartz ignores it.
         if first_name == last_name || step <= 1 {
             return None;
         }
@@ -419,7 +422,8 @@ impl Field {
         }
         if let Some(step) = step {
             match ends[..] {
-                // A step from a single value. This is the weekday, because `rewrite` has replaced that form in all other fields.
+                // A step from a single value, such as `1/2`. Only a weekday gets here, because `rewrite` has replaced that form in
+                // all other fields.
                 [Some(from)] => {
                     let step: usize = step.parse().expect("the step was checked above");
                     let days = self.weekdays_from(from, step);

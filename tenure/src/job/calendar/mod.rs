@@ -52,6 +52,7 @@ impl Calendar {
     /// The latest slot that is not after `time`, and the one after it. All three are in microseconds since 1970. `None` if the calendar
     /// does not reach that time.
     pub(super) fn around(&self, time: Micros) -> Option<(Micros, Micros)> {
+        // Each slot is at a whole second, so we can drop the fraction of the second.
         let time = Timestamp::from_second((time / 1_000_000) as i64).ok()?;
         // We look the zone up again, because its file may have been updated. That is cheap: jiff caches the file for five minutes.
         let zone = zone::find(self.zone()).unwrap_or_else(|_| self.zone.clone());

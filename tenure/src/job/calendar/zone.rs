@@ -27,23 +27,24 @@ pub(in crate::job) fn find(name: &str) -> Result<TimeZone> {
 
 /// A warning for the names that people often misread.
 pub(in crate::job) fn warning(name: &str) -> Option<String> {
-    let fix = "Name a place";
+    // Each warning ends with this advice, followed by an example of a place.
+    let advice = "Name a place";
     // These names count the hours the other way round: `Etc/GMT+2` is two hours behind UTC.
     if let Some(hours) = name.strip_prefix("Etc/GMT")
         && let Ok(hours) = hours.parse::<i8>()
         && hours != 0
     {
         return Some(format!(
-            "the zone {name} is UTC{:+}, with the opposite sign. {fix}, such as Europe/Berlin",
+            "the zone {name} is UTC{:+}, with the opposite sign. {advice}, such as Europe/Berlin",
             -hours
         ));
     }
     match name {
-        "EST" => Some(format!("the zone EST has no daylight saving time. {fix}, such as America/New_York")),
-        "MST" => Some(format!("the zone MST has no daylight saving time. {fix}, such as America/Denver")),
+        "EST" => Some(format!("the zone EST has no daylight saving time. {advice}, such as America/New_York")),
+        "MST" => Some(format!("the zone MST has no daylight saving time. {advice}, such as America/Denver")),
         "localtime" => Some(format!(
             "the zone localtime has no real name here, so a machine in another zone would run the job a second time without a \
-             warning. {fix}, such as Europe/Berlin"
+             warning. {advice}, such as Europe/Berlin"
         )),
         _ => None,
     }
@@ -72,16 +73,16 @@ pub(in crate::job) fn of_machine() -> Result<String> {
 pub(in crate::job) fn of_localtime() -> Result<String> {
     let localtime = LOCALTIME
         .ok_or_else(|| invalid("this system has no name for its time zone: give one, such as Europe/Berlin or UTC"))?;
-    let content = match fs::read(localtime) {
+    let zone_in_file = match fs::read(localtime) {
         Ok(bytes) => TimeZone::tzif("localtime", &bytes).ok(),
         // A system without the file runs in UTC.
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok("UTC".to_owned()),
         Err(_) => None,
     };
-    if let Some(content) = content {
+    if let Some(zone_in_file) = zone_in_file {
         for candidate in name_candidates(localtime) {
             let name = zone_name_in_path(candidate.trim());
-            if is_name_of(name, &content) {
+            if is_name_of(name, &zone_in_file) {
                 return Ok(name.to_owned());
             }
         }
@@ -108,16 +109,16 @@ fn name_candidates(localtime: &str) -> Vec<String> {
     candidates
 }
 
-/// Whether the zone of that name has the same offsets as `content` in winter and in summer. `localtime` does not count as a name,
-/// because it stands for another zone on each machine.
-fn is_name_of(name: &str, content: &TimeZone) -> bool {
+/// Whether the zone of that name has the same offsets as `zone_in_file` in winter and in summer. `localtime` does not count as a
+/// name, because it stands for another zone on each machine.
+fn is_name_of(name: &str, zone_in_file: &TimeZone) -> bool {
     if name.ends_with("localtime") {
         return false;
     }
     let name = if name == "Etc/UTC" { "UTC" } else { name };
     let Ok(zone) = find(name) else { return false };
     let mut days = SEASONS.into_iter().filter_map(|second| Timestamp::from_second(second).ok());
-    days.all(|day| zone.to_offset(day) == content.to_offset(day))
+    days.all(|day| zone.to_offset(day) == zone_in_file.to_offset(day))
 }
 
 /// The zone's name in the path of its file.
