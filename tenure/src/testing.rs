@@ -61,8 +61,9 @@ impl TestStore {
         let store = Arc::new(Switched { memory: Memory::on(env.clone()), is_down: AtomicBool::new(false) });
         let mut builder = Client::builder(store.clone());
         builder.env = env;
-        // Jobs keep their state in small values of the store, called notes. With a shared watch, each client learns of a change
-        // directly. Otherwise idle jobs would poll the store, and a simulated month would take long.
+        // Jobs keep their state in small values of the store, called notes. An idle job waits on a `NoteWatch` for a note to change.
+        // Usually the watch polls the store, so a simulated month would take long. If all clients share one watch, it learns of each
+        // write directly, and need not poll.
         builder.note_watch = Some(Arc::new(NoteWatch::shared_by_all()));
         Self { builder, store }
     }

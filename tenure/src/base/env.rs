@@ -299,7 +299,7 @@ pub(crate) fn can_spawn_on(executor: Executor) -> bool {
         Ok(_) => true,
         // A thread that is ending cannot enter a runtime.
         Err(error) if error.is_thread_local_destroyed() => false,
-        // The caller has no runtime. That is only enough for `Executor::OwnThread`, which has a runtime of its own.
+        // The caller has no runtime. So it can only spawn on `Executor::OwnThread`, which has a runtime of its own.
         Err(_) => executor == Executor::OwnThread,
     }
 }

@@ -214,7 +214,7 @@ impl Health {
         if kind == FailureKind::NoReply {
             let waited = now - sent;
             if samples.is_too_short_to_count(waited) {
-                // Short waits add up. Once their sum is long, the next one counts as a failure.
+                // `is_too_short_to_count` reads this sum. Once the sum is large, a further short wait counts as a failure too.
                 samples.short_waits += waited;
                 return None;
             }
@@ -303,7 +303,6 @@ impl Samples {
 
     /// Adds the time of an answer, and ends a series of failures. Returns [`NodeChange::Up`] if the node was down until now.
     fn add_answer(&mut self, took: Duration, now: Moment) -> Option<NodeChange> {
-        // An answer counts in both estimates. A wait without a reply would count only in the first.
         RoundTrip::add_sample(&mut self.round_trip, took);
         RoundTrip::add_sample(&mut self.answers_only, took);
         self.failure_rate -= self.failure_rate / FAILURE_SMOOTHING;

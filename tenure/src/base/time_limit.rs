@@ -55,12 +55,12 @@ pub(crate) enum Timed<T> {
     Overdue(BoxFuture<'static, Result<T>>),
 }
 
-/// Waits for `answer` until the time that `due` returns. When that time has come, it calls `due` again, and waits on if the time has
-/// moved. It records in `health` how long the answer takes, also if the answer is late.
+/// Waits for `answer` until the time that `compute_due_at` returns. When that time has come, it computes the time again, and waits on if
+/// the time has moved. It records in `health` how long the answer takes, also if the answer is late.
 pub(crate) fn wait<'a, T: Send + 'static>(
     env: &'a Env,
     health: Option<&'a Arc<Health>>,
-    due: impl Fn() -> Moment + 'a,
+    compute_due_at: impl Fn() -> Moment + 'a,
     answer: impl Future<Output = Result<T>> + Send + 'static,
 ) -> impl Future<Output = Timed<T>> + 'a {
     let answer = under_timer_of_caller(answer);
@@ -69,10 +69,11 @@ pub(crate) fn wait<'a, T: Send + 'static>(
     async move {
         let sent = env.now();
         let mut now = sent;
-        let mut due_at = due();
+        let mut due_at = compute_due_at();
         loop {
             let mut answered = env.timeout(due_at - now, &mut answer).await;
             now = env.now();
+            // If we only wake up long after the limit, this process was frozen meanwhile.
             let was_frozen = now >= due_at + LATENESS_OF_FREEZE;
             if answered.is_none() && was_frozen {
                 // The answer may have arrived during the freeze, and just not be read yet.
@@ -86,7 +87,7 @@ pub(crate) fn wait<'a, T: Send + 'static>(
                 return Timed::InTime(result);
             }
             // The limit may have grown during the wait.
-            due_at = due();
+            due_at = compute_due_at();
             if due_at <= now {
                 // This only creates the future. The caller decides whether to wait for the late answer.
                 let late = await_late_answer(env.clone(), health.cloned(), waited, now, answer);

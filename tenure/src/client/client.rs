@@ -103,7 +103,7 @@ impl Client {
             options,
             env: Env::system(),
             on_event: None,
-            export: MetricsOptions::default(),
+            metrics_options: MetricsOptions::default(),
             note_watch: None,
         }
     }
@@ -451,7 +451,7 @@ pub struct ClientBuilder {
     options: Arc<Options>,
     pub(crate) env: Env,
     pub(crate) on_event: Option<Callback>,
-    export: MetricsOptions,
+    metrics_options: MetricsOptions,
     /// Tells the client's jobs when their state in the store has changed. The clients of a test share one watch. With `None`, each
     /// client has its own.
     pub(crate) note_watch: Option<Arc<NoteWatch>>,
@@ -463,14 +463,14 @@ impl ClientBuilder {
     /// What the names of all metrics begin with: `tenure` by default. It has letters, digits and `_`, and no digit first.
     #[doc(alias = "metrics_prefix")]
     pub fn metrics(mut self, prefix: impl Into<String>) -> Self {
-        self.export.prefix = prefix.into();
+        self.metrics_options.prefix = prefix.into();
         self
     }
 
     /// Whether the client has metrics, as it has by default. If not, [`Client::metrics`] stays at zero, and the `metrics` crate
     /// gets nothing. Events, logs and spans go on.
     pub fn metrics_enabled(mut self, enabled: bool) -> Self {
-        self.export.enabled = enabled;
+        self.metrics_options.enabled = enabled;
         self
     }
 
@@ -480,7 +480,7 @@ impl ClientBuilder {
     /// Each name makes some 60 series for each kind of lock, so use this for a few names that stay the same.
     #[cfg(feature = "metrics")]
     pub fn metrics_by_name(mut self, most: usize) -> Self {
-        self.export.max_names = most;
+        self.metrics_options.max_names = most;
         self
     }
 
@@ -488,7 +488,7 @@ impl ClientBuilder {
     /// program when the client is built; one that is installed later gets nothing.
     #[cfg(feature = "metrics")]
     pub fn recorder(mut self, recorder: Arc<dyn metrics::Recorder + Send + Sync>) -> Self {
-        self.export.exporter = Some(recorder);
+        self.metrics_options.exporter = Some(recorder);
         self
     }
 
@@ -535,11 +535,12 @@ impl ClientBuilder {
     /// [`ErrorKind::Invalid`] for an invalid option. The message says which one, and what is valid.
     /// [`ErrorKind::Unavailable`] if the operating system refuses to start the thread of [`on_event`](Self::on_event).
     pub fn build(self) -> Result<Client> {
-        let Self { store, options, env, on_event, export, note_watch } = self;
+        let Self { store, options, env, on_event, metrics_options, note_watch } = self;
         options.validate()?;
-        let telemetry = Arc::new(Telemetry::new(on_event, export)?);
+        let telemetry = Arc::new(Telemetry::new(on_event, metrics_options)?);
         let mut client_store = ClientStore::new(store, env, telemetry);
-        // Only the builders of `tenure::testing` bring a watch, which all their clients share.
+        // A `NoteWatch` tells jobs that their stored state has changed. The store above has one of its own. Only `tenure::testing`
+        // replaces it, so that all clients of a test share one.
         if let Some(note_watch) = note_watch {
             client_store.note_watch = note_watch;
         }

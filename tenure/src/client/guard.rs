@@ -284,8 +284,8 @@ impl Guard {
         }
         let verified = crate::store::verify_transaction(transaction, self.key(), self.id()).await;
         if verified.as_ref().is_err_and(Error::is_lost) {
-            // An exiting process waits a moment for its releases, and its other threads go on working meanwhile. That work is unsafe
-            // without the lock. After `note_loss`, the process exits without this wait.
+            // The hold is lost, so work that still runs under it is unsafe. An exiting process normally waits a moment for its releases,
+            // and that work would go on meanwhile. After `note_loss`, the process exits without this wait.
             self.held.hold.shared.exit_limit.note_loss();
         }
         verified

@@ -72,14 +72,14 @@ impl LockInfo {
         op_timeout: Duration,
     ) -> Result<Vec<Result<Self>>> {
         let keys = Arc::<[Key]>::from(keys);
-        // `read_many` is called a second time if the store hangs up. So each call needs its own handle of the keys.
+        // `ask::list` below calls `read_snapshots` a second time if the store hangs up. So each call needs its own handle of the keys.
         let shared_keys = keys.clone();
-        let read_many = move |store: Arc<dyn Store>| {
+        let read_snapshots = move |store: Arc<dyn Store>| {
             let keys = shared_keys.clone();
             async move { Ok(store.read_many(&keys).await) }
         };
         // `ask::list` only runs the given function, with the long time limit of a listing.
-        let snapshots = ask::list(store, op_timeout, read_many).await?;
+        let snapshots = ask::list(store, op_timeout, read_snapshots).await?;
         let freshness = Freshness::of_reads_from(store);
         let mut infos = Vec::new();
         for (key, snapshot) in keys.iter().zip(snapshots) {

@@ -102,9 +102,9 @@ impl Lease {
         let store = &client.store;
         let terms = &request.terms;
         let key = &terms.key;
-        // The future of `hand_over` tells the store that the hold becomes a lease. A quorum of several nodes then waits until all
-        // of them have the hold. The lease must not end during that wait, so the wait gets only a quarter of the remaining time.
-        // The lease is valid also if the wait is cut short.
+        // `hand_over` tells the store that the hold becomes a lease. This process may end right afterwards. So on a store with
+        // several nodes (a quorum), the call waits until each node was sent the hold. The lease must not expire during that wait, so
+        // we allow only a quarter of its remaining time. The lease is valid also if the wait is cut short.
         let longest_wait = held.hold.remaining(store.env.now()) / 4;
         let hand_over = store.inner.hand_over(key, held.hold.shared.id);
         if longest_wait < Duration::from_millis(1) {
@@ -210,8 +210,8 @@ impl Lease {
     /// The store may have released the lock.
     pub async fn release(&mut self) -> Result<()> {
         let Ticket { key, id, term, tombstone: needs_tombstone, .. } = self.ticket.clone();
-        let tombstone = if needs_tombstone { term } else { Duration::ZERO };
-        let op = Op::Release(Release { tombstone, ..Release::new(id) });
+        let tombstone_lasts_for = if needs_tombstone { term } else { Duration::ZERO };
+        let op = Op::Release(Release { tombstone: tombstone_lasts_for, ..Release::new(id) });
         // The client lists this release as unanswered until the reply comes, and refuses to renew the lease meanwhile.
         let earlier_unanswered_release = self.client.unanswered.insert(id, self.client.store.env.now());
         let has_earlier_release = earlier_unanswered_release.is_some();
@@ -257,7 +257,7 @@ impl Lease {
             keep_for: Duration::ZERO,
         };
         let now = client.store.env.now();
-        // The client treats the lease like a new grant from the store, for which it knows of no other waiter (`is_wanted`).
+        // The client treats the lease like a new grant from the store. `is_wanted` is false, because we know of no waiter for the lock.
         let granted =
             Granted { id, fence, now, deadline, ambiguous: request_may_still_arrive, store_clock, is_wanted: false };
         // This starts the renewals in the background.

@@ -141,7 +141,7 @@ impl Lock {
         let time_left = if timeout.is_some() { Some(give_up_at - self.client.store.env.now()) } else { None };
         match fall_back(self, &error, time_left).await? {
             Some(guard) => Ok(guard),
-            // The handler named another lock, but that one is busy and no time is left to wait for it.
+            // A handler may choose a substitute for this lock. `None` means that the substitute is busy, and no time is left to wait.
             None => Err(error),
         }
     }
@@ -377,8 +377,8 @@ impl LockBuilder {
         let is_exclusive = permits == Permits::EXCLUSIVE;
         let options_allow_passing_on = options.local_queue && owner.is_none() && options.retries.is_none();
         let may_pass_on = is_exclusive && options_allow_passing_on && store_allows_passing_on;
-        // `keep_for` needs passing on, because a kept hold goes to a later task. It also needs renewals, because such a hold begins
-        // with only `keep_for` as its ttl.
+        // The option `keep_for` works only under two conditions. Passing on must be allowed, because a kept hold goes to a later task.
+        // And renewals must be on: with this option, a new hold lasts only for `keep_for`, and a renewal gives it the full ttl.
         let may_keep = may_pass_on && options.renewal != Renewal::Off;
         let terms = Terms {
             key,
@@ -404,7 +404,8 @@ impl LockBuilder {
             retries: options.retries.clone(),
             local_queue: options.local_queue,
             may_pass_on,
-            // If this process sets `keep_for`, others probably do too. Then a lock that looks busy may only be kept.
+            // This field says that a busy lock might be one that another process keeps without using it. We expect that if we set
+            // `keep_for` ourselves, because the other processes then probably set it too.
             may_be_kept: !options.keep_for.is_zero(),
         };
         Ok(Lock { client, request: Arc::new(request), fallback: options.fallback.clone() })

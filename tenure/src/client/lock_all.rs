@@ -145,8 +145,8 @@ pub(crate) async fn lock_all(client: &Arc<ClientCore>, locks: &[Lock], timeout: 
         let next = &wanted[acquired.len()];
         let guard = next.lock.acquire(time_left()).await?;
         acquired.push(Acquired { position: next.position, guard });
-        // An earlier hold may have been lost during that wait. Try once to take its lock again. To wait for it while holding later
-        // locks would break the order of the names, and two clients could then wait for each other for ever.
+        // During that wait, we may have lost a lock that we had already acquired. We must not wait for it while we hold locks with later
+        // names, or two clients could wait for each other for ever. So we try to take it again without waiting.
         while let Some(lost_index) = acquired.iter().position(|acquired| !acquired.guard.is_held()) {
             let time_limit = time_left().unwrap_or(Duration::MAX);
             match env.timeout(time_limit, wanted[lost_index].lock.try_once()).await {

@@ -75,7 +75,8 @@ pub(super) async fn a_request_that_does_not_wait_leaves_nothing(subject: Subject
     lock.must_not_get(&mutex()).await;
     lock.must_not_get(&waiter).await;
     lock.must_not_get(&mutex()).await;
-    if lock.has_queue() {
+    let store_supports_queue = lock.has_queue();
+    if store_supports_queue {
         assert_eq!(lock.requests().await, Requests { holders: vec![holder.id], waiters: vec![waiter.id] });
     }
     // The waiter asks again with the same id and a `queue_ttl` of zero, which takes it out of the queue.

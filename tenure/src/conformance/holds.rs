@@ -77,7 +77,7 @@ pub(super) async fn a_fence_that_the_client_gave_out_is_adopted(subject: Subject
     let lock = Lock::new(&subject).await;
     let request = mutex();
     let first = lock.must_get(&request).await;
-    // Some stores learn the fence of a grant only from its first renewal. So that renewal names the true fence.
+    // Some stores learn the fence of a grant only from its first renewal. So we renew once with the granted fence, before we try others.
     lock.renew(request.id, first.fence, LONG).await;
     // Fences follow the store's clock in microseconds, so this one is far ahead of the clock. The store has to ignore it.
     let far_ahead = first.fence + YEAR;
@@ -129,10 +129,10 @@ pub(super) async fn a_renewal_extends_and_never_shortens(subject: Subject) {
     // A store whose holds expire with a delay may round down the time that is left. etcd counts in whole seconds.
     let rounding = lock.store.capabilities().expiry_delay.min(SECOND);
     // Checks that `until` is the end that the longer renewal has set, or at most `rounding` before that end.
-    // With a single store, a wrong end panics. With a quorum, the closure returns `false`, so that `wait_until` below asks again.
-    // A quorum does not wait long for a slow node, and then answers with what its other nodes hold for certain.
     let check_end = |until: Micros| {
         let is_right = lock.is_between(until, longer.until - rounding, longer.until);
+        // A quorum may answer without a slow node, and its other nodes may only know an earlier end. So a wrong end from a quorum is no
+        // failure yet: we return `false`, and `wait_until` asks again.
         if !lock.is_quorum() {
             assert!(is_right, "it ends at {until} after {longer:?}");
         }

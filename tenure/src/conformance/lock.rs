@@ -165,11 +165,12 @@ impl Lock {
             if is_over(asked_at).await {
                 return true;
             }
-            // `counted_until` begins at `expiry.latest`, so the gap is zero until that time. Afterwards it is the time since the last call.
-            let gap = asked_at.saturating_sub(counted_until.load(Relaxed));
+            // This is the time after `expiry.latest` that we have not counted yet. It is zero until `expiry.latest`.
+            let uncounted_time = asked_at.saturating_sub(counted_until.load(Relaxed));
             counted_until.fetch_max(asked_at, Relaxed);
-            // A server that is held up cannot remove anything, so a long gap between two calls counts as a short one.
-            overdue.fetch_add(gap.min(LONGEST_COUNTED_GAP), Relaxed);
+            // A long gap between two rounds may mean that the store was held up. It cannot expire anything then, so we count only a
+            // short part of such a gap.
+            overdue.fetch_add(uncounted_time.min(LONGEST_COUNTED_GAP), Relaxed);
             assert!(overdue.load(Relaxed) <= expiry.delay, "it expires too late: not by {asked_at}, {expiry:?}");
             false
         })
@@ -348,8 +349,8 @@ pub(super) async fn eventually<T, F: Future<Output = Option<T>>>(what: &str, mut
             return answer;
         }
         assert!(env.now() < deadline, "not within {HANG_LIMIT:?}: {what}");
-        // Unlike `env`, `Env::steady` sleeps by the clock of the tokio runtime. So the steps are exact if a test has paused that
-        // clock. The seed is for random numbers, which a sleep does not need.
+        // A test may have paused the clock of the tokio runtime. Unlike `env`, `Env::steady` sleeps by that clock, so each sleep lasts
+        // exactly 2 ms on it. The seed is for random numbers, which a sleep does not need.
         let unused_seed = 0;
         Env::steady(unused_seed).sleep(Duration::from_millis(2)).await;
     }

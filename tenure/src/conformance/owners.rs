@@ -30,9 +30,9 @@ pub(super) async fn an_owner_gets_the_lock_again(subject: Subject) {
     let first = mutex().owned_by(&owner, OWNER_LIMIT);
     let again = mutex().owned_by(&owner, OWNER_LIMIT);
     let as_reader = reader().owned_by(&owner, OWNER_LIMIT);
-    let fence = here.must_get(&first).await.fence;
-    assert_eq!(there.must_get(&again).await.fence, fence);
-    assert_eq!(there.must_get(&as_reader).await.fence, fence);
+    let owners_fence = here.must_get(&first).await.fence;
+    assert_eq!(there.must_get(&again).await.fence, owners_fence);
+    assert_eq!(there.must_get(&as_reader).await.fence, owners_fence);
     let requests_of_others = [mutex(), reader(), mutex().owned_by(&other_owner, OWNER_LIMIT)];
     // The owner releases its holds in another order than it got them. Before each release, the lock is still busy for others.
     for own_request in [as_reader, first, again] {
@@ -41,7 +41,8 @@ pub(super) async fn an_owner_gets_the_lock_again(subject: Subject) {
         }
         here.release(own_request.id).await;
     }
-    assert!(there.must_get(&requests_of_others[0]).await.fence > fence);
+    // The owner has no hold left. So one of the requests that were turned away now gets the lock, with a later fence.
+    assert!(there.must_get(&requests_of_others[0]).await.fence > owners_fence);
 }
 
 /// The owner's holders and waiters both count towards its limit. A request that is sent again counts only once.
@@ -103,7 +104,7 @@ pub(super) async fn an_upgrade_waits_for_the_other_readers_only(subject: Subject
     let other_reader = reader();
     let writer = mutex().waiting(LONG);
     lock.must_get(&read).await;
-    let fence = lock.must_get(&other_reader).await.fence;
+    let last_readers_fence = lock.must_get(&other_reader).await.fence;
     lock.must_not_get(&writer).await;
     assert_eq!(lock.must_not_get(&upgrade).await.ahead, 0, "it waits ahead of the writer");
     // Only readers hold the lock, but a new reader must not overtake the requests that wait.
@@ -111,7 +112,7 @@ pub(super) async fn an_upgrade_waits_for_the_other_readers_only(subject: Subject
     lock.must_not_get(&new_reader).await;
     lock.release(other_reader.id).await;
     lock.must_not_get(&writer).await;
-    assert!(lock.must_get(&upgrade).await.fence > fence);
+    assert!(lock.must_get(&upgrade).await.fence > last_readers_fence);
     // The writer has to wait until the owner has released both of its holds.
     for request in [read, upgrade] {
         lock.must_not_get(&writer).await;
@@ -128,6 +129,7 @@ pub(super) async fn two_upgrades_are_a_deadlock(subject: Subject) {
     let (here, there) = Lock::two_handles(&subject).await;
     let one = new_owner();
     let other = new_owner();
+    // In both arrays, index 0 is the request of `one`, and index 1 is the request of `other`.
     let reads = [reader().owned_by(&one, OWNER_LIMIT), reader().owned_by(&other, OWNER_LIMIT)];
     let upgrades =
         [mutex().owned_by(&one, OWNER_LIMIT).waiting(LONG), mutex().owned_by(&other, OWNER_LIMIT).waiting(LONG)];

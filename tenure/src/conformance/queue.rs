@@ -62,7 +62,10 @@ pub(super) async fn a_new_request_does_not_overtake_waiters(subject: Subject) {
     let late = reader().waiting(LONG);
     lock.must_get(&first).await;
     lock.must_not_get(&writer).await;
-    lock.must_not_get(&reader()).await;
+    // A new reader must not overtake the writer, whether that reader is willing to queue or not.
+    let reader_that_does_not_queue = reader();
+    lock.must_not_get(&reader_that_does_not_queue).await;
+    // Only the writer is ahead of `late` in the queue.
     assert_eq!(lock.must_not_get(&late).await.ahead, 1);
     lock.release(first.id).await;
     lock.must_not_get(&late).await;
@@ -87,8 +90,8 @@ pub(super) async fn asking_again_keeps_the_position(subject: Subject) {
     assert_eq!(queue.iter().map(|entry| entry.id).collect::<Vec<_>>(), [next.id, last.id]);
     let until_before = before.record.queue[0].until;
     let until_after = queue[0].until;
-    // Asking again has to extend the entry to a whole `queue_ttl`. But waiters ask a store without notifications often, so such a
-    // store may put that off until half of the time has passed.
+    // Asking again has to extend the entry to a whole `queue_ttl`, which is `LONG` here. But if a store has no notifications, its waiters
+    // ask often. Such a store may leave the entry as it is while at least half of that time is left.
     let least_ttl = if lock.store.capabilities().notifications { LONG } else { LONG / 2 };
     assert!(until_after >= before.now + micros(least_ttl));
     assert!(until_after >= until_before);
@@ -182,7 +185,7 @@ pub(super) async fn a_waiter_is_notified_of_its_grant(subject: Subject) {
 async fn notified_fence(lock: &Lock, id: RequestId, watch: &mut Watch) -> u64 {
     loop {
         let notification = watch.next().await;
-        // Only `Changed` needs the holders. After `Granted`, this read has no effect on the result.
+        // We read the holders after each notification, but only use them for `Changed`.
         let holders = lock.read().await.record.holders;
         match notification {
             Wakeup::Granted(fence) => return fence,
@@ -219,8 +222,8 @@ pub(super) async fn a_holder_is_notified_that_its_lock_was_broken(subject: Subje
 /// This check fails if the store does not notify a holder that somebody else asks.
 pub(super) async fn a_kept_lock_is_released_when_another_client_asks(subject: Subject) {
     until_a_holder_is_notified(subject, |ours, theirs, name| async move {
-        // Without a notification, the client releases a kept lock after two thirds of `keep_for`. That is later than `HANG_LIMIT`, so only
-        // a notification can release the lock before the check gives up.
+        // Without a notification, the client releases a kept lock after two thirds of `keep_for`. Two thirds of `2 * LONG` are more than
+        // `HANG_LIMIT`, after which the check gives up. So only a notification can release the lock in time.
         let lock_and_keep = |client: &Client| client.lock(&*name).keep_for(2 * LONG);
         let our_guard = lock_and_keep(&ours).await?;
         // Our client keeps the lock, until a notification says that the other client wants it.
@@ -253,7 +256,8 @@ where
     }
     let mut running = FuturesUnordered::new();
     let one_second = Duration::from_secs(1);
-    for _second in 0..HANG_LIMIT.as_secs() {
+    let seconds_to_wait = HANG_LIMIT.as_secs();
+    for _ in 0..seconds_to_wait {
         let name = new_key("lock-").as_str().to_owned();
         running.push(scenario(ours.clone(), theirs.clone(), name));
         let Some(first_to_end) = Env::system().timeout(one_second, running.next()).await else {

@@ -43,14 +43,15 @@ pub(super) async fn a_dropped_call_does_no_harm(subject: Subject) {
         let call = here.store.apply(&here.key, &op);
         // Each round drops the future `call` at another stage. Round 0 never polls it, and each later round polls it for longer.
         if round > 0 {
+            // The call may run while this task yields 1, 3, 5, … times.
             let yields = round * 2 - 1;
-            let give_up = pin!(async {
+            let countdown = pin!(async {
                 for _ in 0..yields {
                     tokio::task::yield_now().await;
                 }
             });
             // `select` polls both futures until one of them ends. Its result owns the other future, which may be the unfinished call.
-            let result_with_unfinished = select(call, give_up).await;
+            let result_with_unfinished = select(call, countdown).await;
             drop(result_with_unfinished);
         }
         here.release_with_tombstone(request.id, LONG).await;
@@ -213,7 +214,8 @@ pub(super) async fn scanning_lists_every_name(subject: Subject) {
 pub(super) async fn an_unused_lock_is_forgotten(subject: Subject) {
     let (here, there) = Lock::two_handles(&subject).await;
     let retention = SHORT * 2;
-    // A node of a quorum must know since when it has kept its data. A store that does not know reports `Micros::MAX`.
+    // A *quorum* is a store made of several other stores, its nodes. The check below is stricter for a store that can be such a node.
+    // A store can be one if it knows since when it has lost no data. Otherwise its `kept_since` is `Micros::MAX`.
     let can_be_quorum_node = here.store.capabilities().kept_since != Micros::MAX;
     // In the first round the hold is released. In the second round it expires, and the retention counts from the end of its ttl.
     for is_released in [true, false] {
@@ -231,7 +233,8 @@ pub(super) async fn an_unused_lock_is_forgotten(subject: Subject) {
             let names = there.store.scan().await.expect("it can be scanned");
             // A quorum relies on its nodes to remember the fence for the whole retention. Any other store may forget the fence earlier.
             if can_be_quorum_node {
-                // The first read may have taken its `now` before it looked at the record. So we need a time from after that read.
+                // The retention may have ended during the first read, after that read took its `now`. By that `now`, the fence would seem
+                // to be forgotten too early. So we take the time from a second read.
                 let now_after_read = there.read().await.now;
                 let may_be_forgotten_by_now = now_after_read >= expiry.earliest;
                 let remembers_fence = record.fence == held.fence;
@@ -313,8 +316,8 @@ async fn acquire_often(lock: Lock, contest: Contest, observed: Arc<Observed>) {
             let took = env.now() - asked;
             let pause = match outcome {
                 Outcome::Held { fence, .. } => break fence,
-                // A notification usually ends this pause. If it is lost, a real client would ask again after up to 10 s, which is a
-                // third of its `queue_ttl`. The check does so sooner.
+                // A notification usually ends this pause early, but the notification may be lost. A real client then asks again after
+                // up to 10 s. We ask sooner, to keep the check short.
                 Outcome::Busy { .. } if has_notifications => Duration::from_millis(500),
                 Outcome::Busy { ahead, .. } => polling_pause(ahead, took),
                 other => panic!("neither granted nor busy: {other:?}"),

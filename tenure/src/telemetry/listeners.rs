@@ -50,7 +50,7 @@ impl Listeners {
     pub(super) fn send(&self, name: &Key, span: &Trace, kind: EventKind) -> Delivery {
         // This is `None` if nobody has ever subscribed, or if all readers are gone.
         let readers = self.readers.get().filter(|readers| readers.receiver_count() > 0);
-        // The log needs a subscriber of `tracing`. A `Trace` that is not empty carries one; otherwise this thread may have one.
+        // Logging needs a subscriber of `tracing`. If `span` is not empty, it brings its own. Otherwise this thread may have one.
         let has_log = !span.is_empty() || env::has_subscriber();
         let is_wanted = has_log || readers.is_some() || self.callback.is_some();
         if !is_wanted {

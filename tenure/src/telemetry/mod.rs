@@ -68,16 +68,16 @@ pub(crate) struct Telemetry {
 
 impl Telemetry {
     /// Checks the prefix of the metrics. With a `callback`, it also starts the thread that calls it.
-    pub(crate) fn new(callback: Option<Callback>, export: MetricsOptions) -> Result<Self> {
-        let prefix = export.prefix.clone();
+    pub(crate) fn new(callback: Option<Callback>, options: MetricsOptions) -> Result<Self> {
+        let prefix = options.prefix.clone();
         if !is_valid_prefix(&prefix) {
             return Err(invalid("the metrics prefix is invalid: give letters, digits and _, and no digit first"));
         }
         Ok(Self {
-            has_metrics: export.enabled,
+            has_metrics: options.enabled,
             metrics: Mutex::new(Metrics { prefix, ..Metrics::default() }),
             #[cfg(feature = "metrics")]
-            recorder: Recorder::new(export),
+            recorder: Recorder::new(options),
             listeners: Listeners::new(callback)?,
         })
     }

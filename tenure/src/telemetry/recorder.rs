@@ -113,7 +113,10 @@ impl Recorder {
         by_kind[kind as usize].get_or_insert_with(register).clone()
     }
 
-    /// Passes one measurement on to the exporter. The variants of counters, timers and gauges are the positions of their handles.
+    /// Passes one measurement on to the exporter.
+    ///
+    /// A measurement names its counter, timer or gauge by a variant of an enum. The handles are in the order of those variants, so
+    /// `as usize` gives the index of the handle.
     pub(super) fn record(&self, name: &Key, permits: Permits, measurement: Measurement) {
         let handles = self.handles(name, permits);
         match measurement {

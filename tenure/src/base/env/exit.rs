@@ -110,8 +110,8 @@ impl Drop for ExitLimit {
         let Some(entry) = self.entry() else { return };
         let mut deadlines = entry.exit.deadlines();
         let deadline = deadlines.remove(entry.key);
-        // A hold that has ended well has removed its deadline. Any other hold counts as lost if its deadline has passed, or would pass
-        // during the wait of an exit.
+        // If the hold has ended well, `remove_deadline` has set its deadline to `NEVER`. Any other hold counts as lost if its deadline
+        // has passed, or would pass while an exiting process waits.
         let counts_as_lost = deadline <= Env::system().now() + LONGEST_WAIT;
         if counts_as_lost {
             // The mutex is still locked, so that `may_wait_until` sees either the deadline or the loss.
@@ -133,8 +133,8 @@ pub(crate) async fn keep_unless_process_exits<T>(granted: T) -> Result<T> {
         return Ok(granted);
     }
     drop(granted);
-    // The process normally ends during this sleep, which is longer than the wait of the exit. The sleep runs on tenure's own thread,
-    // so that it does not depend on the timers of the caller's runtime.
+    // `wait_at_exit` delays the exit by `LONGEST_WAIT` at most. We sleep twice as long, so the process normally ends during the sleep.
+    // The sleep runs on tenure's own thread, so that it does not depend on the timers of the caller's runtime.
     let sleep_future = Executor::OwnThread.run(async {
         Env::system().sleep(2 * LONGEST_WAIT).await;
         Ok(())

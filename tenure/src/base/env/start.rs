@@ -100,8 +100,8 @@ pub(crate) fn start_on<T: Send + 'static>(
     let queue_step = move |step| {
         let _ = queue.send(step);
     };
-    // Tokio makes a task yield when it has used up its budget of polls. `unconstrained` exempts the work from that, because the budget
-    // would be that of whichever task takes the step.
+    // Each tokio task has a budget of polls, and has to yield when that is used up. Our work is no tokio task, so it would have to yield
+    // whenever the task that polls it has no budget left. `unconstrained` turns the budget off for the work.
     let (first_step, task) = async_task::spawn(unconstrained(work), queue_step);
     if is_thread_busy {
         // This calls `queue_step`, so tenure's thread takes the first step too.

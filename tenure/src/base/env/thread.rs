@@ -70,8 +70,8 @@ impl Executor {
 
     /// Awaits `future`, and enters the runtime of this executor for each poll. So the timers of `future` belong to that runtime.
     ///
-    /// Use it for a future that the caller begins, and that a task of this executor may have to finish. The caller's runtime may be
-    /// blocked or have ended by then.
+    /// Use it for a future that the caller begins, and that a task of this executor may have to finish. When that task takes over, the
+    /// caller's runtime may be blocked or have ended, and timers of that runtime would not fire.
     pub(crate) async fn with_own_timers<F: Future>(self, future: F) -> F::Output {
         let is_in_executor_already = self == Self::Caller || IS_OWN_THREAD.get();
         // If tenure's thread cannot start, the future stays in the caller's runtime.
@@ -330,6 +330,7 @@ fn an_idle_thread_does_not_wait_for_more_work() {
 async fn files_that_hang_keep_no_name_from_being_looked_up() {
     let (start_sender, mut start_receiver) = tokio::sync::mpsc::unbounded_channel();
     let mut hang_senders = Vec::new();
+    // We let as many reads of files hang as lookups may have threads. If both shared one limit, no thread would be left for the lookup.
     for _ in 0..MOST_LOOKUP_THREADS {
         // Nothing is sent on this channel. So the read hangs until the sender is dropped, at the end of the test.
         let (hang_sender, hang_receiver) = sync_channel::<()>(0);

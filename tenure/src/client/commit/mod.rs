@@ -227,8 +227,9 @@ impl Transaction {
         check_range("outcome_retention", retention, RETENTION_LIMITS)?;
         check_has_commits(&client.store)?;
         let now = client.store.env.now();
-        // When a hold is passed on, it ends for this task without the store's knowledge. The store would then accept a commit that
-        // arrives late. So `begin_commit` forbids passing the hold on until `end_commit`. It returns false if the hold is over.
+        // When a hold is passed on to the next task, the store still sees the same holder. If our commit arrived after that, the store
+        // would accept it while the next task has the lock. So `begin_commit` forbids passing the hold on until `end_commit`.
+        // `begin_commit` returns false if the hold is over already.
         for (index, hold) in holds.iter().enumerate() {
             let has_begun = if hold.is_held(now) { client.holds.begin_commit(hold) } else { false };
             if !has_begun {

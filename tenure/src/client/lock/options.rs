@@ -62,7 +62,8 @@ impl Options {
         check_range("ttl", self.ttl, TTL)?;
         check_range("queue_ttl", self.queue_ttl, Waiting::QUEUE_TTL)?;
         check_range("op_timeout", self.op_timeout, Self::OP_TIMEOUT)?;
-        // Zero turns `keep_for` off. Any other value serves as the first ttl of a hold, so it has to be a valid ttl.
+        // Zero turns `keep_for` off. With any other value, a new hold uses `keep_for` in place of `ttl` until its first renewal.
+        // So `keep_for` has to be a valid ttl, and must not be longer than `ttl`.
         if !self.keep_for.is_zero() {
             let (shortest_ttl, _) = TTL;
             check_range("keep_for", self.keep_for, (shortest_ttl, self.ttl))?;
