@@ -64,7 +64,8 @@ fn main() -> std::process::ExitCode {
         Ok(code) => ExitCode::from(code),
         Err(failure) => {
             let code = failure.code;
-            // A quorum or a ring is a store of several nodes. It has a second time limit for each node, so it needs a hint of its own.
+            // If the store has not answered in time, the message gets the hint to raise `--op-timeout`. A quorum or a ring is a store
+            // of several nodes, and also has a time limit for each node. Its hint names both limits.
             let has_nodes = || StoreChoice::of(cli.store.as_deref()).is_ok_and(|store| store.is_quorum_or_ring());
             let has_slow_nodes = failure.is_unanswered && has_nodes();
             let hint = if has_slow_nodes { op_timeout::HINT_FOR_NODES } else { op_timeout::HINT };

@@ -35,7 +35,9 @@ fn page() -> String {
 /// Commands share some options and help sections. `written` collects those that the page has already, so that each appears once.
 fn describe(command: &Command, blocks: &mut Vec<String>, written: &mut HashSet<String>) {
     let name = full_name(command);
-    let usage = command.clone().render_usage().to_string().replace("Usage: ", "").replace(" [OPTIONS]", "");
+    let usage_of_clap = command.clone().render_usage().to_string();
+    // We keep the command's name and its arguments. For a command that only has options, that leaves just the name.
+    let usage = usage_of_clap.replace("Usage: ", "").replace(" [OPTIONS]", "");
     let about = command.get_about().map(ToString::to_string).unwrap_or_default();
     // `tenure` and `tenure jobs` get a heading. A name of three words, such as `tenure jobs pause`, gets none.
     let has_heading = name.split(' ').count() <= 2;

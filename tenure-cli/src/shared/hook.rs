@@ -78,10 +78,12 @@ fn start(
     failed: &FailedAttempt,
     prepare: impl FnOnce(&mut Command) -> io::Result<()>,
 ) -> io::Result<Child> {
-    // This is our own program as a helper, which leaves the terminal and then becomes the program that `prepare` names.
-    let mut hook = exec::without_terminal()?;
-    prepare(&mut hook)?;
-    hook.env("TENURE_NAME", name)
+    // The hook must have no terminal, because a prompt would suspend it. So we start our own program as a helper. The helper leaves
+    // the terminal, and then replaces itself with the hook's program.
+    let mut helper = exec::without_terminal()?;
+    prepare(&mut helper)?;
+    helper
+        .env("TENURE_NAME", name)
         .env("TENURE_SLOT", slot_name(failed.slot))
         .env("TENURE_ATTEMPT", failed.attempt.to_string())
         .env("TENURE_ATTEMPTS", failed.attempts.to_string())

@@ -35,6 +35,7 @@ pub(crate) async fn extend(store: &StoreChoice, options: &Extend, out: Output) -
         Ok(lease)
     };
     let lease = run_with_retries(store, extend).await?;
+    // Without --json, a success prints nothing. So the call below always prints the JSON, and needs no text.
     if out.json {
         let lease_as_json = describe_as_json(&lease);
         let no_text = "";

@@ -86,8 +86,8 @@ fn read_file(path: &Path) -> Result<String> {
 
 /// Says what is wrong with a text that is no ticket, and does not quote it.
 fn describe_invalid(text: &str) -> &'static str {
-    // We recognize the remains of a ticket by its first or its last field. Only the last one, `tombstone`, may be left, because Bash
-    // expands `export T={a,b}` to two assignments, of which the last one wins.
+    // A shell may have cut a ticket short. For example, Bash expands `export T={a,b}` to `T=a T=b`, so that only the last field is
+    // left. We recognize a piece of a ticket by its first field, `version`, or by its last field, `tombstone`.
     let has_ticket_field = text.contains("version:") || text.contains("tombstone:");
     let has_quotes = text.contains('"');
     if text.is_empty() {
@@ -107,7 +107,7 @@ fn with_quotes_restored(text: &str) -> Option<Ticket> {
     // colons, so we cut the later fields off from the end, until only the first three are left.
     for field in ["tombstone", "expires", "term_ms", "limit", "permits", "fence", "owner", "id"] {
         let (before, unquoted) = rest.rsplit_once(&format!(",{field}:"))?;
-        // The other fields are numbers or booleans, which are valid JSON without quotes.
+        // `owner` and `id` are strings. The other fields are numbers or booleans, which are valid JSON without quotes.
         let is_text = field == "owner" || field == "id";
         let value = if is_text { Value::from(unquoted) } else { unquoted.parse::<Value>().ok()? };
         fields.insert(field.to_owned(), value);

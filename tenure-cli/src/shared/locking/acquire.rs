@@ -112,8 +112,8 @@ pub(crate) async fn open(store: &StoreChoice, wait: Option<Duration>, reporter: 
         report_if_back(&client, reporter).await;
     }
     if last_failure.is_some() {
-        // The outage may have cut off runs of jobs on other machines. This call records the outage in the client, so that the client
-        // gives those runs time to store their results.
+        // During the outage, jobs on other machines could not store their results, so their runs may look interrupted now. This call
+        // tells the client that the store has only just come back. The client then waits for those results before it raises an alert.
         opened_after_outage(&client);
     }
     Ok(client)
@@ -257,9 +257,9 @@ pub(crate) async fn if_free(
         Ok(guard) => return Ok(guard),
         Err(miss) => miss,
     };
-    // The store may still have our request, so we withdraw it. No `--wait` applies here, so that may take its time.
-    let wait_of_user = None;
-    let extra_time = time_to_withdraw(client, &miss, wait_of_user);
+    // The store may still have our request, so we withdraw it. `--wait` does not apply here, and so does not shorten the time for that.
+    let no_wait_limit = None;
+    let extra_time = time_to_withdraw(client, &miss, no_wait_limit);
     withdraw(client, ttl, extra_time, reporter, signals).await;
     Err(match miss {
         Miss::Busy => Stop::End(End::Code(0)),
@@ -356,7 +356,8 @@ pub(crate) async fn lock_and_renew_if_short(
             return Ok(Some(guard));
         }
         let renewed = guard.refresh().await;
-        // After any other error of the renewal, the lock is still ours, and the client goes on renewing it in the background.
+        // We only care whether the renewal has found the lock lost. If it has failed for another reason, the lock is still ours, and the
+        // client goes on renewing it in the background.
         let is_lost = renewed.is_err_and(|error| error.is_lost());
         if !is_lost {
             return Ok(Some(guard));

@@ -57,11 +57,12 @@ impl Child {
         if !shares_our_group {
             process.process_group(0);
         }
-        // If the command is a daemon, or shares its group with other programs, we mark its processes so that we can find them later.
-        // Otherwise we set no mark, because a process can have only one, and a `tenure` that has started us may need its own.
+        // A *mark* is a number that all processes of the command inherit, so that we can find them later. We need it if the command is a
+        // daemon, or shares its group with other programs. Otherwise we set none: a process can have only one mark, so ours would replace
+        // that of a `tenure` that has started us.
         if is_daemon || shares_our_group {
             let mark = limit_mark::value(&request.to_string());
-            // The helper reads this variable, and sets a resource limit to that value. All processes of the command inherit the limit.
+            // The helper reads this variable, and stores the mark as the value of a resource limit, which child processes inherit.
             process.env(limit_mark::VARIABLE, mark.to_string());
         }
         // Our own working directory may be a symbolic link such as `current`. The command starts where that link leads now. We fail

@@ -50,7 +50,8 @@ pub(crate) fn run(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
         // left to make sure that the command ends before the lock expires.
         #[cfg(target_os = "linux")]
         let _ = nix::sys::prctl::set_pdeathsig(Signal::SIGKILL);
-        // If the parent has died before that call, no signal comes, so we end by ourselves. We have a new parent in that case.
+        // If the parent has died before that call, no signal comes, so we have to end by ourselves. Another process has then adopted
+        // us, so `getppid` no longer returns the pid that we got as an argument.
         let has_parent_died = parent != getppid().to_string().as_str();
         if has_parent_died {
             return ExitCode::from(signalled(Signal::SIGKILL as i32));

@@ -22,8 +22,8 @@ struct Given {
 ///
 /// Afterwards, use [`StoreChoice::with_absolute_paths`], so that the URL still names the same store when the link has moved.
 pub(crate) fn follow_link_if_safe_for(store: &StoreChoice) {
-    // A store of several nodes may name a SQLite file by a relative path. We save no path then, because each release would get its
-    // own files, and so its own locks.
+    // A store of several nodes may name a SQLite file by a relative path. If we followed the link, each release would get its own
+    // file, and so its own locks. So we do not save the path for such a store.
     if store.has_relative_nodes() {
         return;
     }

@@ -159,8 +159,8 @@ impl Processes {
         if is_in_group {
             self.descends_from_command(pid)
         } else {
-            // The command's own process still counts after it has left the group, as timeout(1) does. The mark shows that the
-            // process with this id is still the command, because the system reuses the id after the command's end.
+            // Some commands, such as timeout(1), leave the group. We still count the command's own process as in the group. After the
+            // command's end, the system may give its id to another process. So the process must also have our mark.
             pid == self.command && self.is_marked_as_ours(pid)
         }
     }

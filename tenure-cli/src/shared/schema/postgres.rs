@@ -82,6 +82,7 @@ pub(crate) async fn differences(server: &PostgresServer) -> Result<Vec<Differenc
             None if is_migration_current => {
                 differences.push(Difference::new(format!("the table {} is missing", table.name), MIGRATE));
             }
+            // The schema of an earlier version need not have this table.
             None => {}
         }
     }
@@ -176,7 +177,8 @@ fn compare_positions(expected: &Table, found: &Table, fixes: &Fixes<'_>) -> Vec<
             continue;
         }
         let is_before_one_of_ours = our_positions.iter().any(|ours| position < *ours);
-        let change = if table == "tenure_request" || is_before_one_of_ours {
+        let is_written_in_whole_rows = table == "tenure_request";
+        let change = if is_written_in_whole_rows || is_before_one_of_ours {
             format!("DROP COLUMN {}", quoted(&column.name))
         } else if column.needs_value {
             format!("ALTER {} DROP NOT NULL", quoted(&column.name))

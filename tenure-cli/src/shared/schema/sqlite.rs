@@ -78,7 +78,7 @@ fn repair_file(path: &Path) -> Result<()> {
         return Ok(());
     }
     let transaction = file.transaction_with_behavior(TransactionBehavior::Immediate)?;
-    // We look again, because others could change the file until the transaction began.
+    // The search above ran without the write lock, so another process may have changed the file since. We therefore search again.
     for fault in faults(&transaction)? {
         if let Some(statements) = fault.repair {
             transaction.execute_batch(&statements)?;

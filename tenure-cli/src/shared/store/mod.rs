@@ -136,8 +136,8 @@ impl StoreChoice {
 
     /// The SQLite file of this user, for when no store is configured.
     pub(crate) fn default_file() -> Result<Self> {
-        // We only get here if nothing names a store, so a variable that is set must be empty. CI systems give an empty variable
-        // for a secret that is missing, and the author of such a pipeline does not want a local lock.
+        // We only get here if TENURE_STORE has no URL. So if the variable exists, it is empty. CI systems set an empty variable when a
+        // secret is missing. The author of such a pipeline does not want a local lock, so we fail.
         if std::env::var_os("TENURE_STORE").is_some() {
             return Err(Failure::usage(
                 "TENURE_STORE is empty, and no configuration file names a store. Set it to the store's URL, and check the \
@@ -309,8 +309,8 @@ impl StoreChoice {
     pub(crate) async fn open_existing(&self) -> tenure::Result<Option<Client>> {
         let sqlite = SqliteUrl::split(&self.url);
         let url = match sqlite {
-            // Opening a SQLite store would otherwise create its file. If an option is repeated, the last one counts, so ours wins over
-            // a `create` in `options`. If `options` is empty, the library accepts the `?&`.
+            // Opening a SQLite store normally creates its file, so we append `create=false`. The library uses the last of repeated
+            // options, so this overrides a `create` in `options`. With empty `options`, the URL has `?&`, which the library accepts.
             Some(SqliteUrl { path, options }) => format!("sqlite:{path}?{options}&create=false"),
             None => self.url.clone(),
         };
@@ -378,8 +378,9 @@ impl StoreChoice {
     pub(crate) fn with_absolute_paths(&self, folder: Option<&Path>) -> Self {
         let source = self.source.clone();
         if let Some(url) = self.resolved_sqlite() {
-            // Our commands get a pinned URL as TENURE_STORE. With that variable, a `tenure` in a command no longer warns that no
-            // store is configured. So we do not pin the default store if its URL has stayed the same.
+            // We pin the URL, which means that our commands get it in TENURE_STORE. A `tenure` in them then uses the same file as we do.
+            // The exception is the default store, if its path had no links to resolve. Such a `tenure` finds that file by itself, and
+            // TENURE_STORE would only silence its warning that no store is configured.
             let is_unchanged_default = self.is_default() && url == self.url;
             return Self { url, source, is_pinned: !is_unchanged_default };
         }

@@ -33,7 +33,8 @@ const CHECK_OFTEN: Duration = Duration::from_millis(10);
 pub(crate) fn next_step(remaining: Duration, is_failing: bool, grace: Duration) -> Step {
     if remaining > grace {
         let until_grace = remaining - grace;
-        // Each check also gives the watchdog the latest deadline. So the next check must come long before the present deadline.
+        // A renewal moves the deadline, but the watchdog only learns of that at our next check. Until then it would kill the command at
+        // the old deadline. So the next check must come long before `remaining` is over.
         let until_watchdog_update = remaining / 2;
         return Step::CheckAfter(CHECK.min(until_grace).min(until_watchdog_update));
     }

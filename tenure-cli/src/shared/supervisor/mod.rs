@@ -55,8 +55,8 @@ pub(crate) async fn run_command(
     // The watchdog is a second process, which kills the command's processes if we are killed or suspended. It starts before the
     // command, because we could be killed as soon as the command has started other processes.
     let watchdog = start_watchdog(store, guard, options, reporter);
-    // If a signal such as Ctrl-C has come already, the command would never get it. So we look for one without waiting, and then
-    // end as if that signal had killed the command.
+    // A signal such as Ctrl-C may have come already. The command has not started yet, so it has missed that signal. We check for one
+    // without waiting. If there is one, we do not start the command, and end as if the signal had killed it.
     if let Some(signal) = clock::timeout(Duration::ZERO, signals.next_fatal()).await {
         return Ok(Ending::Signalled { signal: signal as i32, was_sent_to_us: true });
     }
@@ -79,6 +79,7 @@ fn variables_of_lock(guard: &Guard) -> [(&'static str, String); 6] {
     all_fences.push(guard.fence().get());
     let all_fences: Vec<String> = all_fences.iter().map(u64::to_string).collect();
 
+    // In these variables, the owner of a lock is the process that holds it.
     let owner = format!("{}:{}", identity::host(), std::process::id());
     let all_owners = match std::env::var(waiting::OWNERS) {
         Ok(outer_owners) => format!("{outer_owners}\n{owner}"),
@@ -155,10 +156,10 @@ pub(crate) async fn release(
         Err(error) => {
             let mut is_released = false;
             if !options.is_daemon {
-                // We wait a second time for up to `limit`. But we stop at `RELEASE_LIMIT`, which is enough for a restart of the store.
-                let second_limit = limit.min(RELEASE_LIMIT);
-                // `close` repeats the release until the store confirms it.
-                let closed = clock::timeout(second_limit, client.close()).await;
+                // `close` repeats the release until the store confirms it. It gets as much time as the first try, but at most
+                // `RELEASE_LIMIT`, which is enough for a restart of the store.
+                let close_limit = limit.min(RELEASE_LIMIT);
+                let closed = clock::timeout(close_limit, client.close()).await;
                 is_released = closed.is_some();
             }
             if !is_released {

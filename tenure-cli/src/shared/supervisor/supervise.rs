@@ -261,8 +261,8 @@ impl<'a> Supervisor<'a> {
         let is_failing = self.guard.state() == HoldState::Suspect;
         match next_step(remaining, is_failing, self.options.grace) {
             Step::CheckAfter(pause) => {
-                // We also get here within the grace, while `next_step` waits for a renewal that is under way. The lock is still in
-                // danger then.
+                // The lock is in danger once it has no more than the grace left. `next_step` may answer `CheckAfter` even then, in
+                // order to wait for a renewal that is under way.
                 let is_out_of_danger = remaining > self.options.grace;
                 if is_out_of_danger {
                     // If we have carried out `--on-lost` before, a renewal has succeeded since. The next danger must carry it out again.
@@ -346,13 +346,15 @@ impl<'a> Supervisor<'a> {
     async fn wait_for_processes(&mut self, signals: &mut Signals) {
         let is_kill_planned = self.kill_at.is_some();
         if !is_kill_planned && self.end_signal.is_none() {
-            // Usually the command has ended by itself, and so may leave processes in the background. Or we have killed them all already.
+            // There is nothing to wait for. Either the command has ended by itself, and we let its background processes run on. Or we
+            // have stopped the command, and have killed all its processes already.
             return;
         }
-        // Without a planned kill, the orphans have got no signal yet, and the remaining processes have no time limit.
+        // A signal has told the command to end, but a signal to its process group misses the orphans. If a kill is planned, we have
+        // sent them TERM already. Otherwise we pass the signal on to them now.
         if !is_kill_planned && let Some(signal) = self.end_signal {
             self.child.processes.signal_orphans(signal);
-            // `--max-hold` also limits the remaining processes.
+            // Only `--max-hold` limits how long the remaining processes may take.
             if let Some(max_hold) = self.options.max_hold {
                 let rest_of_max_hold = max_hold.saturating_sub(self.guard.held_for());
                 self.plan_kill_within(rest_of_max_hold + self.options.grace);
@@ -361,7 +363,8 @@ impl<'a> Supervisor<'a> {
         let report_at = clock::now() + REPORT_AFTER;
         let mut has_reported_wait = false;
         while !self.child.processes.are_gone() {
-            // We report the wait after its first second, which is `REPORT_AFTER`.
+            // `pause_and_forward_signal` below has to know whether the command has only just ended. We report the wait after one
+            // second, so until that report we are in the first second.
             let is_first_second = !has_reported_wait;
             let is_held = self.guard.is_held();
             if is_held {
@@ -400,11 +403,11 @@ impl<'a> Supervisor<'a> {
     ///
     /// `is_first_second` says that the command's own process has only just ended.
     async fn pause_and_forward_signal(&self, pause: Duration, is_first_second: bool, signals: &mut Signals) {
-        // We read this before the wait, because `next_fatal` counts each INT and QUIT that it returns.
-        let has_had_interrupt = signals.interrupts > 0;
+        // `signals.interrupts` counts each INT and QUIT that we receive. We note whether one has come before this pause.
+        let had_earlier_interrupt = signals.interrupts > 0;
         let Some(signal) = clock::timeout(pause, signals.next_fatal()).await else { return };
         // Ctrl-C goes to both us and the command. On a busy machine, we can see the command's end before we receive that Ctrl-C.
-        let is_late_interrupt = is_first_second && !has_had_interrupt && self.end_signal == Some(signal);
+        let is_late_interrupt = is_first_second && !had_earlier_interrupt && self.end_signal == Some(signal);
         match signal {
             // The user has pressed Ctrl-C only once, and the command has got that already.
             Signal::SIGINT | Signal::SIGQUIT if is_late_interrupt => {}

@@ -27,6 +27,7 @@ pub(super) fn print(jobs: &[Job], out: Output) -> Result<()> {
         let times = next_times(job)?;
         let local_times = in_zone(&times, &job.zone);
         rows.push(vec![job.line.to_string(), job.name.clone(), schedule.clone(), local_times, job.command.clone()]);
+        // `.3` prints the seconds with three decimals.
         let utc_times: Vec<String> = times.iter().map(|time| format!("{time:.3}")).collect();
         json_rows.push(json!({
             "file": job.file,
@@ -35,7 +36,7 @@ pub(super) fn print(jobs: &[Job], out: Output) -> Result<()> {
             "schedule": schedule,
             "next_slots": utc_times,
             "command": job.command,
-            // The label is the part of the command that the store gets.
+            // The label is the command as readers of the store see it. By default, it leaves out what may be secret.
             "stored_command": job.label,
         }));
     }

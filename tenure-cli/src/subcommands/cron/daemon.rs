@@ -49,8 +49,9 @@ pub(super) async fn run(options: &Cron, root: &clap::Command, store_option: Opti
     signals.listen(&signals::RELOAD)?;
     // We catch these signals only so that they do not kill us.
     signals.listen(&signals::IGNORED)?;
-    // Reading the crontab can block for ever if it is a pipe. So we catch TERM and INT only afterwards, and until then they kill us.
+    // The closure prints the warnings and errors that are found in the crontab.
     let crontab = crontab::read(options, root, &|event, text| out.report(event, text))?;
+    // Reading the crontab can block for ever if it is a pipe, and TERM and INT must be able to kill us then. So we catch them only now.
     signals.listen(&signals::STOP)?;
 
     let chosen_store = reload::store_of(&crontab, store_option, options)?;
@@ -58,7 +59,7 @@ pub(super) async fn run(options: &Cron, root: &clap::Command, store_option: Opti
     chosen_store.check()?;
     chosen_store.warn_of_other_settings(out);
     // Our working directory may be a link such as `current`, which each deployment moves to a new folder. From now on, the whole process
-    // follows that link.
+    // follows that link. The exception is a store with a node at a relative path, because each new folder would get its own locks.
     folder::follow_link_if_safe_for(&chosen_store);
     // The URL must still name the same store when that link has moved.
     let resolved_store = chosen_store.with_absolute_paths(folder::followed_path());
@@ -111,7 +112,7 @@ async fn serve(
                     // A short outage needs no alert. The limit depends on the job's schedule.
                     let tolerated_outage = longest_outage(&job.schedule, clock::wall());
                     if down_for >= tolerated_outage {
-                        // Jobs with the same `--on-failure` command share one alert, and a repeated call raises no further one.
+                        // This raises only one alert for each `--on-failure` command, however often and for whichever job we call it.
                         startup_alerts.raise_outage(job.clone(), &last_failure.borrow());
                     }
                 }
@@ -170,6 +171,7 @@ fn log_warnings(store: &StoreChoice, log: &Log) {
         let message = format!("no store configured{because}: every machine runs these jobs itself. {advice}");
         log.event("machine-only", &message);
     }
+    // There is a warning if the jobs would stay in the old working directory after a deployment has moved the link to it.
     if let Some(warning) = folder::warning() {
         log.event("folder-kept", &warning);
     }
@@ -235,6 +237,7 @@ async fn stop(mut jobs: Jobs<'_>, grace: Duration, log: &Log, signals: &mut Sign
         let grace = duration::text(grace);
         log.event("stopping", &format!("stopping: waiting up to {grace} for {running}"));
     }
+    // There are two rounds. Each waits for the runs to end, and then sends its signal to those that are left.
     for (time_before_signal, signal) in [(grace, Signal::SIGTERM), (LAST_CHANCE, Signal::SIGKILL)] {
         tokio::select! {
             biased;

@@ -93,9 +93,10 @@ enum ForCommand<'a> {
 /// it. But the command must get the crontab's variables. So we pass such a variable under a temporary name, and the script gives it its
 /// real name back. The script contains no values, because other users can read the arguments of a process.
 fn set_variables(run: &mut Command, job: &Job, store: &StoreChoice) -> String {
-    // This URL has the password.
+    // `tenure run` gets this URL of our store, which includes the password.
     let url = store.absolute_url();
-    // This one may lack the password. It is `None` if the command finds the store by itself, as in a configuration file.
+    // The job's command gets this URL, which may lack the password. It is `None` if the command finds the store by itself,
+    // as in a configuration file.
     let url_for_command = store.url_for_command();
     // These are the variables that the script has to change, each with its state for the command.
     let mut to_restore = BTreeMap::new();
@@ -110,7 +111,7 @@ fn set_variables(run: &mut Command, job: &Job, store: &StoreChoice) -> String {
         }
     }
 
-    // This variable names our cluster. It is `None` unless our store is Kubernetes and we have read a kubeconfig.
+    // This is the environment variable that names our cluster. It is `None` unless our store is Kubernetes and we have read a kubeconfig.
     let kube_context = kubernetes::context_variable();
     let uses_kubeconfig = kube_context.is_some();
     // This passes our --op-timeout on, if one was given.

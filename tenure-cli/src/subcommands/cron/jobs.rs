@@ -50,9 +50,9 @@ impl<'a> Jobs<'a> {
         let mut removed = Vec::new();
         // Each existing future gets its job from `jobs_by_name`. Afterwards, that map only has the new jobs.
         for (name, line_sender) in &self.line_senders {
-            // This is `None` if the crontab no longer has the job, and sending `None` ends the job's future.
+            // The future gets its `Job`, which is its line of the new crontab. If that line is gone, it gets `None`, which ends it.
             let new_line = jobs_by_name.remove(name);
-            // The old line is `None` if an earlier reload has removed the job already.
+            // We report a removal only once. If an earlier reload has removed the job already, the channel has no old line.
             if new_line.is_none()
                 && let Some(old_line) = &*line_sender.borrow()
             {

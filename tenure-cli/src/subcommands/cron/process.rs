@@ -180,9 +180,10 @@ fn tenure_run_command(order: &Order, store: &StoreChoice) -> io::Result<Command>
         // An operator has asked for this run with `tenure jobs trigger`.
         run.arg("--triggered");
     }
-    // These are the words of the comment `# tenure: NAME OPTIONS` above the job's line. If they have no name, we add the default name.
+    // The run gets the name and the options from the comment `# tenure: NAME OPTIONS` above the job's line.
     run.args(&job.options.words);
     if job.options.name.is_none() {
+        // No comment names the job, so we pass its default name.
         run.arg(&job.name);
     }
     // This call gives `run` the folder and the variables of the job's line. It returns the line's shell, such as `/bin/sh -c`.

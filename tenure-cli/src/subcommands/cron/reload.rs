@@ -36,6 +36,7 @@ pub(super) fn store_of(crontab: &Crontab, store_option: Option<&str>, options: &
         };
     };
     let error_at_line = |message: String| Failure::usage(format!("{file}:{line}: {message}"));
+    // A URL that is given to `StoreChoice::of` wins over the configuration, so this is the crontab's store.
     let in_crontab = StoreChoice::of(Some(url)).map_err(|failure| error_at_line(failure.message))?;
     let Some(configured) = configured else { return Ok(in_crontab) };
     let url_in_crontab = in_crontab.url_without_password();
@@ -104,8 +105,9 @@ impl Reloader<'_> {
         if folder::resolve_in_present_release(self.options.file()).metadata().is_ok_and(|found| !found.is_file()) {
             return Err(format!("{file} is no regular file, so it cannot be read again without a restart"));
         }
-        let crontab = crontab::read(self.options, self.root, &|event, text| self.log.report(event, text));
-        let crontab = crontab.map_err(|failure| failure.message)?;
+        // The closure writes each warning about the crontab to our log.
+        let read_result = crontab::read(self.options, self.root, &|event, text| self.log.report(event, text));
+        let crontab = read_result.map_err(|failure| failure.message)?;
         let has_crontab_url_changed = crontab.store_url() != self.url_in_crontab;
         let store_problem = match store_of(&crontab, self.store_option, self.options) {
             // A restart would choose the store that we use. The only possible problem is a new password in the crontab.
@@ -133,7 +135,8 @@ impl Reloader<'_> {
         let StoreVariable { url, line } = crontab.store.as_ref()?;
         // `url_in_crontab` is still the URL from before this reload.
         let is_new = self.url_in_crontab.as_ref() != Some(url);
-        // `store_of` has found that both URLs name the same store. If they still differ, we use the configured URL, and its password.
+        // `store_of` has found that the crontab's URL names our store, but it has left the passwords out of that comparison. If the
+        // whole URLs differ, ours comes from the configuration, and so does the password that we use.
         let uses_configured_url = url != self.chosen_store.url();
         let is_overruled = is_new && uses_configured_url && has_secrets(url);
         if !is_overruled {

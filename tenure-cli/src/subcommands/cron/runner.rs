@@ -101,8 +101,8 @@ impl<'a> Runner<'a> {
                 let ended = self
                     .run_schedule(&job, &mut latest_line, &mut reported_error, earlier_run_has_ended.subscribe())
                     .await;
-                // `alerts` reports no further outage until it learns that the last one is over. This schedule has ended, and can no
-                // longer tell it. So we forget the outage now, or the next one would raise no alert.
+                // The schedule may have ended during an outage of the store. It then never reports the end of that outage to `alerts`,
+                // and the next outage would raise no alert. So we make `alerts` forget the outage now.
                 self.alerts.forget_outage(&job.name);
                 match ended {
                     Ok(run_under_way) => run_under_way,
@@ -202,8 +202,9 @@ impl<'a> Runner<'a> {
 
             let order = Order { job, zone: zone.clone(), slot: slot.time(), is_triggered: slot.is_triggered };
             let mut run = self.run_attempt(order, permit).boxed_local();
-            // We only miss slots if the run lasts beyond the next one, so the recording begins then.
-            let record_missed_slots = scheduler.watch(slot.until_next(), GapReason::Busy, report);
+            // If the run is still under way when the next slot comes, we begin to miss slots. So the recording is delayed until that slot.
+            let delay = slot.until_next();
+            let record_missed_slots = scheduler.watch(delay, GapReason::Busy, report);
             let outcome = tokio::select! {
                 biased;
                 outcome = &mut run => Some(outcome),
@@ -267,7 +268,7 @@ impl<'a> Runner<'a> {
     /// It waits through an outage of the store, and raises an alert if the outage is long.
     async fn stored_zone(&self, job: &Rc<Job>) -> Option<String> {
         let started_at = clock::now();
-        // The tolerated time depends on the present period of the schedule.
+        // A short outage raises no alert. The limit depends on the time between the job's latest slot and its next one.
         let tolerated_outage = longest_outage(&job.schedule, clock::wall());
         let alert_at = started_at + tolerated_outage;
         let alert_if_long = |error: &str| {
@@ -348,12 +349,12 @@ impl<'a> Runner<'a> {
             // A later slot may have become due during the wait. If so, this moves `slot` on to the latest one.
             slot.catch_up(clock::wall())?;
             // Another machine has often run the slot meanwhile. We ask the store first, because that costs less than starting a run.
-            // `check` returns the reason to skip the slot, if there is one.
-            let retry_for = Duration::ZERO;
+            let no_retries = Duration::ZERO;
             let ignore_warning = |_warning: String| ();
-            match slot.check(retry_for, ignore_warning).await {
+            match slot.check(no_retries, ignore_warning).await {
+                // The store has no reason to skip the slot.
                 Ok(None) => return Ok((slot, permit)),
-                // We skip the slot, or the store has failed. In both cases we start no run.
+                // The store has a reason to skip the slot, or has failed. In both cases we start no run.
                 Ok(Some(_)) | Err(_) => {
                     // `ended` makes the scheduler pause as after an attempt, before it looks for a due slot again.
                     scheduler.ended(&slot);

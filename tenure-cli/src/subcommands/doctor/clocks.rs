@@ -31,6 +31,7 @@ pub(super) async fn check(session: &Session, findings: &mut Findings) -> Result<
         let Some(reading) = read(session).await? else { return Ok(()) };
         readings.push(reading);
     }
+    // The offset only decides between readings with the same uncertainty.
     let most_exact = readings.into_iter().min_by_key(|reading| (reading.uncertainty, reading.offset));
     if let Some(reading) = most_exact {
         judge(reading, findings);

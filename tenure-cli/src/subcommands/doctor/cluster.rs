@@ -119,8 +119,7 @@ fn check_nodes(seed: &Server, answer: &str, findings: &mut Findings) -> Vec<Serv
             without_replica.push(master.address());
         }
         if let Ok(port) = port.parse() {
-            // `at` gives a server with the seed's login at another address. The host is only empty if the seed describes itself and does
-            // not know its own address.
+            // The host is empty only in the seed's own line, if the seed does not know its address. Any other master gets the seed's login.
             let server = if host.is_empty() { seed.clone() } else { seed.at(host, port) };
             masters.push(server);
         }

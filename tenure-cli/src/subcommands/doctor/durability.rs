@@ -7,7 +7,7 @@ use crate::shared::duration;
 /// We warn if this many percent of maxmemory are used.
 const NEARLY_FULL: u64 = 80;
 /// We warn of a replica that has been silent for this many seconds. It reports every second.
-const LAG: u64 = 3;
+const LAG_WARNING_SECONDS: u64 = 3;
 
 pub(super) fn check(facts: &Facts, role: Role, wanted_replicas: u32, findings: &mut Findings) {
     if facts.info.is_some() {
@@ -166,7 +166,7 @@ fn check_replica_lag(description: &str, findings: &mut Findings) {
     };
     let state = field("state");
     let lag: u64 = field("lag").parse().unwrap_or(0);
-    if state != "online" || lag >= LAG {
+    if state != "online" || lag >= LAG_WARNING_SECONDS {
         let found = format!("{}:{} is {state}, last seen {lag} s ago", field("ip"), field("port"));
         let why = "If it takes over now, the grants since then are lost.";
         findings.warning("replica-lag", found, why, &["check its log, and the network between the two"]);

@@ -16,7 +16,7 @@ pub(super) async fn check(url: &str, findings: &mut Findings) -> bool {
     let health = match op_timeout::retry_if_slow(|| EtcdHealth::of(url, waits_for_all_members)).await {
         Ok(health) => health,
         Err(error) => {
-            // A permanent error, such as a wrong password, does not mean that the cluster is down.
+            // Only a transient error suggests that the cluster is down. After any other error, such as a wrong password, it counts as up.
             let is_up = !error.is_transient();
             let found = op_timeout::message_with_hint_if_slow(error, op_timeout::HINT);
             findings.error("open", found, server::CANNOT_OPEN, NO_FIX);

@@ -43,7 +43,8 @@ pub(super) fn check(path: &Path, is_default: bool, findings: &mut Findings) {
         check_folder(folder, findings);
         check_file_system(folder, findings);
     } else if access(folder, Access::EXISTS) == Err(Errno::ACCESS) {
-        // We may not enter one of the folders on the way. We can see that folder but nothing in it, so it is the deepest that seems to exist.
+        // One of the folders on the way denies us entry. `exists` is still true for that folder, but false for everything inside it.
+        // So we go upwards, and the first folder that exists is the forbidden one.
         let forbidden_folder = folder.ancestors().find(|above| above.exists()).unwrap_or(folder);
         let found = format!("this user cannot enter {}", forbidden_folder.display());
         findings.error(

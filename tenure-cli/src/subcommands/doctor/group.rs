@@ -156,9 +156,9 @@ fn check_votes(nodes: &[NodeStatus], votes_needed: usize, longest_ttl: Duration,
         nodes.iter().filter(|node| is_chosen(node)).map(|node| node.name.as_str()).collect()
     };
     let voting = names_of(|node| node.up && node.votes);
-    // A node that is up only lacks its vote for some time after its start. A node that hides its uptime counts as just started.
+    // If a node is up and has no vote, it has started only recently. A node that hides its uptime counts as just started, too.
     let just_started = names_of(|node| node.up && !node.votes);
-    // A silent node has not answered in time, so it may only be slow.
+    // A silent node is one that has not answered in time. It may only be slow, so we list it apart from the nodes that are down.
     let down = names_of(|node| !node.up && !is_silent(node));
     let silent = names_of(is_silent);
     let mut found = format!("{} of {} members vote", voting.len(), nodes.len());

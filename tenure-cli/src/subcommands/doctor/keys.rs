@@ -30,7 +30,8 @@ pub(super) async fn check(
     // The state of a job is stored as a note, which is a value that never expires. Its key looks like `tenure:note:{name}`.
     let note_prefix = format!("{}:note:{{", server.prefix());
     let mut has_notes = false;
-    // The URL option `names` decides under which key a lock is stored. A client with a different value than ours is a conflict.
+    // The URL option `names` decides under which key a lock is stored. So two clients with different values can both get the same lock.
+    // `naming_conflicts` searches the scanned keys for traces of a client whose value differs from ours.
     let mut naming_conflicts = NamingConflicts::default();
     let mut tally = Tally::default();
     let mut cursor = START_CURSOR.to_owned();
@@ -39,6 +40,7 @@ pub(super) async fn check(
     let scope_remark = loop {
         let answer = session.ask(&["SCAN", &cursor, "COUNT", &page_size.to_string()]).await?;
         if let RedisValue::Refused(_) = answer {
+            // The server has refused SCAN. The finding says what needs SCAN, and which checks we have left out without it.
             let why = "Locks do not need it. `tenure ls`, `tenure jobs`, the exporter and a change of members do.";
             let unchecked = "keys without an expiry, values of other programs, and the option names";
             let skipped = Skipped { command: "SCAN", is_denied: is_denied(&answer), unchecked };
@@ -64,6 +66,7 @@ pub(super) async fn check(
             tally.add(session, key, pttl, &value_type).await?;
         }
 
+        // The server has walked over about `page_size` keys in this step. `COUNT` is only a hint, so this sum is an estimate.
         scanned += page_size;
         if cursor == START_CURSOR {
             break String::new();
@@ -96,8 +99,9 @@ struct Tally {
 }
 
 impl Tally {
-    /// Counts the key as a lock, as a lock without an expiry, or as the value of another program. It has the server's answers to PTTL and
-    /// TYPE, and reads the value if that is a hash.
+    /// Counts the key as a lock, as a lock without an expiry, or as the value of another program.
+    ///
+    /// `pttl` and `value_type` are the server's answers to PTTL and TYPE for the key. If the value is a hash, this reads one field of it.
     async fn add(&mut self, session: &Session, key: String, pttl: &RedisValue, value_type: &str) -> Result<(), Error> {
         let has_expired_since_scan = matches!(pttl, RedisValue::Number(PTTL_NO_KEY)) || value_type == "none";
         if has_expired_since_scan {

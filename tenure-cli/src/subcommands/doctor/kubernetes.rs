@@ -56,9 +56,9 @@ pub(super) async fn try_lock(url: &str, findings: &mut Findings) {
             return;
         }
     };
-    // The rights have been checked before, so a denial is an error.
+    // `check` has already looked at the account's rights. So we do not expect the store to deny us the lock, and report that as an error.
     let used_keys = trial::take_and_release_locks(&store, trial::TTL, Denial::IsError, findings).await;
-    // A trial takes one lock for each server that has locks of its own. Here that is a single lock.
+    // The list only has several keys for a store that spreads its locks over several servers. For Kubernetes, it has one key.
     for key in used_keys {
         // We ignore the result. A missing right has its own finding, and after any other error the clients delete the Lease later.
         clock::timeout(DELETE_LIMIT, KubernetesHealth::delete_trial(&store, &key)).await;

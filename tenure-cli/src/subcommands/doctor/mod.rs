@@ -65,7 +65,8 @@ struct CheckedServer {
     run_id: Option<String>,
 }
 
-/// Checks the store, prints the findings, and returns the exit code.
+/// Checks the store, prints the findings, and returns the exit code. That is `STORE` if the store cannot be reached, and `FOUND` if
+/// there is a warning or an error.
 pub(crate) async fn doctor(store: &StoreChoice, options: &Options, out: Output) -> Result<u8> {
     let layout = Layout::of(store.url())?;
     let mut doctor =
@@ -120,9 +121,9 @@ impl<'a> Doctor<'a> {
     /// The future is boxed, because the check of a quorum calls this function for each node.
     fn check_store<'b>(&'b mut self, layout: &'b Layout, node: Option<&'b Node>, role: Role) -> BoxFuture<'b, ()> {
         async move {
-            let earlier_findings = self.findings.all.len();
+            let count_before = self.findings.all.len();
             self.check_layout(layout, node, role).await;
-            let new_findings = &self.findings.all[earlier_findings..];
+            let new_findings = &self.findings.all[count_before..];
             if needs_trial(layout, new_findings) {
                 self.try_lock(layout, node).await;
             }
@@ -154,7 +155,8 @@ impl<'a> Doctor<'a> {
                 self.findings.set_heading("the ring");
                 group::check_ring(url, nodes, &servers, &mut self.findings).await;
             }
-            // `master` is the master's name among the Sentinels. `data_server` has the login and the options for it, but not its address.
+            // `master` is the name by which the Sentinels know the master. `data_server` has the login and the options for connecting to
+            // the master. The master's address has to come from the Sentinels.
             Layout::Sentinels { sentinels, master, data: data_server } => {
                 self.findings.set_heading(&format!("the Sentinels of {master}"));
                 let master_address = sentinel::check(sentinels, master, &mut self.findings).await;
@@ -335,8 +337,10 @@ fn needs_trial(layout: &Layout, findings: &[Finding]) -> bool {
     match layout {
         // If the file is missing, its own note says that no lock was tried.
         Layout::File(path) => path.exists(),
-        // At its first lock, a quorum or ring records its nodes, which are called its members. So a new one must get no trial, or it
-        // would record the nodes of our URL. Those nodes have each had a trial already. We only need another if the members differ.
+        // At its first lock, a quorum or ring stores the list of its nodes, which are called its members. A new one must get no trial,
+        // because the trial would store the nodes of our URL as its members.
+        // Each node of our URL has had its own trial already. So we only try the whole store if it has stored members, and those differ
+        // from the nodes of our URL.
         Layout::Quorum { .. } | Layout::Ring(_) => group::has_other_members(findings),
         _ => true,
     }

@@ -39,6 +39,7 @@ impl NamingConflicts {
         if self.found.is_some() {
             return Ok(());
         }
+        // We look for clients that use the opposite of our URL's value of `names`. "Their" refers to those clients.
         let their_option = if server.has_plain_names() { "prefixed" } else { "plain" };
         let their_lock = if server.has_plain_names() {
             // Clients with our URL use no prefix, so each prefixed lock belongs to a client with the other value.

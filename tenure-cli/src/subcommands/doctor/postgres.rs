@@ -111,6 +111,7 @@ async fn check_lock_tables(server: &PostgresServer, findings: &mut Findings) {
         let fix = [GRANT_TABLES, GRANT_FUNCTIONS];
         findings.error("open", "this user lacks rights that locks need", "It can still list them.", &fix);
     }
+    // A migration also installs our SQL functions. If an earlier version of tenure ran the last one, the functions are outdated.
     if !table.is_current {
         let why = "With its functions, a restore beside running clients can give a lock several holders, and busy locks may be slow.";
         findings.warning("migration", "an earlier version ran the last migration", why, &["tenure migrate"]);
@@ -158,9 +159,10 @@ async fn check_standbys(server: &mut PostgresServer, findings: &mut Findings) {
         "SELECT unnest(ARRAY[",
         "current_setting('synchronous_standby_names'), ",
         "current_setting('synchronous_commit'), ",
-        // This is `connected_standbys`. A state of NULL counts too, because only the role pg_read_all_stats sees a standby's state.
+        // The number of synchronous standbys that are connected. A user without the role pg_read_all_stats sees each standby's state
+        // as NULL. Such a standby may be synchronous, so we count it too.
         "count(*) FILTER (WHERE sync_state IN ('sync', 'quorum') OR state IS NULL)::text, ",
-        // This is `may_see_states`.
+        // Whether our user may see the states of the standbys.
         "pg_has_role('pg_read_all_stats', 'USAGE')::text",
         "]) FROM pg_stat_replication ",
         // A server is in recovery if it is a standby itself.

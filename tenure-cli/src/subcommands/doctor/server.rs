@@ -155,7 +155,7 @@ pub(super) fn report_unreachable(error: &Error, findings: &mut Findings) {
         }
         _ => "start the server, or correct the URL; try `redis-cli -h HOST PING` from this machine",
     };
-    // The message of a permanent error already says what to do. So does that of a server with too many connections, which is `Full`.
+    // Two kinds of errors already say in their message what to do: permanent ones, and `Cause::Full`, which means too many connections.
     let needs_advice = error.is_transient() && cause(error) != Cause::Full;
     let fix: &[&str] = if needs_advice { &[advice] } else { NO_FIX };
     let found = op_timeout::message_with_hint_if_slow(error.clone(), op_timeout::HINT);
@@ -364,6 +364,7 @@ pub(super) async fn check_permissions(server: &Server, findings: &mut Findings) 
         // The check is called "crowds", because the right only matters for locks with very many waiters.
         findings.note("crowds", "this user may not call GETRANGE and SETRANGE", why, &[&fix]);
     }
+    // The common clock is the key `tenure:clock`. With `names=plain`, the clients of all prefixes take their fences from it.
     if lacks_common_clock {
         let why =
             "With names=plain, clients of all prefixes share their locks. Their fences only rise by a common clock.";
@@ -377,14 +378,15 @@ fn report_failure_to_open(server: &Server, user: &str, error: &Error, findings: 
     match cause(error) {
         Cause::NoRight => {
             let prefix = server.prefix();
-            let mut further_rights = vec!["+getrange +setrange"];
+            // These two rights are optional, but they make long queues cheaper.
+            let mut extra_rights = vec!["+getrange +setrange"];
             // Some options in the URL need rights of their own.
-            further_rights.extend(server.further_rights());
-            let further = further_rights.join(" ");
+            extra_rights.extend(server.further_rights());
+            let extra_rights = extra_rights.join(" ");
             let why = "Locks and their listings need these permissions, and no others.";
             let fix = format!(
                 "ACL SETUSER {user} on >PASSWORD resetchannels ~{prefix}:* &{prefix}:inbox:* +evalsha +script|load +publish +subscribe +scan \
-                 +ping +time +get +set +del +pttl +pexpire +xadd +xrange +mget +type {further}"
+                 +ping +time +get +set +del +pttl +pexpire +xadd +xrange +mget +type {extra_rights}"
             );
             let for_6_0 = format!("on Redis 6.0, leave out resetchannels and &{prefix}:inbox:*, and add +hello");
             findings.error("permissions", error.to_string(), why, &[&fix, &for_6_0]);

@@ -91,10 +91,12 @@ fn check_speed(slowest: Duration, findings: &mut Findings) {
             duration::text(limit)
         );
         // We propose four times the slowest answer, rounded up to seconds.
-        let enough = (4 * slowest).as_secs() + 1;
+        let proposed_seconds = (4 * slowest).as_secs() + 1;
         let why = "Beyond the limit, reads and attempts that do not wait fail. Holders and waiters need answers within a \
                    quarter of the ttl.";
-        let raise = format!("--op-timeout {enough}s    or TENURE_OP_TIMEOUT={enough}s; in a program, op_timeout");
+        let raise = format!(
+            "--op-timeout {proposed_seconds}s    or TENURE_OP_TIMEOUT={proposed_seconds}s; in a program, op_timeout"
+        );
         findings.warning("op-timeout", found, why, &["look for what delays the server or the network", &raise]);
     }
 }

@@ -118,10 +118,11 @@ pub(crate) async fn exporter(store: &StoreChoice, options: &Exporter, out: Outpu
     }
     let cache = Cache::default();
     let answer_request = async |request: Request| answer(&request, &cache, options).await;
-    let time_for_answer = options.timeout;
+    // A request for the metrics may wait for a read of the store. So our HTTP response may take as long as the store's timeout.
+    let time_for_response = options.timeout;
     // This future never ends. `serve` runs it beside the requests.
     let keep_cache_filled = cache.fill(reader, store.url(), options.timeout, out);
-    server.serve(answer_request, time_for_answer, keep_cache_filled).await;
+    server.serve(answer_request, time_for_response, keep_cache_filled).await;
     Ok(0)
 }
 

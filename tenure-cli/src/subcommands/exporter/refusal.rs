@@ -112,7 +112,7 @@ fn server_at(template: &Server, address: &RedisValue) -> Option<Server> {
 async fn refusal_of_redis(server: &Server) -> Option<String> {
     let session = server.connect().await.ok()?;
     // We prefer the role in the answer to `HELLO`, which every user may call, while `INFO` needs a right of its own. But `HELLO 3` would
-    // switch the connection to RESP3, so we only send it if the connection uses that protocol already.
+    // switch the connection to RESP3, so we only send it if the connection uses that protocol already. Only RESP3 has pushes.
     let uses_resp3 = session.has_pushes();
     let hello = if uses_resp3 { session.ask(&["HELLO", "3"]).await.ok()? } else { RedisValue::Nil };
     let info = Info(session.ask(&["INFO"]).await.map(|answer| answer.text()).unwrap_or_default());

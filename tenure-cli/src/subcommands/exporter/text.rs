@@ -218,7 +218,8 @@ impl<'a> Text<'a> {
             let help = "Whether the store can list its locks: 1 or 0.";
             self.write_value("store_lists_locks", help, one_or_zero(contents.locks.is_ok()));
             if let Ok(locks) = &contents.locks {
-                self.write_locks(locks, contents.skipped);
+                let locks_beyond_max_read = contents.skipped;
+                self.write_locks(locks, locks_beyond_max_read);
             }
         }
         if self.options.exports(Group::Jobs) {
@@ -240,7 +241,8 @@ impl<'a> Text<'a> {
         let listed = &locks[..locks.len().min(self.options.max_locks)];
         self.write_value("store_locks", "Locks that are held or waited for.", locks.len() as f64);
         let help = "Locks that could not be read, because their record is invalid. No other metric counts them.";
-        // The help does not mention the locks beyond --max-read, because that option is hidden. Without the option there are none.
+        // This metric also counts the locks beyond --max-read. Its help leaves them out, because that option is hidden and off by
+        // default.
         self.write_value("store_locks_unread", help, (unreadable + beyond_max_read) as f64);
         let help = "Locks beyond --max-locks, without metrics of their own.";
         self.write_value("store_locks_unlisted", help, (locks.len() - listed.len()) as f64);

@@ -46,7 +46,7 @@ pub(super) async fn retry(client: &Client, name: &str, after: Option<u64>, out: 
         // The job has never run.
         None => job.retry().await?,
     }
-    // In both texts, "it" is the new attempt.
+    // The message ends with a sentence that says when the new attempt begins. That sentence calls the attempt "it".
     let when_attempt_begins = match info.paused {
         Some(_) => "The job is paused, so it begins after `tenure jobs resume`",
         None => "`tenure cron` or a program makes it within 5s; otherwise start the job's `tenure run` line",

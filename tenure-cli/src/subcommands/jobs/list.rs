@@ -29,7 +29,8 @@ pub(super) async fn list(client: &Client, out: Output) -> Result<()> {
     let mut header = vec!["NAME", "SCHEDULE", "LAST RUN", "MACHINE", "TOOK", "LAST SUCCESS", "NEXT SLOT", "RESULT"];
     let mut rows: Vec<_> = jobs.iter().map(row).collect();
     if jobs.iter().any(|job| job.source.is_some()) {
-        // We add a column COMMAND for the sources. RESULT stays the last column, because one long cause would widen every row.
+        // We add a column COMMAND for the sources, before RESULT. RESULT may have a long error message. If a column followed it, every
+        // row would be padded to the width of that message.
         let column = header.len() - 1;
         header.insert(column, "COMMAND");
         for (row, job) in rows.iter_mut().zip(&jobs) {

@@ -81,9 +81,10 @@ pub(crate) async fn jobs(store: &StoreChoice, options: &Jobs, out: Output) -> Re
     if options.check && options.action.is_some() {
         return Err(Failure::usage("--check looks at all jobs: give it without a subcommand"));
     }
-    // Cron mails all output, so --check prints nothing if all is well. But if no store was chosen, the check probably looks at the wrong
-    // jobs, so we then say which store it uses.
-    let is_silent = options.check && !store.is_default();
+    // We usually say which store we use. --check keeps silent about it, because cron mails all output. But if the user has chosen no
+    // store, the check probably looks at the wrong jobs, so even --check then names the store.
+    let has_user_chosen_store = !store.is_default();
+    let is_silent = options.check && has_user_chosen_store;
     if !is_silent {
         out.say(&format!("using {}", store.name()));
     }

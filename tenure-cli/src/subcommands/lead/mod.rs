@@ -43,6 +43,7 @@ const LATE_CTRL_C: Duration = Duration::from_millis(500);
 pub(crate) async fn lead(store: &StoreChoice, options: &Lead, out: Output) -> Result<End> {
     let supervision = options.supervision()?;
     // Our working directory may be a link such as `current`. From now on, each term starts the program where that link leads then.
+    // The exception is a store whose nodes have relative paths: each folder would have its own files, and so its own locks.
     folder::follow_link_if_safe_for(store);
     // The URL must still name the same store when that link has moved.
     let store = &store.with_absolute_paths(folder::followed_path());
@@ -134,7 +135,8 @@ async fn lead_repeatedly(
         report.say(&Change::Leading { fence: guard.fence().get() });
 
         let ending = run_command(client, &guard, store, supervision, reporter, signals, Setup::default()).await;
-        // The orphans must also be gone before the lock expires. So they get at most half of the remaining time before KILL.
+        // The orphans get TERM, and then KILL after a grace period. They must be gone before the lock expires, so that period is at most
+        // half of the lock's remaining time.
         let grace_of_orphans = supervision.grace.min(guard.remaining() / 2);
         orphans::stop(grace_of_orphans).await;
         // The program may have exited because of a Ctrl-C that has not reached us yet. We must not start it again then. So we wait
@@ -152,7 +154,9 @@ async fn lead_repeatedly(
         let term_end = term_end(&ending);
         // The campaign counts the failed terms in a row, and chooses a longer pause after each.
         pause = campaign.end_term(term_end, guard.held_for());
-        report.say(&Change::TermEnded { failed: term_end != TermEnd::Returned, cause, pause_ms: Some(ms(pause)) });
+        // The report also shows it as a failure if we had to stop the program because the lock was lost.
+        let failed = term_end != TermEnd::Returned;
+        report.say(&Change::TermEnded { failed, cause, pause_ms: Some(ms(pause)) });
         unless_told_to_end(signals, release(client, guard, KnownLoss::ReportIfVerbose, supervision, reporter)).await?;
     }
 }

@@ -51,7 +51,7 @@ impl Report<'_> {
         };
         let mut event = serde_json::json!(change);
         event["name"] = serde_json::json!(name);
-        // `tenure lead` always has this writer, which is a thread that prints the lines.
+        // `writer` passes the line to a thread that prints it. A `Reporter` need not have a writer, but that of `tenure lead` always does.
         if let Some(writer) = self.reporter.writer {
             let _ = writer.send(self.reporter.out.line(&event, &text));
         }

@@ -79,8 +79,8 @@ fn fail_unless_only_slow(store: &StoreChoice, differences: &[Difference], out: O
 
 /// Repairs the tables of a SQLite file.
 async fn repair_file(store: &StoreChoice, path: &Path) -> Result<Differences> {
-    // We first open the file as a store, which checks that nobody has removed its write-ahead log. Without that log, merely reading
-    // the tables would do harm.
+    // Somebody may have removed the file's write-ahead log while others use it. Merely reading the tables would then begin a second log,
+    // in which their locks are free. So we first open the file as a store, which refuses such a file.
     if let Err(error) = store.open_existing().await {
         // We go on only if wrong tables may be the cause of this error.
         let may_be_repairable = schema::sqlite::may_explain(&error);
@@ -115,8 +115,8 @@ async fn create_tables(store: &StoreChoice, options: &Migrate) -> Result<Differe
     } else {
         Postgres::migrate(store.url()).await?;
     }
-    // If our user does not own the tables, the migration can succeed without updating them, because it then only checks that locks
-    // work. So we check that the table is that of this version.
+    // A user who does not own the tables cannot update them. For such a user, the migration succeeds as long as locks work, even with the
+    // tables of an earlier version. So we check the version ourselves.
     let table = server.lock_tables().await?.chosen;
     if !table.is_current {
         let what = "has the functions of an earlier version, and this user cannot replace them. Migrate as the user who owns the tables";

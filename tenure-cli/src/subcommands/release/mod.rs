@@ -77,6 +77,7 @@ async fn ending_of_missing_lease(client: &Client, ticket: &Ticket, was_held: boo
     let time_limit = op_timeout::given_or(op_timeout::DEFAULT);
     clock::timeout(time_limit, client.store().apply(&key, &release_the_rest)).await;
 
+    // If one of our tries has found the lease, we assume that it has also released the lease, and that only the answer was lost.
     if was_held {
         return Ok(Ending::Released);
     }

@@ -114,7 +114,8 @@ impl<'a> Hook<'a> {
     ///
     /// `earlier_signal` is a signal that has told the run to end before this call.
     pub(super) async fn finish(&self, earlier_signal: Option<Signal>, signals: &mut Signals) {
-        // Each write to `end_signal` makes `run_hook` signal a running hook, even a write of `None`. So we only write a new value.
+        // `run_hook` watches `end_signal`, and signals a running hook after each write, whatever the value is. If no signal has come,
+        // `end_signal` and `earlier_signal` are both `None`, and the hook must be left alone. So we only write if they differ.
         let is_change = *self.end_signal.borrow() != earlier_signal;
         if is_change {
             self.end_signal.send_replace(earlier_signal);
@@ -157,7 +158,7 @@ impl<'a> Hook<'a> {
 
             let has_unrecorded_failure = self.own_failure.borrow().as_ref().is_some_and(|own| !own.is_recorded);
             let round = if has_unrecorded_failure {
-                // The store has no alert for our own failure, so a round would not find that failure. The next step runs its hook.
+                // The store has no alert for our own failure, so a round would not find it. `run_hook_for_own_failure` below runs its hook.
                 Round::Skipped
             } else {
                 self.do_round(&followed.plan).await
@@ -169,7 +170,8 @@ impl<'a> Hook<'a> {
 
             let has_further_round = self.is_round_requested.get();
             self.is_busy.send_replace(has_further_round);
-            // After a signal, a round ends without taking the due alerts. So we must return, or this loop would spin.
+            // After a signal, a round ends without taking the due alerts. They stay due, so `until_due` would return at once, and this
+            // loop would spin. So we return, unless a further round was requested.
             let is_told_to_end = self.end_signal.borrow().is_some();
             if is_told_to_end && !has_further_round {
                 return;
@@ -237,7 +239,8 @@ impl<'a> Hook<'a> {
 
     /// Runs the hook once with the shell, and returns whether it has succeeded. It prints the hook's own failure.
     async fn run_hook(&self, failed: &FailedAttempt) -> bool {
-        // `command` is a helper process, which runs its arguments as a program.
+        // `hook::run` starts a helper process, which runs its arguments as a program. This closure gives that helper its arguments,
+        // `SHELL -c SCRIPT`, and the variables of our store.
         let prepare = |command: &mut Command| {
             command.arg(hook_shell()).arg("-c").arg(self.script).envs(self.store.variables());
             Ok(())

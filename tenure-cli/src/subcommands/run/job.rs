@@ -117,7 +117,7 @@ impl<'a> Due<'a> {
     async fn report_skip(&self, skipped: Skipped, reporter: Reporter<'_>) -> Stop {
         let slot = slot_name(self.slot.time());
         // Skipping is normal, so it only shows with `--verbose`. But after a warning about the schedule, the user should also learn
-        // that nothing has run. That warning shows even with `--quiet`, and only the level `Error` does the same.
+        // that nothing has run. That warning shows even with `--quiet`. To show with `--quiet` too, our message needs the level `Error`.
         let level = if self.has_warned_of_schedule { Level::Error } else { Level::Info };
         reporter.say_at(level, &Event::Skipped { slot: slot.clone(), reason: skipped.skip.to_string() });
         if skipped.skip == Skip::TooLate {

@@ -72,7 +72,7 @@ async fn lock_and_run(store: &StoreChoice, options: &Options, out: Output) -> Re
     options.check()?;
     let timing = Timing::of(options)?;
     let signals = listen_for_signals(options)?;
-    // This thread prints the lines that are sent to `writer`, so that a blocked stderr does not block us.
+    // A separate thread prints the lines that are sent to `writer`, so that a blocked stderr does not block us.
     let (writer, writer_thread) =
         report::start_writer().map_err(|error| Failure::system("cannot start a thread", error))?;
     let reporter = Reporter::new(&options.request, out);
@@ -245,6 +245,7 @@ impl Steps<'_> {
             // We wait until the hook is done. It handles fewer alerts if a signal has told us to end.
             hook.finish(signal_to_end, &mut self.signals).await;
         }
+        // With `--keep-output`, threads may still be copying the command's output to ours. We wait until they have copied all of it.
         if let Some(tail) = &self.cleanup.tail
             && !tail.is_passed_on()
         {
@@ -296,10 +297,10 @@ impl Steps<'_> {
         let finding = Due::find(plan, job, self.timing.wall_start, retry_for);
         // The first `?` returns after a signal, and the second after an error of the store.
         let mut due = unless_signalled(&mut self.signals, finding).await??;
-        // This `?` only returns after a signal. The decision to stop has to wait, because even a run that skips its slot lets the hook
-        // handle the alerts that earlier runs have left.
+        // This `?` only returns after a signal. If the slot must be skipped, `go_on_or_stop` gets an error.
         let go_on_or_stop =
             unless_signalled(&mut self.signals, due.stop_unless_runnable(retry_for, self.reporter)).await?;
+        // Earlier runs may have left alerts. We ask the hook to handle them, even if we stop afterwards.
         if let Some(hook) = self.hook {
             hook.request_round();
         }
@@ -407,8 +408,8 @@ impl Steps<'_> {
     /// Returns the end of the command's output, for the job's history. If some output could not be written, this also changes a
     /// success in `ending` into a failure.
     async fn collect_output(&mut self, tail: Tail, ending: &mut Result<Ending>) -> String {
-        // If the command has ended by itself, `finish` waits until all its output is copied. If it was stopped, as by a signal to
-        // us or by --max-hold, the run must end even if nobody reads its output.
+        // If the command has ended by itself, all its output must be copied before we exit. If it was stopped, as by a signal to us
+        // or by --max-hold, the run must end even if nobody reads its output. We decide this first, because `ending` may change below.
         let must_copy_all_output =
             matches!(ending, Ok(Ending::Exited(_) | Ending::Signalled { was_sent_to_us: false, .. }));
         let text = tail.finish_and_get_text().await;
@@ -417,6 +418,7 @@ impl Steps<'_> {
             *ending = Err(Failure::system("cannot write the command's output", error));
         }
         if must_copy_all_output {
+            // `finish` waits until this `Tail` has copied the rest.
             self.cleanup.tail = Some(tail);
         }
         text
@@ -432,10 +434,11 @@ impl Steps<'_> {
         if has_expired_afterwards {
             return Verdict::KeepExitCode;
         }
-        // We must not report a loss twice. With `--on-lost kill`, the supervisor stops the command whenever it reports a loss. So a
-        // command that has ended by itself shows that no loss was reported.
-        let would_loss_be_news = self.cleanup.has_ended_by_itself && self.supervision.on_lost == OnLost::Kill;
-        let known_loss = if would_loss_be_news { KnownLoss::ReportAsError } else { KnownLoss::ReportIfVerbose };
+        // The guard may already know that the lock is lost. The release should print that as an error only if the supervisor has not
+        // reported the loss. With `--on-lost kill`, the supervisor stops the command whenever it reports a loss. So if the command
+        // has ended by itself, no loss was reported.
+        let no_loss_was_reported = self.cleanup.has_ended_by_itself && self.supervision.on_lost == OnLost::Kill;
+        let known_loss = if no_loss_was_reported { KnownLoss::ReportAsError } else { KnownLoss::ReportIfVerbose };
         let verdict = release(&client, guard, known_loss, &self.supervision, self.reporter).await;
         if verdict == Verdict::FailAsLost {
             self.explain_loss(&client).await;

@@ -34,7 +34,8 @@ pub(super) async fn recover(journal: Arc<dyn Journal>, options: Recovery<'_>, ou
     let mut coordinator = Coordinator::new(journal).await?;
     let participants = find_participants(&coordinator, options.id, options.participants).await?;
     coordinator = with_participants(coordinator, participants, out).await;
-    // A record may have a former URL of a participant. The coordinator then leaves that participant out, unless --moved names the URL.
+    // A participant may have moved to a new URL, while a record still has its former URL. The coordinator only tells it the decision of
+    // that record if --moved gives the former URL.
     for text in options.moved {
         let (name, former_url) = name_and_url(text, "--moved")?;
         coordinator = coordinator.moved(name, former_url);
@@ -120,13 +121,15 @@ async fn find_participants(
         // A record's `branch` identifies its transaction.
         records.retain(|record| record.branch.id == id);
     }
+    // A record is done when all its participants have acknowledged the decision.
     let (done, undone): (Vec<_>, Vec<_>) = records.into_iter().partition(|record| record.done);
 
     let mut participants = Participants::new();
     for (name, url) in undone.into_iter().flat_map(|record| record.participants) {
         participants.entry(name).or_default().insert(url);
     }
-    // A record that is done only adds its URL if the participant has none yet.
+    // A done record may have an outdated URL, and a participant with two URLs would be left out. So a done record only adds its URL if
+    // the participant has none yet.
     for (name, url) in done.into_iter().flat_map(|record| record.participants) {
         participants.entry(name).or_insert(BTreeSet::from([url]));
     }
@@ -175,7 +178,8 @@ fn report(recovered: &Recovered, out: Output) -> Result<()> {
         );
         out.error(&message);
     }
-    for (name, error) in &recovered.away {
+    let unreachable_participants = &recovered.away;
+    for (name, error) in unreachable_participants {
         out.error(&format!("cannot ask {name}: {error}"));
     }
     for (id, error) in &recovered.unreadable {

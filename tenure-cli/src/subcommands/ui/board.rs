@@ -65,7 +65,8 @@ impl Board {
     pub(super) fn add(&mut self, sample: Sample<Lock>, histories: Vec<(String, Entry)>, client: Option<Client>) {
         self.down = sample.contents.as_ref().err().map(|failure| failure.message.clone());
         self.client = client;
-        let was_being_updated = self.is_being_updated;
+        // The reads stop while no browser asks for data. This is false for the first sample after such a break.
+        let follows_previous_read = self.is_being_updated;
         self.is_being_updated = true;
         let Ok(mut contents) = sample.contents else { return };
         if let Ok(locks) = &mut contents.locks {
@@ -83,8 +84,8 @@ impl Board {
         }
         let picture = Picture { contents, at: sample.began, interval: sample.next_read - sample.began };
         let previous = self.picture.take();
-        // The updates stop while no browser asks for data. After such a time, we do not know what has happened between the pictures.
-        if was_being_updated && let Some(previous) = previous {
+        // After a break, we do not know what has happened between the two pictures, so we do not compare them.
+        if follows_previous_read && let Some(previous) = previous {
             self.remember_ended_holds(&previous, &picture);
             self.remember_waits(&previous, &picture);
         }

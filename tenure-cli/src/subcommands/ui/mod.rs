@@ -101,14 +101,15 @@ pub(crate) async fn ui(store: &StoreChoice, options: &Ui, out: Output) -> Result
 
     let (board_sender, board) = watch::channel(Board::default());
     // The routes send the time of each request, so that the store is only read while a browser asks.
-    let (asked, last_asked) = watch::channel(clock::now());
-    // The routes notify this after a page has changed a lock or a job, so that the store is read again at once.
+    let (request_time_sender, last_asked) = watch::channel(clock::now());
+    // A page may change a lock or a job. The routes then notify `changed`, so that the store is read again at once.
     let changed = &Notify::new();
     let store_without_password = store.name().place();
-    let routes = Routes { access, board, asked, store: store_without_password, options, changed, out };
+    let routes =
+        Routes { access, board, asked: request_time_sender, store: store_without_password, options, changed, out };
     // This future never ends. `serve` runs it beside the requests.
     let keep_reading = read_again_and_again(reader, board_sender, last_asked, changed, options.timeout);
-    // A change is the slowest kind of request, so each answer gets as much time as a change.
+    // The slowest requests are those that change a lock or a job. So their time limit serves for all requests.
     let time_for_answer = changes::TIME_LIMIT;
     server.serve(async |request| routes.answer(&request).await, time_for_answer, keep_reading).await;
     Ok(0)
@@ -134,8 +135,8 @@ async fn read_again_and_again(
             Ok(contents) => contents.jobs.as_deref().unwrap_or_default(),
             Err(_) => &[],
         };
-        // Each request marks on the board which jobs its page shows. `take_due` uses those marks to choose the histories that we
-        // read now, and clears the marks. They are in a `RefCell`, so `borrow` is enough for that.
+        // Each request marks on the board which jobs its page shows. `take_due` uses those marks to choose the histories that we read
+        // now. It also clears the marks, which needs no `send_modify`, because they are in a `RefCell`.
         let due_jobs = board.borrow().runs.take_due(jobs);
         let histories = match &client {
             Some(client) => runs::read(client, due_jobs, timeout).await,

@@ -89,9 +89,10 @@ impl Runs {
             let read_at = self.of(job).map(|entry| entry.read_at);
             (Reverse(is_shown), read_at)
         });
-        // We read at most `PER_SAMPLE` histories. In a large store we allow more: as many as cost the same as listing all jobs.
-        let histories_for_cost_of_listing = jobs.len() / READS_PER_HISTORY;
-        due.truncate(PER_SAMPLE.max(histories_for_cost_of_listing));
+        // We usually read at most `PER_SAMPLE` histories. In a large store, the sample itself takes many reads, about one for each job.
+        // The histories may then take as many reads again.
+        let limit_in_large_store = jobs.len() / READS_PER_HISTORY;
+        due.truncate(PER_SAMPLE.max(limit_in_large_store));
         due
     }
 

@@ -63,7 +63,7 @@ pub(super) fn picture(board: &Board, filter: &Filter, rows: usize) -> Option<Val
     let all_jobs = picture.jobs();
     let is_overview = matches!(filter, Filter::Search(_));
 
-    // A lock's `words` describe its holders and waiters.
+    // These are the locks that the filter finds. A search also looks through a lock's `words`, which describe its holders and waiters.
     let found: Vec<&Lock> = all_locks.iter().filter(|lock| filter.matches(&lock.info.name, &[&lock.words])).collect();
     // Only the overview has a list of its own for leaders.
     let (leaders, locks): (Vec<&Lock>, Vec<&Lock>) =
@@ -101,7 +101,7 @@ pub(super) fn picture(board: &Board, filter: &Filter, rows: usize) -> Option<Val
         "leaders": list(&leaders, rows, lock_row),
         "jobs": list_or_error(&jobs, rows, jobs_error, |job| job_json(job, &board.runs)),
         "history": opened_job.and_then(|job| history_json(job, &board.runs)),
-        // This is the scheduled time that a retry would run.
+        // The page of a job lets the user retry the job. This is the scheduled time that such a retry would run.
         "latest_slot": opened_job.and_then(latest_slot).map(timestamp),
         "timeline": timeline(board, picture, filter, &found),
         "contended": contended(board, picture, filter, &found),
@@ -150,8 +150,9 @@ fn job_json(job: &JobInfo, runs: &Runs) -> Value {
     let mut row = json!(JobJson::from(job));
     // The fence is a text, because JavaScript would round a large number.
     row["fence"] = json!(job.last_run.as_ref().map(|run| run.fence.to_string()));
-    // The strip is a small chart of the recent runs. It gets the result and the duration of each, the oldest first.
-    row["strip"] = runs.list(job).iter().rev().map(|run| json!([run.result.as_str(), run.duration.map(ms)])).collect();
+    let runs_oldest_first = runs.list(job).iter().rev();
+    // The strip is a small chart of the recent runs. It gets the result and the duration of each.
+    row["strip"] = runs_oldest_first.map(|run| json!([run.result.as_str(), run.duration.map(ms)])).collect();
     row["last_failure"] = json!(runs.last_failure(job).map(RunJson::from));
     if let Some(failure) = row["last_failure"].as_object_mut() {
         // Only the job's own page shows the output.
@@ -202,9 +203,9 @@ fn lock_json(lock: &Lock, entries: usize) -> Value {
 ///
 /// The lanes are sorted by name, so that they do not move from one picture to the next.
 fn timeline(board: &Board, picture: &Picture, filter: &Filter, found: &[&Lock]) -> Value {
-    // These are the holds that have ended within the `WINDOW`.
+    // Each entry has a hold that has ended within the `WINDOW` as its `value`, and the time of that end as `at`.
     let recent = board.ended.recent(picture.at);
-    let ended: Vec<&Entry<Hold>> = recent.filter(|hold| filter.matches(&hold.lock, &[&hold.value.who])).collect();
+    let ended: Vec<&Entry<Hold>> = recent.filter(|entry| filter.matches(&entry.lock, &[&entry.value.who])).collect();
     let names = names_of_lanes(picture, found, &ended);
     let mut lanes: BTreeMap<&str, Vec<Value>> = names.into_iter().map(|name| (name, Vec::new())).collect();
 

@@ -46,12 +46,12 @@ pub(crate) async fn watch(store: &StoreChoice, options: &Watch, out: Output) -> 
     if interval.is_zero() {
         return Err(Failure::usage("--interval must not be zero: give 500ms or so"));
     }
-    // We open the store once only to check it, so that a wrong URL ends the command. The loop opens its own client, and waits
-    // through transient errors.
+    // This only checks the store, so that a wrong URL ends the command. We drop the client: if a SQLite file does not exist yet, the
+    // client has only an empty store in memory. The loop opens a client of its own, as soon as the store exists.
     open_without_creating(store, out).await?;
     let redraws_screen = !out.json && stdout().is_terminal();
     let mut client = None;
-    let mut before = Entries::new();
+    let mut previous_entries = Entries::new();
     let mut is_store_down = false;
     loop {
         match open_and_read(store, &mut client, name).await {
@@ -63,9 +63,9 @@ pub(crate) async fn watch(store: &StoreChoice, options: &Watch, out: Output) -> 
                 if redraws_screen {
                     draw(&locks, name)?;
                 } else {
-                    let now = entries(&locks);
-                    print_changes(&before, &now, out)?;
-                    before = now;
+                    let current_entries = entries(&locks);
+                    print_changes(&previous_entries, &current_entries, out)?;
+                    previous_entries = current_entries;
                 }
             }
             Err(error) if error.is_transient() => {

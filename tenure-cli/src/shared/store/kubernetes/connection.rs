@@ -171,10 +171,11 @@ fn log_in_blocking() -> Result<Login> {
     if config.proxy_url.is_some() {
         server += " (behind a proxy)";
     }
-    let plugin = config.auth_info.exec.clone();
-    let has_plugin = plugin.is_some() || config.auth_info.auth_provider.is_some();
+    // A kubeconfig can name a plugin in two settings: `exec`, and the older `auth_provider`.
+    let exec_plugin = config.auth_info.exec.clone();
+    let has_plugin = exec_plugin.is_some() || config.auth_info.auth_provider.is_some();
     let has_token_file = config.auth_info.token_file.is_some();
-    let client = kube::Client::try_from(config).map_err(|error| explain(&server, plugin.as_ref(), &error))?;
+    let client = kube::Client::try_from(config).map_err(|error| explain(&server, exec_plugin.as_ref(), &error))?;
     Ok(Login { client, server, tried_at: clock::now(), has_token_file, has_plugin })
 }
 

@@ -135,8 +135,8 @@ fn kubeconfig_files() -> Vec<PathBuf> {
         };
     }
     let listed = env::split_paths(&list).filter_map(|file| std::path::absolute(file).ok());
-    // We leave out the files that do not exist. Somebody may have put the contents of a kubeconfig into the variable by mistake,
-    // and our messages, which name these files, would then show its secrets.
+    // Somebody may have put the contents of a kubeconfig into the variable by mistake. Its secrets then look like file names, and our
+    // messages would show them. No files have such names, so we leave out the files that do not exist.
     listed.filter(|file| may_exist(file)).collect()
 }
 

@@ -45,15 +45,15 @@ pub(super) struct Cluster {
 /// The URL gets the namespace of the pod or of the kubeconfig. It loses the options that name files, because the user may have
 /// written a secret in the place of a path.
 pub(super) fn describe(url: &str) -> (String, Option<Cluster>) {
-    let given = without_secrets(url);
-    let Ok(parsed) = KubernetesUrl::parse(url) else { return (given, None) };
+    let masked_url = without_secrets(url);
+    let Ok(parsed) = KubernetesUrl::parse(url) else { return (masked_url, None) };
     // We only show these two options, which name no file.
     let is_shown = |option: &&str| option.starts_with("server=") || option.starts_with("skew=");
-    let options = given.split(['?', '&']).filter(is_shown).collect::<Vec<_>>().join("&");
-    let shown_url = |default_namespace: String| {
+    let options = masked_url.split(['?', '&']).filter(is_shown).collect::<Vec<_>>().join("&");
+    let shown_url = |namespace_of_kubeconfig: String| {
         // If the URL has no namespace and we run in a pod, the library reads the namespace of that pod.
         let namespace_of_url_or_pod = parsed.namespace();
-        let namespace = namespace_of_url_or_pod.unwrap_or(default_namespace);
+        let namespace = namespace_of_url_or_pod.unwrap_or(namespace_of_kubeconfig);
         let url = format!("kubernetes://{namespace}?{options}");
         // Without options, the URL ends with a `?` that we do not want.
         url.trim_end_matches('?').to_owned()
@@ -65,7 +65,7 @@ pub(super) fn describe(url: &str) -> (String, Option<Cluster>) {
         let cluster = Cluster { context: name.unwrap_or_default(), server };
         return (shown_url(namespace), Some(cluster));
     }
-    // No kubeconfig is in use, so there is no default namespace.
+    // No kubeconfig is in use, so its namespace is empty.
     (shown_url(String::new()), None)
 }
 

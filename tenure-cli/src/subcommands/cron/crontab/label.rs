@@ -65,21 +65,21 @@ struct Label<'a> {
 impl<'a> Label<'a> {
     /// Shows the next word of the command or hides it, and then notes what the word says about the one after it.
     ///
-    /// A task runner is a program such as `rake`, whose first argument names a task. `written` still has the shell's brackets and semicolons.
-    fn add(&mut self, written: &'a str) {
-        let word = written.trim_matches(['(', ')', ';']);
+    /// A task runner is a program such as `rake`, whose first argument names a task.
+    fn add(&mut self, untrimmed_word: &'a str) {
+        let word = untrimmed_word.trim_matches(['(', ')', ';']);
         let file = file_name(word);
         let has_shown_a_word = !self.shown.is_empty();
         let is_main_program = self.main_program == Some(file);
         let is_script = is_script(word);
-        let stands_as_task = self.expects_task;
+        let is_at_task_position = self.expects_task;
         // A task may be a program itself, as `rake` is in `bundle exec rake`. A script such as `manage.py` is a program too.
-        let may_be_program = self.expects_program || stands_as_task || is_script || is_main_program;
+        let may_be_program = self.expects_program || is_at_task_position || is_script || is_main_program;
         // Only a program can be a task runner. Elsewhere, `wp` or `git` may be a user's name, and we would show the password after it.
         let is_task_runner = may_be_program && TASK_RUNNERS.split(' ').any(|runner| runner == file);
         // In `python -m NAME`, the name counts as a task.
         let is_module_option = word == "-m" && self.follows_python;
-        let is_task = stands_as_task && is_name(word);
+        let is_task = is_at_task_position && is_name(word);
         // The word after an option may be its value, whatever it looks like. Options before the first shown word do not count.
         let may_be_option_value = has_shown_a_word && self.follows_option;
         let is_harmless_file = (is_task_runner || is_script) && !may_be_option_value;
@@ -94,13 +94,14 @@ impl<'a> Label<'a> {
         }
 
         // The rest of this function sets the expectations for the next word.
-        let ends_command = written.ends_with(';');
+        let ends_command = untrimmed_word.ends_with(';');
         let precedes_program = BEFORE_PROGRAM.iter().any(|start| file.starts_with(start));
         // A task may start a further program or task, as in `bundle exec rake` and `npm run build`.
-        self.expects_program = ends_command || precedes_program || stands_as_task;
-        let starts_further_task = stands_as_task && ["run", "exec"].contains(&word);
+        self.expects_program = ends_command || precedes_program || is_at_task_position;
+        let starts_further_task = is_at_task_position && ["run", "exec"].contains(&word);
         self.expects_task = (is_task_runner && !may_be_option_value) || is_module_option || starts_further_task;
-        // For a plain option such as `-p`, `file` is the whole word. For `--key=value`, which has its value already, `file` is empty.
+        // The word after an option such as `-p` may be its value, but the word after `--key=value` is not. So we test `file`, which is
+        // empty for a word with `=`.
         self.follows_option = file.starts_with('-');
         self.follows_python = file.starts_with("python");
     }

@@ -115,7 +115,8 @@ fn schedule_length(line: &str) -> usize {
 /// Whether the `word` at this `index` of a line is a part of the schedule, if all words before it are.
 fn belongs_to_schedule(first_word: &str, index: usize, word: &str) -> bool {
     if index == 0 {
-        // Only months and weekdays have names, so the first field begins with no letter. The exception is `H`, which Jenkins uses in fields.
+        // The first field gives minutes or seconds, which have no names such as `mon`. So a word that begins with a letter is not that
+        // field. The exception is `H`, which Jenkins allows in place of a number.
         let begins_with_name = word.starts_with(|c: char| c.is_alphabetic() && c != 'H');
         return word.starts_with('@') || (is_field(word) && !begins_with_name);
     }
@@ -192,9 +193,9 @@ pub(super) fn command_and_input(rest: &str) -> (String, Option<String>) {
 pub(super) fn is_cut_by_mistake(command: &str, input: &str) -> bool {
     // A shell cannot split the command if the cut has left a quote open.
     let Some(words) = shlex::split(command) else { return true };
-    // We add a word to the command. If the shell then sees the same words as before, the added word is in a comment.
-    let with_further_word = shlex::split(&format!("{command} word"));
-    let ends_in_comment = with_further_word == Some(words);
+    // The command may end in a shell comment. To find out, we append a word: a shell only ignores that word if it is in a comment.
+    let words_after_appending = shlex::split(&format!("{command} word"));
+    let ends_in_comment = words_after_appending == Some(words);
     if ends_in_comment {
         // A cut within a comment does no harm.
         return false;

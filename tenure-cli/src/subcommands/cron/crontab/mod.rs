@@ -117,8 +117,8 @@ fn parse(bytes: &[u8], parser: &mut Parser) -> Vec<String> {
             break;
         }
     }
-    // After an error, we skip the check for repeated names. Jobs with the same default name get a number behind it, which that check
-    // quotes. A line with an error gets no number, so the numbers of the later lines would be wrong.
+    // Jobs with the same default name are numbered, as in `backup-2`, and the check below proposes these names to the user. A line with
+    // an error gets no number, so the later lines would get wrong ones. So we skip the check after an error.
     if !errors.is_empty() {
         return errors;
     }

@@ -94,7 +94,8 @@ impl Namer {
     ///
     /// `when` is the line's schedule, `rest` is all that follows it, and `command` is `rest` without the input after a `%`.
     pub(super) fn name(&self, when: &str, rest: &str, command: &str) -> String {
-        // We go on from a copy of the variables' hasher. That hasher is `None` if the application has a name, and we then use a new one.
+        // If the application has no name, the hash also covers the file's variables: we continue with a copy of their hasher.
+        // Otherwise `variables_hasher` is `None`, and the hash starts empty.
         let mut hasher = self.variables_hasher.unwrap_or_default();
         hasher.write(when.to_lowercase().as_bytes());
         for word in rest.split_whitespace() {
@@ -116,8 +117,8 @@ pub(super) fn program(command: &str) -> Option<String> {
     let mut parts = words.split_inclusive(ends_part).map(program_and_arguments);
     let main_part = parts.find(|part| does_real_work(part))?;
 
-    // Of `python3 /srv/report.py --daily`, the files are `python3` and `report.py`. We choose the first file that is no runner such as
-    // `python3`. If all are runners, we choose the last.
+    // We look at the words before the first option, without their folders. Of `python3 /srv/report.py --daily`, these are `python3`
+    // and `report.py`. We choose the first that is not one of the `RUNNERS`, here `report.py`. If all are runners, we choose the last.
     let before_options = main_part.iter().take_while(|word| !word.starts_with('-'));
     let files: Vec<&str> = before_options.map(|word| file_name(word)).collect();
     let first_after_runners = files.iter().find(|file| !is_runner(file));

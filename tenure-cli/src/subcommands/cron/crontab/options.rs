@@ -8,8 +8,8 @@ use clap::{ArgMatches, Command};
 
 use crate::shared::store::without_password;
 
-/// The words of `tenure run` that give a schedule or a command.
-const GIVEN_BY_LINE: [&str; 6] = ["--cron", "--every", "--command", "-c", "--exact-slot", "--"];
+/// The words of `tenure run` that give a schedule or a command. The job's line in the crontab gives both, so the comment must not.
+const SCHEDULE_OR_COMMAND_WORDS: [&str; 6] = ["--cron", "--every", "--command", "-c", "--exact-slot", "--"];
 
 #[derive(Debug, PartialEq)]
 pub(crate) struct Options {
@@ -96,7 +96,7 @@ impl Reader {
     fn parse(&mut self, words: &[String]) -> Result<ArgMatches, String> {
         for word in words {
             let option = word.split_once('=').map_or(word.as_str(), |(option, _value)| option);
-            if GIVEN_BY_LINE.contains(&option) {
+            if SCHEDULE_OR_COMMAND_WORDS.contains(&option) {
                 return Err(format!("the line below gives the schedule and the command. Leave out {option}"));
             }
         }

@@ -176,8 +176,8 @@ impl Parser {
     /// TENURE_APP also sets the beginning of further default names, and TENURE_STORE sets `self.store`.
     fn interpret_variable(&mut self, name: &str, value: &str) -> Result<(), String> {
         match name {
-            // A zone is one word, and a job has at least two. With three words or more, a job probably follows the zone on the same
-            // line, as in `CRON_TZ=UTC @daily cmd`.
+            // The value should be a zone, which is one word. With three words or more, a job's schedule and command probably follow the
+            // zone on the same line, as in `CRON_TZ=UTC @daily cmd`.
             "CRON_TZ" | "TZ" if value.split_whitespace().count() > 2 => {
                 return Err(format!("{name} needs a line of its own. Move the job to the next line"));
             }
@@ -324,9 +324,9 @@ impl Parser {
         if first.starts_with('-') {
             return Err(format!("flags of other crons, such as {}, are not supported. Leave it out", excerpt(first)));
         }
-        // In a system crontab, a user's name stands before the command. That is only possible if a second word follows that is no option.
-        // And some users have the name of a program, such as `mail` and `node`, so the word must not be a program too.
+        // In a system crontab, a user's name stands before the command. So `first` may be a user if the next word can begin a command.
         let may_have_user_column = words.next().is_some_and(|second| !second.starts_with('-'));
+        // Some users have the name of a program, such as `mail` and `node`. We take such a word as the program.
         if may_have_user_column && is_user(first) && !self.is_program(first) {
             return Err(format!(
                 "{first} is a user, so this looks like a line of /etc/crontab or /etc/cron.d. Remove that column, and start \

@@ -57,22 +57,22 @@ impl Names {
 ///
 /// It proposes the comments for all of them together. If only some lines got a comment, the numbers of the others would change.
 fn describe_repeat(jobs: &[&Job]) -> Repeat {
-    // A job without a name of its own has a default name. Its user can keep that name by writing it in a comment above the line.
-    let unnamed = jobs.iter().filter(|job| job.options.name.is_none());
-    let comments = unnamed.map(|job| proposed_comment(job)).collect::<Vec<_>>().join(", ");
+    // If the user has not named a job, it has a default name. We propose a crontab comment for each such job, which keeps that name.
+    let with_default_name = jobs.iter().filter(|job| job.options.name.is_none());
+    let proposals = with_default_name.map(|job| proposed_comment(job)).collect::<Vec<_>>().join(", ");
     // Among exact copies, it does not matter which job gets which name, so they only get a warning.
     let is_error = jobs.iter().any(|job| !is_copy(job, jobs[0]));
     let first = jobs[0].line;
     let message = if is_error {
         format!(
             "this line repeats line {first}, and equal lines with different variables or options need names. Otherwise an edit \
-             could give one the history and the pause of another. To keep the names that this file has had, write {comments}. If \
+             could give one the history and the pause of another. To keep the names that this file has had, write {proposals}. If \
              you have just added or moved such a line, give each old line its name from `tenure jobs` instead"
         )
     } else {
         format!(
             "this line repeats line {first}. Both run, but if you remove either, the other has the first one's name and pause. To \
-             keep each name with its line, write {comments}"
+             keep each name with its line, write {proposals}"
         )
     };
     Repeat { line: jobs[1].line, is_error, message }
