@@ -226,8 +226,9 @@ async fn a_forgotten_transaction_is_refused_by_its_fence(subject: &Subject<'_>) 
     subject.forget(&tx).await;
     assert_eq!(subject.listed_state(&tx, lock).await, None, "a forgotten transaction is listed");
     assert_eq!(subject.prepare_expecting_refusal(&tx).await, Vote::RolledBack);
-    // The prepare of a newer hold may delete the tombstone. Then the fence has to refuse the old transaction.
+    // This prepare brings a newer fence, so the participant may now delete the tombstone of `tx`.
     subject.prepare_taking(&next, 1).await;
+    // `tx` has to be refused either way: as `Stale` because of its older fence, or as `RolledBack` if the tombstone is still there.
     let refusal = subject.prepare_expecting_refusal(&tx).await;
     assert!(matches!(refusal, Vote::Stale { .. } | Vote::RolledBack), "wrong refusal: {refusal}");
     subject.rollback(&next).await;

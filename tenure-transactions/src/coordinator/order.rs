@@ -77,8 +77,8 @@ impl Coordinator {
                 Ok(outcome) => error_at_participant(name, outcome),
                 Err(error) => Some(error),
             };
-            // The participant is asked again, because only its answer shows whether the transaction is settled there.
-            // `settle_error` is used only for the message.
+            // Only the participant knows whether the transaction is now settled there, so we list its staged transactions once more.
+            // `settle_error` does not decide that. It only goes into the message.
             let still_staged = self.other_staged_ids(participant, branch).await?;
             if still_staged.contains(&id) {
                 let cause = match settle_error {

@@ -110,7 +110,8 @@ impl Coordinator {
         // The participants are asked before the journal is read. A coordinator writes a record before it stages any work, so the
         // record of each listed share has been written by the time the journal is read.
         let shares_per_participant = self.announce_fence_and_list_shares(scope.guard()).await;
-        // A record normally gets an expiry when it is done. `unsettled` returns the entries that have no expiry.
+        // `unsettled` returns the journal's entries that have no expiry. A record only gets an expiry when it is done, so these entries
+        // include all unfinished records.
         let entries = retry(&self.env, self.timeout, || self.journal.unsettled()).await?;
         let records = Records::read(&entries);
 
@@ -208,7 +209,7 @@ impl Coordinator {
             }
             return Ok(());
         };
-        // The recovery has already tried to settle the unfinished records, so nothing more can be done for this share.
+        // If the record is not done, the share stays as it is. `recover_in` has just tried to settle such records.
         if !record.done {
             return Ok(());
         }

@@ -152,6 +152,7 @@ impl Coordinator {
     pub(super) async fn tell_all_and_finish(&self, decided: Snapshot) -> TransactionOutcome {
         let TransactionRecord { branch, participants, mut heuristics, reason, decision, done, .. } =
             decided.record.clone();
+        // Callers only pass a record that has a decision.
         let decision = decision.expect("only decided transactions are driven");
         // The participants that have not acknowledged the decision, each with its last error.
         let mut pending = Vec::new();
@@ -267,6 +268,7 @@ impl Coordinator {
                 None => return Ok(StoredAnswers { heuristics: next.heuristics, may_forget: false }),
             }
         }
+        // Nothing is left to write: the record is done already, or it has all our heuristics and cannot be marked as done yet.
         Ok(StoredAnswers { heuristics: snapshot.record.heuristics, may_forget: snapshot.record.done })
     }
 

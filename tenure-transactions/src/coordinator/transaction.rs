@@ -119,7 +119,8 @@ impl<'a> TwoPhase<'a> {
         }
         // A `Branch` is what the participants learn about the transaction.
         let branch = Branch { id, lock: guard.name().to_owned(), fence: guard.fence() };
-        // Until this function returns, the mark keeps a recovery under the same hold from rolling the transaction back.
+        // Another task may run a recovery under the same hold, which would roll this transaction back. So we mark the transaction as
+        // running until this function returns. Such a recovery leaves a marked transaction alone.
         let _running_mark = Running::mark(guard, id.to_string());
 
         let locations = self.locations();

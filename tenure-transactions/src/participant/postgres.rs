@@ -309,15 +309,15 @@ impl Participant for PostgresParticipant {
     }
 
     async fn forget(&self, branch: &Branch) -> Result<()> {
-        // Deletes the rows of locks that were not used for a week and have only finished shares. After so long, no late message
-        // is still on its way.
+        // The occasional cleanup at the end of this function. It deletes the rows of locks that were not used for a week and have only
+        // finished shares. After so long, no late message is still on its way.
         const DELETE_UNUSED_LOCKS: &str = "WITH gone AS (DELETE FROM tenure_share_fence AS f WHERE participant = $1
                 AND used < now() - interval '7 days' AND NOT EXISTS (SELECT FROM tenure_share AS s
                     WHERE s.participant = f.participant AND s.lock = f.lock AND s.finished IS NULL)
                 RETURNING lock)
             DELETE FROM tenure_share WHERE participant = $1 AND lock IN (SELECT lock FROM gone)";
-        // A share is kept to refuse a late prepare. If the lock has a newer fence, that fence refuses the prepare, so the share can
-        // be deleted at once. `$3` is the lock's newest fence.
+        // After its commit or rollback, we only keep a share in case its prepare arrives late. If the lock has a newer fence by now, such a
+        // prepare is refused as stale anyway, so the share can be deleted at once. `$3` is the lock's newest fence.
         const DELETE_IF_OLDER: &str =
             "DELETE FROM tenure_share WHERE participant = $1 AND id = $2 AND fence < $3 AND state <> 'staged'";
         // If the share has not been deleted, this marks it as finished. The prepare of a later hold deletes it then.

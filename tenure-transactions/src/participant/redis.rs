@@ -113,7 +113,7 @@ impl RedisParticipant {
             ("heuristic", Some("commit")) => Ok(Ack::Heuristic(HeuristicAction::Commit)),
             ("heuristic", Some("roll-back")) => Ok(Ack::Heuristic(HeuristicAction::RollBack)),
             ("heuristic", Some("lose")) => Ok(Ack::Heuristic(HeuristicAction::Lose)),
-            // The commands were possible at the prepare, but are not any more.
+            // The script cannot run the work's commands for this step, because somebody has changed their keys since the prepare.
             ("unable", Some(why)) => {
                 let name = &self.name;
                 let server = self.server.server();

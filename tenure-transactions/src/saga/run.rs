@@ -88,7 +88,8 @@ impl<'a, C> Run<'a, C> {
             match run.write_status().await {
                 Ok(()) => return Ok(run),
                 // `is_lost` means here that another run has written between our load and our write. If that was a late write of an
-                // earlier run, the next round can succeed. If it came from a later holder of the lock, the next load fails.
+                // earlier run, the next round can succeed. If a later holder of the lock has written, the record has a higher fence
+                // than ours, and the next `load` refuses to continue the saga.
                 Err(error) if error.is_lost() && retries < MAX_TAKEOVER_RETRIES => retries += 1,
                 Err(error) => return Err(error),
             }
@@ -231,7 +232,7 @@ impl<'a, C> Run<'a, C> {
     /// [`ErrorKind::Lost`] if another run has taken the saga over; those of the journal, after which the status may
     /// have been written.
     async fn write_status(&mut self) -> Result<()> {
-        // By this count and the id of the run, `version_of_own_write` recognises this write if its reply is lost.
+        // Each write gets a new number. If the reply to the write is lost, `version_of_own_write` looks for that number in the journal.
         self.status.writes += 1;
         self.status.updated = self.env.wall();
         // Only the record of a saga that has ended may expire.
