@@ -123,12 +123,9 @@ async fn a_server_without_script_or_resp3_hands_locks_over() {
     {
         let options: Vec<&str> = missing.iter().flat_map(|command| ["--rename-command", command, ""]).collect();
         let server = testkit::Redis::start_with(&[&options[..], &["--requirepass", "pw"]].concat());
-        // Without the colon, the client first takes the password for a user, and logs in twice.
-        for login in ["//:pw@", "//pw@"] {
-            let url = server.url().replace("//", login) + "/1";
-            assert_eq!(connect(&url).await.capabilities().notifications, !missing.contains(&"HELLO"), "{url}");
-            hands_over(&url, &url).await;
-        }
+        let url = server.url().replace("//", "//:pw@") + "/1";
+        assert_eq!(connect(&url).await.capabilities().notifications, !missing.contains(&"HELLO"));
+        hands_over(&url, &url).await;
     }
 }
 

@@ -82,8 +82,9 @@ async fn open_and_log_in(
     let mut greeted = greet(&mut socket, &config, wanted_protocol, Credentials { user, password }).await;
     let is_login_refused = greeted.as_ref().is_err_and(|error| error.cause() == Cause::WrongLogin);
     if is_user_without_password && is_login_refused {
+        let present_protocol = if socket.has_pushes { Protocol::Resp3 } else { Protocol::Resp2 };
         // We took the word in `redis://word@host` for a user, but redis-cli takes it for the password. So we try it as the password.
-        greeted = greet(&mut socket, &config, wanted_protocol, Credentials { user: None, password: user }).await;
+        greeted = greet(&mut socket, &config, present_protocol, Credentials { user: None, password: user }).await;
     }
     Ok((socket, greeted?))
 }
