@@ -289,7 +289,7 @@ pub(crate) fn poll_once_and_spawn(future: impl Future<Output = ()> + Send + 'sta
     }
 }
 
-/// Whether the calling thread can [`start`] a task of that executor, for which it needs a runtime.
+/// Whether the calling thread can start a task of that executor, for which it needs a runtime.
 pub(crate) fn can_spawn_on(executor: Executor) -> bool {
     // The tests under the model checker loom start no tasks. They do the work of background tasks themselves.
     if cfg!(loom) {

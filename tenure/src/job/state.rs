@@ -264,8 +264,8 @@ impl State {
     }
 }
 
-/// Runs `operation` on the store's notes for that key, within the client's `op_timeout`. It may call `operation` twice. It fails if
-/// the store has no notes.
+/// Runs `operation` on the store's notes for that key. The time limit is the client's `op_timeout`, and grows while the store is slow.
+/// If the server hangs up, `operation` is called a second time. Fails if the store has no notes.
 pub(super) async fn with_notes<T: Send + 'static>(
     client: &Client,
     key: &Key,
@@ -273,7 +273,6 @@ pub(super) async fn with_notes<T: Send + 'static>(
 ) -> Result<T> {
     let limit = client.options.op_timeout;
     let client_store = &client.core.store;
-    // If the server hangs up, `for_job_with_timeout` tries once more, and so `operation` runs a second time.
     let request = ask::for_job_with_timeout(client_store, key, limit, move |store, key| {
         let notes = notes_of(store);
         match notes {

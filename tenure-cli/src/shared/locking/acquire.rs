@@ -65,7 +65,7 @@ pub(crate) async fn unless_signalled<T>(signals: &mut Signals, future: impl Futu
 
 /// Reports which store is used, and opens it. `wait` is the time limit, and decides which failures we try again:
 ///
-/// - With zero, we make one attempt.
+/// - With zero, this function adds no retries.
 /// - With another limit, we try again after each temporary failure, until the limit has passed.
 /// - Without a limit, we only try again if the store may be slow, and only for a minute. A misspelt host must not hang for ever.
 pub(crate) async fn open(store: &StoreChoice, wait: Option<Duration>, reporter: Reporter<'_>) -> Result<Client> {

@@ -17,7 +17,7 @@ const TIMES: usize = 3;
 const DISPATCHERS: [&str; 3] = ["schedule:run", "schedule/run", "cron:run"];
 const SHELL_OPERATORS: &str = ";&|<>()";
 
-/// Prints the jobs as a table with local times, or as JSON with UTC times.
+/// Prints the jobs as a table with times in each job's zone, or as JSON with UTC times.
 pub(super) fn print(jobs: &[Job], out: Output) -> Result<()> {
     let mut rows = Vec::new();
     let mut json_rows = Vec::new();

@@ -35,7 +35,7 @@ const WRITABLE_BY_ALL: u32 = 0o002;
 
 /// Checks the file and its folder without opening the file as a database.
 ///
-/// `is_default` says that nobody has chosen the path. Only then does the first `tenure run` create a missing folder.
+/// `is_default` says that nobody has chosen the path. A missing folder is no fault then, because the first `tenure run` creates it.
 pub(super) fn check(path: &Path, is_default: bool, findings: &mut Findings) {
     let folder = path.parent().unwrap_or(Path::new("/"));
     let shown = folder.display();

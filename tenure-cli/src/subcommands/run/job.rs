@@ -123,7 +123,7 @@ impl<'a> Due<'a> {
         if skipped.skip == Skip::TooLate {
             self.warn_if_far_from_slot(reporter);
         }
-        // `tenure cron` gives the warnings below itself.
+        // Under `tenure cron`, we give neither of the warnings below.
         if self.chosen_by == ChosenBy::Scheduler {
             return Stop::End(End::Code(0));
         }

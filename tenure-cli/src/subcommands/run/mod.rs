@@ -435,8 +435,8 @@ impl Steps<'_> {
             return Verdict::KeepExitCode;
         }
         // The guard may already know that the lock is lost. The release should print that as an error only if the supervisor has not
-        // reported the loss. With `--on-lost kill`, the supervisor stops the command whenever it reports a loss. So if the command
-        // has ended by itself, no loss was reported.
+        // reported the loss. With `--on-lost kill`, the supervisor stops the command when it reports a loss, if it may signal the
+        // command. So if the command has ended by itself, we assume that no loss was reported.
         let no_loss_was_reported = self.cleanup.has_ended_by_itself && self.supervision.on_lost == OnLost::Kill;
         let known_loss = if no_loss_was_reported { KnownLoss::ReportAsError } else { KnownLoss::ReportIfVerbose };
         let verdict = release(&client, guard, known_loss, &self.supervision, self.reporter).await;

@@ -92,7 +92,7 @@ pub(crate) fn release(holds: &Arc<Holds>, mut release: PendingRelease) {
     if holds.store.process.has_forked() {
         return;
     }
-    // From here on, the client's new requests for this lock wait for the first attempt of the release.
+    // From here on, the client's new requests for this lock know of the release, and may wait for its first attempt.
     release.under_way = Some(holds.releases_under_way.begin(&release.terms.key, holds.store.executor()));
     let mut schedule = holds.schedule();
     let now = holds.store.env.now();

@@ -87,8 +87,7 @@ pub(crate) async fn refresh(holds: &Arc<Holds>, hold: &Arc<SharedHold>) -> Resul
 /// Sends a batch, and gives each of its holds the result. `limit` is the time limit for the answer.
 async fn renew(holds: Arc<Holds>, batch: Vec<Renewal>, limit: Duration) -> Result<()> {
     let store = &holds.store;
-    // The client limits the load on each node. If a plan names a lock in `key`, `carry_out` may wait until that lock's node is below
-    // the limit. Renewals must never wait, so this plan names no lock.
+    // Renewals never wait under the client's load limit, so the plan needs no key.
     let plan = Plan { purpose: Purpose::Renewal, key: None, operations: batch.len(), limit };
     // `carry_out` passes the number of operations that may be sent. Without a key, that is always the whole batch.
     let send = |_allowed_count| call_store(store, &batch);

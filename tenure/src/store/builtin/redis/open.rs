@@ -101,7 +101,7 @@ impl Redis {
                 contended: Contended::new(),
                 keys,
                 hub,
-                // An empty inbox means that the store has no notifications, because the server cannot push them.
+                // An empty inbox means that the store has no notifications, because the connection has no pushes.
                 inbox: if probed.has_pushes { inbox } else { Arc::from("") },
                 // `Store::listen` sets this when a client asks for notifications about the locks that it holds.
                 notifies_holders: AtomicBool::new(false),

@@ -13,6 +13,7 @@
 //! * `ClockUnchanged`: nobody has written the lock's *clock*, a key that each change of the holders writes.
 //! * `KeysUnchanged`: nobody has written the key of any request of the lock.
 //! * `LockIsFree`: the lock has no requests.
+//! * `BehindWaiter`: a certain waiter is still queued. Such a write grants nothing.
 //! * `OwnKeyOnly`: the request's own key is unchanged. Such a write grants nothing, but may write the clock and a notification.
 //!
 //! Of a lock with many requests, most operations read only a *sample*: a few of the requests, and their own. If it shows a waiter

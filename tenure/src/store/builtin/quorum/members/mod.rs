@@ -16,7 +16,7 @@
 //!
 //! A [`View`] is what a client has read. A node *has a vote* once it has kept its data for the option `longest_ttl`: before that,
 //! it may have forgotten a hold. To tell how long that is, each node has a *marker*: a value that never expires, and is missing
-//! only after a loss of data. In a *ring*, each key has one node instead of a majority.
+//! only on a new node or after a loss of data. In a *ring*, each key has one node instead of a majority.
 //!
 //! `change.rs` changes the members, and `options.rs` has the options that all clients share. `stored.rs` says how the
 //! nodes store both, and `legacy.rs` reads the members of the first release.
@@ -559,7 +559,7 @@ impl Inner {
 async fn read_and_mark(store: Arc<dyn Store>) -> Result<OwnRecords> {
     let (members, options) = try_join(store.read(&members_key()), store.read(&options_key())).await?;
     let is_certainly_new = false;
-    // `mark` only writes the marker if the node has none.
+    // `mark` only writes the marker if it is missing or outdated.
     match store.mark(is_certainly_new).await {
         Ok(()) => {}
         // A client that may only read leaves the marker to others.

@@ -68,7 +68,8 @@ impl Run {
     ///
     /// If the server is loading its data, or busy with a script. Then it refuses the questions.
     pub(crate) fn of(server: &str, answers: &[Value]) -> Result<Self> {
-        // A server that is loading its data still answers the first questions, such as `INFO`. So we look at the last answer.
+        // A server that is loading its data still answers the first questions, such as `INFO`. So we look at the last answer,
+        // which is that of the marker's `GET` if we have asked for a marker.
         if let Some(Value::ServerError(error)) = answers.last()
             && matches!(error.code(), "LOADING" | "BUSY")
         {
