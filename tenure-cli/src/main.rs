@@ -7,6 +7,8 @@
 //! | `args.rs`, `help/` | the options and the help of the whole command |
 //! | `reference.rs` | writes and tests `docs/command.md` |
 
+#![warn(clippy::fn_params_excessive_bools, clippy::match_bool, clippy::needless_for_each, clippy::option_option)]
+
 // All code is left out on Windows, so that this is the only error.
 #[cfg(windows)]
 compile_error!(

@@ -55,6 +55,7 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 // A store from another crate must be able to name each type that it meets.
 #![cfg_attr(not(feature = "internals"), warn(unnameable_types))]
+#![warn(clippy::fn_params_excessive_bools, clippy::match_bool, clippy::needless_for_each, clippy::option_option)]
 
 mod acquire;
 mod base;
