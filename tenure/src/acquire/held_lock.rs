@@ -48,8 +48,8 @@ pub(crate) struct HeldLock {
 enum Stage {
     Held,
     /// The hold has ended here, and still has to be released in the store.
-    Ended,
-    Released,
+    NeedsRelease,
+    Done,
 }
 
 impl HeldLock {
@@ -85,7 +85,7 @@ impl HeldLock {
             owner: self.owner.clone(),
             hold: self.hold.clone(),
             task: None,
-            stage: Stage::Released,
+            stage: Stage::Done,
             lost: None,
             span: Trace::default(),
         }
@@ -112,18 +112,17 @@ impl HeldLock {
     /// Ends the hold for this guard. Returns the operation that releases it in the store; `None` if nothing has to be sent.
     pub(crate) fn begin_release(&mut self) -> Option<Op> {
         // Nothing is released twice. And in the child of a fork, the lock belongs to the parent process.
-        if self.stage == Stage::Released || self.client.store.process.has_forked() {
+        if self.stage == Stage::Done || self.client.store.process.has_forked() {
             return None;
         }
         let client = &self.client;
-        // Each early return below leaves nothing to do in the store. Only the end of the function sets the stage to `Ended`.
-        self.stage = Stage::Released;
+        // Each early return below leaves nothing to do in the store. Only the end of the function sets the stage to `NeedsRelease`.
+        self.stage = Stage::Done;
         let was_last_guard = client.sharing.leave(self.owner.as_ref(), &self.hold);
         if !was_last_guard {
-            // Other guards keep the hold, so the store is not asked. The report of the release says whether the lock was still ours.
-            // Without an answer of the store, we assume that it was, unless this client knows of a loss.
             self.lost = client.holds.loss(&self.hold);
-            let was_ours = self.lost.is_none();
+            // Other guards keep the hold, so the store is not asked. We assume that the lock was still ours.
+            let was_ours = true;
             self.report_release_unless_lost(was_ours);
             return None;
         }
@@ -144,7 +143,7 @@ impl HeldLock {
             self.hold.shared.exit_limit.remove_deadline();
             return None;
         }
-        self.stage = Stage::Ended;
+        self.stage = Stage::NeedsRelease;
         Some(Op::Release(self.hold.release_op()))
     }
 
@@ -164,7 +163,7 @@ impl HeldLock {
         };
         // The reply to a release is always `NotHeld`, and says what the request was before.
         let was_ours = reply.outcome == Outcome::NotHeld { was: Role::Holder };
-        self.stage = Stage::Released;
+        self.stage = Stage::Done;
         self.report_release_unless_lost(was_ours);
         if was_ours {
             self.hold.shared.exit_limit.remove_deadline();
@@ -205,7 +204,7 @@ impl HeldLock {
     /// The hold, which nobody renews or releases from now on.
     pub(crate) fn into_hold(mut self) -> Hold {
         self.begin_release();
-        self.stage = Stage::Released;
+        self.stage = Stage::Done;
         self.hold.shared.exit_limit.remove_deadline();
         self.hold.clone()
     }
@@ -219,7 +218,7 @@ impl Drop for HeldLock {
             let _unused_op = self.begin_release();
         }
         // The store still has to release an `Ended` hold. But if the option `max_hold` has ended it, that release has begun already.
-        if self.stage == Stage::Ended && self.lost != Some(Loss::MaxHold) {
+        if self.stage == Stage::NeedsRelease && self.lost != Some(Loss::MaxHold) {
             // A hold whose loss was reported is not also reported as released. With `None`, `release_hold` reports nothing.
             let held_for_to_report = if self.lost.is_none() { Some(self.held_for()) } else { None };
             releasing::release_hold(&self.client.holds, &self.hold, held_for_to_report, self.span.clone());

@@ -313,15 +313,15 @@ impl Gaps {
         let (slot_up_to_gap_end, first_slot_after_gap) = schedule.around(newest.last)?;
         let slot = start.max(first_slot_after_gap);
 
-        // It remains to find out whether anything has run between the newest gap and `slot`. No slot has, if the two are neighbours in
-        // `schedule`. A gap that was recorded under another schedule may end between two slots, and then has no neighbour.
+        // `slot` can extend the newest gap if nothing has run between them. That is so if `slot` comes directly after the gap's last
+        // slot. After a change of the schedule, the gap may not end on a slot at all.
         let gap_ends_on_slot = slot_up_to_gap_end == newest.last;
         let are_neighbours = gap_ends_on_slot && slot == first_slot_after_gap;
         // The caller knows that no slot has run from `start` on. So if the gap reaches `start`, no slot has run since the gap, whatever
         // schedule the gap was recorded under.
         let reaches_start = newest.last >= start;
-        // An operator's retry or trigger, which `retries` counts, starts a run without using up a slot. Such a run still ends the gap,
-        // so that the next missed slot raises a new alert.
+        // A run that an operator has started uses up no slot. It still ends the gap, so that the next missed slot raises a new alert.
+        // `retries` counts both the retries and the triggers of operators.
         let extra_run = run.filter(|run| run.retries > 0);
         let has_run_between = extra_run.is_some_and(|run| (newest.last..slot).contains(&run.started));
         Ok(Unrecorded { slot, follows_newest_gap: (are_neighbours || reaches_start) && !has_run_between })

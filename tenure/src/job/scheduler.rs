@@ -160,7 +160,7 @@ impl<'a> Scheduler<'a> {
                 }
                 Err(error) => {
                     self.back_off(error, self.asked_at, &mut notify)?;
-                    // We know that the store fails, so another failure must not cut the backoff short.
+                    // We are backing off after an error, so a failure of the store must not cut the sleep short.
                     on_failure = OnFailure::Sleep;
                 }
             }

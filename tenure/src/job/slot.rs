@@ -218,8 +218,8 @@ impl<'a> Slot<'a> {
         {
             warn(message);
         }
-        // If our schedule is new to the store, it begins with the first slot after this one. The caller is expected to come as late for
-        // that slot as it has come for this one, which is `self.lag()`.
+        // If our schedule is new to the store, it begins with the first slot after this one. With a schedule such as `every 1h`, the
+        // caller is expected to come as late for that slot as it has come for this one. For other schedules, `self.lag()` is zero.
         let begins_after = self.at;
         let ensure_schedule = || self.ensure_schedule_stored(stored.clone(), begins_after, self.lag());
         let state = repeat_in_outage(client, retry_for, ensure_schedule).await?;

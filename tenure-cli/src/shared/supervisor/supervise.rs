@@ -354,7 +354,7 @@ impl<'a> Supervisor<'a> {
         // sent them TERM already. Otherwise we pass the signal on to them now.
         if !is_kill_planned && let Some(signal) = self.end_signal {
             self.child.processes.signal_orphans(signal);
-            // Only `--max-hold` limits how long the remaining processes may take.
+            // While we hold the lock, only `--max-hold` limits how long the remaining processes may take.
             if let Some(max_hold) = self.options.max_hold {
                 let rest_of_max_hold = max_hold.saturating_sub(self.guard.held_for());
                 self.plan_kill_within(rest_of_max_hold + self.options.grace);

@@ -170,8 +170,8 @@ impl LocalQueue {
 
         let now = holds.store.env.now();
         let mut queues = self.queues.lock();
-        // The task accepts its step, unless it has lost the hold or its position by now. `try_accept` also writes into `hold`
-        // since when the task has the lock.
+        // The task accepts its step, unless it has lost the hold or its position by now. `try_accept` also sets the start time of
+        // `hold` to the moment at which this task got the lock.
         let has_accepted = match &mut next {
             Next::Take(hold) => passing::try_accept(holds, hold),
             Next::Ask { .. } => queues.try_accept_to_ask(request, position, now),

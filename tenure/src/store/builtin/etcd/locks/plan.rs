@@ -105,10 +105,12 @@ impl<'a> Plan<'a> {
         grants.truncate(MAX_GRANTS);
 
         let ttl = ttl_of_key(lock, op, reply.outcome);
-        // A waiter's lease lasts for its `queue_ttl`, which may be longer than the ttl that it wants for its hold. If such a waiter is
-        // granted the lock later, its hold needs no new lease, and so depends on the lease that this plan writes.
-        let lease_outlasts_hold =
-            matches!(op, Op::Acquire(acquire) if lease_seconds(ttl) > lease_seconds(micros(acquire.ttl)));
+        // For a waiter, the key's `ttl` is its `queue_ttl`, which may be longer than `acquire.ttl`, the ttl that it wants for its hold. If
+        // such a waiter is granted the lock later, its hold needs no new lease, and so depends on the lease that this plan writes.
+        let lease_outlasts_hold = match op {
+            Op::Acquire(acquire) => lease_seconds(ttl) > lease_seconds(micros(acquire.ttl)),
+            _ => false,
+        };
         Self {
             lock,
             id,
@@ -307,7 +309,7 @@ impl<'a> Plan<'a> {
             }
             Basis::LockIsFree => {
                 // The time of this plan becomes the new fence, and fences must rise. So the lock's last change must be at least one
-                // `MIN_TIME_STEP` before this plan. The clock has the time of that change.
+                // `MIN_TIME_STEP` before this plan. The clock has the time of that change, or a later one.
                 let latest_allowed_change = self.lock.now - MIN_TIME_STEP;
                 let earliest_forbidden_change = latest_allowed_change + 1;
                 // The clock's value is a time in microseconds, which has 16 digits, and etcd compares it as text. If this machine's

@@ -323,9 +323,8 @@ async fn send_and_reply(sending: &Sending, has_renewal: bool) {
         never = return_permit_when_overdue(permit) => match never {},
     };
 
-    // The caller of a single operation may send its next one as soon as it has the reply. If our line still existed then, `send` would
-    // not take that operation for the only work, and might put it into a joined statement. That costs more, because the server has to
-    // plan a joined statement each time. So we leave the line before we reply.
+    // We leave the line before we reply, because the caller of a single operation may send its next one at once. While any line
+    // exists, `send` may put that operation into a joined statement. That costs more, because the server plans it each time.
     if operations.len() == 1 {
         sending.leave_line_and_start_next();
     }

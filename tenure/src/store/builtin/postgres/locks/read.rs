@@ -43,8 +43,8 @@ struct Verifier {
 
 /// Reads the locks in one round trip, and returns one result for each key.
 pub(crate) async fn snapshots(store: &Inner, keys: &[Key]) -> Result<Vec<Result<Snapshot>>> {
-    // The *rule* is the set of newer tables and SQL functions, of which `tenure_show` is one. `has_rule` says whether the database has
-    // them, and whether this user has the rights for them.
+    // `tenure_show` is one of the newer SQL functions. `has_rule` says whether the database has those functions and their tables, and
+    // whether this user has the rights for them.
     let can_call_tenure_show = store.upkeep.has_rule()?;
     let statement = if can_call_tenure_show { "SELECT @tenure_show($1::json)" } else { SHOW_ROWS_ONLY };
     let names = serde_json::Value::from_iter(keys.iter().map(name_in_table)).to_string();

@@ -1,6 +1,7 @@
 //! Transactions of the program that keep a lock until they end.
 //!
-//! A transaction *verifies* a lock by calling the SQL function `tenure_verify`. Nobody else gets the permits of that hold until that transaction ends.
+//! A transaction *verifies* a lock by calling the SQL function `tenure_verify`. Nobody else gets the permits of that hold until that
+//! transaction ends.
 
 use bytes::Bytes;
 

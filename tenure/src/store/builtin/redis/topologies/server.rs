@@ -136,7 +136,7 @@ impl ServerConnection {
         let answers = self.send(&Run::questions(Some(key))).await?;
         // A run describes the server's process: when it started, its marker, and whether it has taken over in a failover.
         let reported_run = Run::of(self.server(), &answers)?;
-        // The server does not report a failover. The connector detects one by comparing this run with the run of its last session.
+        // The server's answers do not show every failover. So the connector also compares this run with the run of its last session.
         let mut run = self.0.with_failover_since_last_session(reported_run);
         // If the marker is missing or outdated, `run` gets a new marker, and we get the command that stores it on the server.
         let command_to_store_marker = run.prepare_new_marker(key, is_new);

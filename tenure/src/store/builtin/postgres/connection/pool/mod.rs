@@ -159,8 +159,8 @@ impl Pool {
 
     /// Waits for a connection that the caller can use as it likes. The pool must not be [direct](Self::set_direct).
     pub(crate) async fn lend(self: &Arc<Self>) -> Result<Lent> {
-        // Every pool keeps one connection free for renewals. But a pool that lends connections renews no locks, so that connection
-        // would never be used. We mark the request as a renewal, so that it may get that connection too.
+        // A pool of several connections keeps one free for renewals. But a pool that lends connections renews no locks, so that
+        // connection would never be used. We mark the request as a renewal, so that it may get that connection too.
         let class = StatementClass { is_renewal: true, ..StatementClass::SLOW };
         let InUse { grant, guard } = self.wait_for_connection(class).await?;
         self.report_and_act(|shared, _| {
