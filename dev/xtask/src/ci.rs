@@ -98,15 +98,19 @@ pub(crate) fn release(args: &[&str]) -> Outcome {
     let passed = Passed::on_this_commit()?;
     for step in steps() {
         let name = step.0;
-        if MAKE_FILES.contains(&name) {
-            table.run(step);
-        } else if let Some(remark) = passed.remark(name) {
+        // New advisories appear without a new commit.
+        let is_always_repeated = MAKE_FILES.contains(&name) || name == "advisories";
+        if !is_always_repeated && let Some(remark) = passed.remark(name) {
             table.rows += &format!("\n{name:24}ok      earlier  {remark}");
-        } else if let Some(remark) = table.run(step) {
+            continue;
+        }
+        let remark_if_passed = table.run(step);
+        passed.check_unchanged()?;
+        if let Some(remark) = remark_if_passed {
             passed.add(name, &remark)?;
         }
     }
-    // The files of a failed or incomplete release must not look ready.
+    // The files must not look ready if a step has failed, or if some are missing. A check that is skipped by name does not count.
     if table.errors.is_empty() && !table.skipped.iter().any(|name| MAKE_FILES.contains(name)) {
         table.run(&("checksums", package::checksums));
     }

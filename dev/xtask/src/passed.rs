@@ -23,11 +23,15 @@ impl Passed {
         fs::read_to_string(self.folder.join(step)).ok()
     }
 
-    /// Fails if the sources have changed during the release, because the step has then checked something else.
-    pub(crate) fn add(&self, step: &str, remark: &str) -> Result<(), String> {
+    /// Fails if the sources have changed during the release, because a step has then checked or built something else.
+    pub(crate) fn check_unchanged(&self) -> Result<(), String> {
         if clean_commit().as_ref() != Some(&self.commit) {
             return Err("the sources have changed during the release. Commit them, and start it again".to_owned());
         }
+        Ok(())
+    }
+
+    pub(crate) fn add(&self, step: &str, remark: &str) -> Result<(), String> {
         let written = fs::create_dir_all(&self.folder).and_then(|()| fs::write(self.folder.join(step), remark));
         written.map_err(|error| format!("cannot write to {}: {error}", self.folder.display()))
     }
