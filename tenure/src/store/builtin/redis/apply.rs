@@ -147,7 +147,8 @@ impl Redis {
         match op {
             Op::Acquire(_) => false,
             Op::Renew(_) => true,
-            // A joined call has no arguments for the fence or the tombstone of a release. Zero means that the release has none.
+            // A release may tell the store a newer fence. It may also leave a tombstone, which refuses a late `Acquire` of its request.
+            // A joined call has no arguments for either. Zero means that the release has no fence, or no tombstone.
             Op::Release(release) => release.fence == 0 && release.tombstone.is_zero(),
         }
     }
@@ -193,7 +194,7 @@ impl Redis {
         if may_delete && self.is_delete_faster(session) {
             let has_deleted = Box::pin(session.delete_if_unchanged(lock, op.id())).await?;
             if has_deleted {
-                // The script answers a release with the number of deleted keys, so we give the same answer.
+                // The script answers 1 when a release has deleted the lock's key, so we give the same answer.
                 return Ok(Value::Int(1));
             }
         }
@@ -240,8 +241,8 @@ impl Redis {
         // The executor will run the operations in a task of its own. If our caller has a timer for them, that task must not add a
         // second time limit.
         let apply_each = under_same_timer(apply_each);
-        // The executor's thread is also the one that writes to the sockets. So nothing is written until all operations are queued,
-        // and the operations can be joined.
+        // The executor's thread also writes to the sockets, and it cannot write while it polls `apply_each`. So all operations are
+        // queued before the first one is written, and they can be joined.
         match self.0.executor.run(apply_each).await {
             Ok(replies) => replies,
             Err(error) => vec![Err(error); ops.len()],

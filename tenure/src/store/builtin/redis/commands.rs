@@ -25,7 +25,7 @@ pub struct RedisCommands {
 }
 
 impl RedisCommands {
-    /// Connects to the server. Messages call its user `what`, such as "a journal".
+    /// Connects to the server. `what` says in error messages what needs the server, such as "a journal".
     ///
     /// # Errors
     ///
@@ -109,7 +109,7 @@ impl RedisCommands {
         errors::fail_on_error_reply(&self.server, || what.to_owned(), replies.pop().unwrap_or_default())
     }
 
-    /// Checks that the server keeps everything that it acknowledges. Messages call the data `kept`, such as "a decision".
+    /// Checks that the server keeps everything that it acknowledges. `kept` names the data in the error message, such as "a decision".
     ///
     /// # Errors
     ///

@@ -277,7 +277,7 @@ pub(super) fn no_reply(server: &str, error: &io::Error) -> Error {
     Error::new(ErrorKind::NoReply, problem).with_ambiguity_hint(MAY_HAVE_RUN).with_cause(cause)
 }
 
-/// The error for a command that got no reply on a connection which the program has given to the store.
+/// Like [`no_reply`], but for a connection that the user's program has opened itself, such as one of its pool.
 pub(super) fn no_reply_on_connection_of_program(server: &str, error: RedisError) -> Error {
     let cause = if error.is_connection_dropped() {
         Cause::HungUp

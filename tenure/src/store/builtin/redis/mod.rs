@@ -327,8 +327,9 @@ impl Store for Redis {
         let group_size = if self.0.keys.is_sharded { 1 } else { locks::read::BATCH };
         let mut snapshots = Vec::with_capacity(keys.len());
         for batch in keys.chunks(locks::read::BATCH) {
-            // If a holder has taken a free lock with `SET NX` and has not renewed yet, its fence is only in the clock. To save work, we
-            // only search the clock's entries around the time of the grant. That misses the fence if the server's time was set back.
+            // If a holder has taken a free lock with `SET NX` and has not renewed yet, the lock's record lacks its fence. The read then
+            // looks for the fence in the clock. To save work, `NearTheGrants` only searches the entries around the time of the grant.
+            // If the server's time was set back, that search misses the fence, and the snapshot shows the fence 0.
             let reads = batch.chunks(group_size).map(|group| locks::read::read(self, group, Search::NearTheGrants));
             let results = join_all(reads).await;
             for (group, result) in batch.chunks(group_size).zip(results) {

@@ -32,8 +32,8 @@ impl Redis {
             Ok(store) => return Ok(store),
             Err(error) => error,
         };
-        // Some providers have shards behind one address, and no command `CLUSTER`. So if a cluster URL with one address has failed
-        // for good, we try that address as a single server.
+        // Some providers put all shards behind one address, and do not offer the command `CLUSTER`. A cluster URL with that address then
+        // fails with a permanent error. So after such an error, we try the address as a single server.
         if let Topology::Cluster { seeds } = &config.topology
             && let [address] = &seeds[..]
             && !error.is_transient()
@@ -107,7 +107,8 @@ impl Redis {
                 notifies_holders: AtomicBool::new(false),
                 servers,
                 replicas,
-                // If the server is a replica now, this stays true until the server has carried out an operation on a lock.
+                // If the server is a replica from the start, the URL is wrong. While this flag is set, the error for a refused operation
+                // says so. The flag is cleared as soon as the server carries out an operation on a lock.
                 has_never_been_master: AtomicBool::new(probed.is_replica),
                 probed,
                 // With `read=replica`, reads go to a replica, which may lag behind its master.

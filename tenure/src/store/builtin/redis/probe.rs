@@ -60,7 +60,7 @@ pub(super) async fn probe(servers: &Servers, config: &Config, keys: &Keys, chann
     // Rights depend on the key, so the check uses the key of an example lock. Nothing is written to it.
     let example_name = Key::new("rights")?;
     let example_key = keys.prefixed_key(&example_name);
-    // The script `probe.lua` only asks whether the user may run these commands, and does not run them.
+    // We list the commands that the user needs. The script `probe.lua` only asks whether the user may run them, and runs none.
     let mut commands = commands_of_locks(&example_key, channel);
     if config.replicas > 0 {
         commands += ", WAIT 0 1";
@@ -129,6 +129,7 @@ async fn probe_one(shard: &Shard, keys: &Keys, commands: &str) -> Result<Probed>
     let mut keys = keys.clone();
     // So far, `is_sharded` only says what the URL names. The server may turn out to have shards anyway.
     let is_cluster_url = keys.is_sharded;
+    // The checks that need a single key use this one. It is the key of the example lock, or in a cluster that of a clock.
     let key = &shard.script_keys[0];
     let mut answer = ask_rights(server, &shard.script_keys, &commands).await?;
     let does_not_serve_slot = ["MOVED", "ASK", "CLUSTERDOWN"].iter().any(|code| has_code(&answer, code));
@@ -236,6 +237,8 @@ async fn ask_rights(server: &ServerConnection, keys: &[String], commands: &[&str
     if may_load && !has_code(&answer_to_call, "NOSCRIPT") {
         return Ok(answer_to_call);
     }
+    // We have to call the script again. Either the user may not load scripts, or the loaded script was missing (`NOSCRIPT`). A proxy can
+    // cause that by loading the script into another shard than the one that gets the call.
     if !may_load {
         // Without `SCRIPT LOAD`, the store has to send the text of a missing script with `EVAL`. So we add `EVAL` to the commands whose
         // rights the probe checks. `-` and `0` are placeholders for the script and the number of keys.

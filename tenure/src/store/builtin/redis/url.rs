@@ -181,8 +181,8 @@ impl Config {
         }
         // We accept the options of other clients, and discard their values.
         for name in IGNORED {
-            // The error for an unknown option lists each name that we have tried to take. That list is to stay short, so we only take
-            // the names that the URL contains.
+            // `take_all` removes an option from the URL. It also adds the name to the list of valid options, which the error for an
+            // unknown option shows. We want to keep that list short, so we skip the names that the URL does not contain.
             if text.contains(name) {
                 url.options.take_all(name);
             }
@@ -216,8 +216,8 @@ impl Config {
         {
             self.read_replica = is_replica;
         }
-        let protocol_choices = [("2", true), ("3", false), ("resp2", true), ("resp3", false)];
-        if let Some(is_resp2) = options.take_choice("protocol", &protocol_choices)? {
+        let is_resp2_by_value = [("2", true), ("3", false), ("resp2", true), ("resp3", false)];
+        if let Some(is_resp2) = options.take_choice("protocol", &is_resp2_by_value)? {
             self.is_resp2 = is_resp2;
         }
         Ok(())
@@ -428,7 +428,8 @@ fn is_cert_reqs_none(value: &str) -> Option<bool> {
     }
 }
 
-/// A time limit by our name, or by that of redis-py, which counts seconds. If the URL has both, ours wins.
+/// Takes the option for a time limit. The option has two names: `our_name`, and redis-py's `their_name`, whose value may be a plain
+/// number of seconds. If the URL has both, ours wins.
 fn timeout(options: &mut Options<'_>, our_name: &'static str, their_name: &'static str) -> Result<Option<Duration>> {
     let ours = options.take_duration(our_name, TIMEOUT_RANGE)?;
     let parse_time = |text: &str| match text.parse::<f64>() {

@@ -68,20 +68,20 @@ impl Run {
     ///
     /// If the server is loading its data, or busy with a script. Then it refuses the questions.
     pub(crate) fn of(server: &str, answers: &[Value]) -> Result<Self> {
-        // A server that is loading its data still answers the first questions, such as `INFO`. So we look at the last answer,
-        // which is that of the marker's `GET` if we have asked for a marker.
+        // A server that is loading its data still answers questions such as `INFO`, but refuses the `GET` of the marker. If we have
+        // sent that `GET`, it was the last question. So we look for the refusal in the last answer.
         if let Some(Value::ServerError(error)) = answers.last()
             && matches!(error.code(), "LOADING" | "BUSY")
         {
             return Err(errors::refused(server, "connecting", error));
         }
-        let Some((usual_answers, further_answers)) = answers.split_first_chunk::<5>() else {
+        let Some((answers_about_server, answers_about_marker)) = answers.split_first_chunk::<5>() else {
             // Answers are missing, so we cannot tell what the server has kept.
             return Ok(Self::default());
         };
-        let [time, server_info, persistence_info, replication_info, fsync_settings] = usual_answers;
+        let [time, server_info, persistence_info, replication_info, fsync_settings] = answers_about_server;
         // Only some callers ask for the marker.
-        let marker_answer = further_answers.first();
+        let marker_answer = answers_about_marker.first();
         let (seconds, micros): (u64, u64) = redis::from_redis_value_ref(time).unwrap_or_default();
         let now = seconds * SECOND + micros;
         let id = field(server_info, "run_id").unwrap_or_default();
@@ -104,9 +104,11 @@ impl Run {
 
     /// Gives this run a new marker if it needs one, and returns the command that stores that marker under `key`. A marker is needed if
     /// the server `is_new`, has no marker, or has one from before a failover. Otherwise this changes nothing, and returns `None`.
+    ///
+    /// `is_new` says that the server has never granted a lock.
     pub(crate) fn prepare_new_marker(&mut self, key: &str, is_new: bool) -> Option<Cmd> {
         let complete_since = if is_new {
-            // A new server has never granted a lock, so its data has always been complete. The time 0 stands for "always".
+            // A new server has had no lock to lose, so its data has always been complete. The time 0 stands for "always".
             0
         } else {
             match (&self.marker, self.taken_over_at) {
@@ -158,19 +160,19 @@ impl Run {
         if has_taken_over { Self { taken_over_at: Some(self.now), ..self } } else { self }
     }
 
-    /// Since when the server has kept everything, by its own clock.
+    /// The time, by the server's own clock, after which it has certainly lost no write.
     pub(crate) fn kept_since(&self) -> Micros {
         // Without a marker, the server may have lost everything just now.
         let Some(marker) = &self.marker else { return self.now };
-        // The marker names the run that wrote it. Unless we know that it was this run, the server may have restarted since.
+        // The marker names the run that wrote it. Unless we know that it was this run, the server may have restarted after that write.
         let may_have_restarted = !self.has_written(marker);
         // A durable server syncs each write to its disk, and so loses nothing in a restart.
         let may_have_lost_writes_in_restart = may_have_restarted && !self.is_durable;
-        let since = if may_have_lost_writes_in_restart { self.started } else { marker.since };
+        let complete_since = if may_have_lost_writes_in_restart { self.started } else { marker.since };
         match self.taken_over_at {
             // A failover may have lost the writes before it, even on a durable server.
-            Some(taken_over_at) => since.max(taken_over_at),
-            None => since,
+            Some(taken_over_at) => complete_since.max(taken_over_at),
+            None => complete_since,
         }
     }
 }

@@ -82,8 +82,10 @@ async fn open_and_log_in(
     let mut greeted = greet(&mut socket, &config, wanted_protocol, Credentials { user, password }).await;
     let is_login_refused = greeted.as_ref().is_err_and(|error| error.cause() == Cause::WrongLogin);
     if is_user_without_password && is_login_refused {
+        // The second greeting uses the protocol that the connection has now. It only has pushes if the first greeting has switched it to
+        // RESP3.
         let present_protocol = if socket.has_pushes { Protocol::Resp3 } else { Protocol::Resp2 };
-        // We took the word in `redis://word@host` for a user, but redis-cli takes it for the password. So we try it as the password.
+        // In `redis://word@host`, we read `word` as the user, but redis-cli reads it as the password. So we now try it as the password.
         greeted = greet(&mut socket, &config, present_protocol, Credentials { user: None, password: user }).await;
     }
     Ok((socket, greeted?))
@@ -91,8 +93,8 @@ async fn open_and_log_in(
 
 /// Improves an error of [`connect`] if the server is a proxy that hangs up on the greeting. Other errors stay as they are.
 ///
-/// A server that expects TLS, or that is shutting down, also hangs up. But only the proxy answers `PING` before. To test that, this
-/// function opens another connection, so do not call it for each attempt to reconnect.
+/// A server that expects TLS, or that is shutting down, also hangs up on the greeting. But only the proxy answers a `PING`. This function
+/// opens another connection to send that `PING`, so do not call it for each attempt to reconnect.
 pub(crate) async fn explain(config: &Config, env: &Env, error: Error) -> Error {
     let io_error = std::error::Error::source(&error).and_then(|source| source.downcast_ref::<io::Error>());
     if !io_error.is_some_and(is_hang_up) {
@@ -215,8 +217,8 @@ async fn send_greeting(
     if let Some(last_reply) = last_reply
         && let Err(refusal) = errors::check_greeting(config, password, &last_reply)
     {
-        // A refusal that we do not recognise has the kind `Unsupported`. The caller takes that kind for a lasting error, and would
-        // never try again. So for such a refusal, we report below that the server cannot be reached.
+        // A refusal that we do not recognise has the kind `Unsupported`. The caller never tries again after an error of that kind. So we
+        // do not return such a refusal, and report below that the server cannot be reached.
         let is_recognised = refusal.kind() != ErrorKind::Unsupported;
         if is_recognised {
             return Err(refusal);

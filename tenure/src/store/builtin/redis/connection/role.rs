@@ -70,7 +70,7 @@ impl Identity {
     /// Refuses a server that can store no locks. `name` is its address.
     pub(crate) fn check_can_store_locks(&self, name: &str) -> Result<()> {
         let Self { version, mode, .. } = self;
-        // A proxy may tell no version. Such a server is accepted.
+        // Some proxies report no version. `major_version` is then `None`, and the server is accepted.
         let major_version: Option<u32> = version.split('.').next().and_then(|major| major.parse().ok());
         let (cause, problem) = if mode == "sentinel" {
             (Cause::Other, format!("is a Sentinel, which grants no locks. Use redis-sentinel://{name}/master-name"))

@@ -66,7 +66,8 @@ impl Silence {
         if self.timed.is_none() {
             let sent = now();
             self.timed = Some(TimedRequest { sent, position: self.under_way });
-            // No reply was due before this request, so the wait for the server begins now.
+            // If this is the only request under way, no reply was due before it. So the wait for the server begins now. Such a request
+            // always gets here, because no other request is left that could be timed.
             if self.under_way == 1 {
                 self.quiet_since = sent;
             }

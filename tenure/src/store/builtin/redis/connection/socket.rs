@@ -237,7 +237,7 @@ impl Socket {
             if state.is_closed || state.silence.standing() == Standing::Overdue {
                 return Err(io::Error::from(io::ErrorKind::NotConnected));
             }
-            // From here on, the request counts as under way. `record_request` reads the clock only if it times this request.
+            // From here on, the request counts as under way. We pass the clock as a closure, because most calls do not need the time.
             state.silence.record_request(|| self.shared.env.now());
             if !state.is_silence_timer_running {
                 state.is_silence_timer_running = true;
@@ -525,8 +525,8 @@ impl Shared {
                     if read? == 0 {
                         return Err(io::Error::from(io::ErrorKind::UnexpectedEof));
                     }
-                    let delivered = self.deliver(&received, on_event)?;
-                    received.drain(..delivered);
+                    let used_bytes = self.deliver(&received, on_event)?;
+                    received.drain(..used_bytes);
                 }
                 // A task has left commands for us to write, or has closed the connection.
                 () = self.wake_writer.notified() => {
@@ -573,15 +573,15 @@ impl Shared {
         state.writer.take()
     }
 
-    /// Gives the complete replies in `received` to their tasks, and the pushes to `on_event`. Returns how many bytes those had. It also
-    /// records that the server is answering, and closes a retired connection after its last reply.
+    /// Gives the complete replies in `received` to their tasks, and the pushes to `on_event`. Returns how many bytes of `received` it has
+    /// used. It also records that the server is answering, and closes a retired connection after its last reply.
     fn deliver(&self, received: &[u8], on_event: &OnEvent) -> io::Result<usize> {
-        let mut delivered = 0;
+        let mut used_bytes = 0;
         let mut pushes = Vec::new();
         let mut answered_tasks = 0;
         let mut state = self.state.lock();
-        while let Some((value, length)) = resp::parse(&received[delivered..])? {
-            delivered += length;
+        while let Some((value, length)) = resp::parse(&received[used_bytes..])? {
+            used_bytes += length;
             match value {
                 Value::Push { kind, data } => pushes.push(Push { kind, data }),
                 reply => answered_tasks += state.add_reply(reply)?,
@@ -607,7 +607,7 @@ impl Shared {
         for push in pushes {
             on_event(Event::Pushed(push));
         }
-        Ok(delivered)
+        Ok(used_bytes)
     }
 }
 

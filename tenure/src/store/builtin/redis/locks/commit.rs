@@ -40,7 +40,10 @@ pub fn command_for(prefix: &str, commit: &Commit) -> Result<Cmd> {
     commit_command(&Keys::new(prefix), commit, always_writes)
 }
 
-/// The command that commits. With `always_writes`, the server writes an earlier outcome again, so that replicas can acknowledge it.
+/// The command that commits.
+///
+/// A commit that is sent again finds its outcome stored, and needs no write. But replicas only acknowledge writes. So with
+/// `always_writes`, the server writes that outcome again.
 ///
 /// # Errors
 ///
@@ -64,11 +67,11 @@ pub(crate) fn commit_command(keys: &Keys, commit: &Commit, always_writes: bool) 
     let retention_in_millis = retention.as_millis().max(1) as u64;
     // The first arguments are the latest time for the commit, the retention, `always_writes`, and the number of locks.
     cmd.arg(txid.until).arg(retention_in_millis).arg(always_writes).arg(holds.len());
-    // For each lock follow the holder's request id, which a record stores as `t:<id>`, and its fence.
+    // Each lock adds two arguments: the holder's request id, which a record stores as `t:<id>`, and the holder's fence.
     for hold in holds {
         cmd.arg(format!("t:{}", hold.id)).arg(hold.fence);
     }
-    // For each step follow its command, the number of its arguments, and those arguments.
+    // Each step adds its command, the number of its arguments, and those arguments.
     for step in steps {
         // A step must not use one of tenure's keys. `is_reserved` recognises those by their prefix. With `names=plain` the key of a
         // lock has no prefix, so we also compare with the locks of this commit.

@@ -46,7 +46,8 @@ pub(crate) fn command_with_clocks(lock: &str, clocks: &[&str], op: &Op, inbox: &
             add_request(&mut cmd, "acquire", acquire.id, acquire.fence, acquire.ttl);
             cmd.arg(inbox).arg(&acquire.meta[..]).arg(millis(acquire.queue_ttl));
             cmd.arg(acquire.permits.count()).arg(acquire.permits.limit());
-            // The script takes an empty text for "no owner". The letter `o` before the name keeps an owner with an empty name apart from that.
+            // For the script, an empty text means "no owner". An owner's name may be empty too, so we put the letter `o` before each
+            // name.
             let owner = match &acquire.owner {
                 Some(owner) => format!("o{owner}"),
                 None => String::new(),
@@ -128,7 +129,7 @@ fn full_reply(words: &[Value]) -> Option<Reply> {
         (b"busy", [ahead, retry_in, ..]) => {
             Outcome::Busy { ahead: number(ahead)? as u32, retry_in: Duration::from_micros(number(retry_in)?) }
         }
-        // After these three words the request does not hold the lock. The word says what it was before the operation.
+        // The next three answers all mean that the request does not hold the lock. Each names the request's role before the operation.
         (b"holder", _) => Outcome::NotHeld { was: Role::Holder },
         (b"waiter", _) => Outcome::NotHeld { was: Role::Waiter },
         (b"none", _) => Outcome::NotHeld { was: Role::None },
@@ -267,7 +268,8 @@ fn sole_holder_in(head: &[u8]) -> Option<RequestId> {
 }
 
 /// The record for a value that is a plain string, which means one exclusive holder. If the value is not in tenure's form, another library
-/// holds the lock. Its holder gets 0 as its id, time of grant and fence, which are unknown, and the whole value as its metadata.
+/// holds the lock. We then do not know the holder's id, its fence or the time of its grant, so these are 0. The whole value becomes the
+/// holder's metadata.
 fn record_of_sole_holder(text: Bytes, until: Micros) -> Record {
     let holder = our_sole_holder(&text, until).unwrap_or_else(|| Entry {
         id: RequestId::new(0),

@@ -54,8 +54,8 @@ pub(crate) async fn take(
     inbox: &str,
 ) -> Result<TakeOutcome> {
     let Op::Acquire(acquire) = op else { return Ok(TakeOutcome::NotTaken) };
-    // The value of `SET` has no room for permits, an owner, a retention, or a fence that the request proposes (0 means none). Those
-    // need the full record, which only the script writes.
+    // The value that `SET` stores has no fields for permits, an owner, a retention or a proposed fence. Those need the full record,
+    // which only the script writes. A `fence` of 0 means that the request proposes none.
     let needs_no_record = acquire.permits == Permits::EXCLUSIVE
         && acquire.owner.is_none()
         && acquire.retention.is_zero()
@@ -63,8 +63,8 @@ pub(crate) async fn take(
     if !needs_no_record {
         return Ok(TakeOutcome::NotTaken);
     }
-    // The server has denied the user a command in this session. If that was the script, `SET` would take a lock that the user cannot
-    // release.
+    // If the server has denied the user any command in this session, that command may have been the script. `SET` would then take a
+    // lock that the user cannot release.
     if session.lacks_a_right() {
         return Ok(TakeOutcome::NotTaken);
     }
@@ -73,9 +73,9 @@ pub(crate) async fn take(
     if let Some(value) = value_of(&set) {
         session.remember_value_for_release(acquire.id, value);
     }
-    // Joined requests share one entry in the clock. A client with an older version of tenure cannot read a fence from such an entry. If
-    // that client observes an election and finds no fence for the leader, it sees no leader at all. So the request of a candidate in an
-    // election is never joined.
+    // The request of a candidate in an election is never joined with others. Joined requests share one entry in the clock, and an older
+    // version of tenure cannot read a fence from such an entry. If that version observed the election, it would find no fence for the
+    // leader, and so see no leader at all.
     let joining = if is_candidate(&acquire.meta) { Joining::Never } else { Joining::InSlot(slot) };
     let replies = match session.write(joining, Part::Take([set, xadd])).await {
         Ok(replies) => replies,

@@ -126,7 +126,8 @@ pub(super) async fn run(transport: &impl Transport, calls: ScriptCalls<'_>) -> R
     let has_run_some = replies[..calls.commands.len()].iter().any(|reply| !is_script_missing(reply));
     match result_of_repeat {
         Ok(()) => Ok(replies),
-        // The server has run some calls. Only the kind `NoReply` tells the caller that an operation may have had an effect.
+        // The repeat has failed, but the server has already run some of the calls. The caller must learn that an operation may have had
+        // an effect, and only the kind `NoReply` says that.
         Err(error) if has_run_some => Err(error.with_kind(ErrorKind::NoReply)),
         Err(error) => Err(error),
     }
@@ -158,8 +159,9 @@ async fn load_and_repeat(transport: &impl Transport, calls: ScriptCalls<'_>, rep
 
         let new_replies = transport.write(&repeated).await?;
         for (position, new_reply) in positions.into_iter().zip(new_replies) {
-            // The rights that our docs ask for do not include `EVAL`. So if the server refuses `EVAL`, that is not the user's real problem.
-            // We report the refusal of `SCRIPT LOAD` if there was one, and otherwise keep the old reply that the script is missing.
+            // Users normally allow `SCRIPT LOAD` and not `EVAL`. So a refusal of `EVAL` is to be expected, and would hide why the script
+            // is missing. We report the refusal of `SCRIPT LOAD` if there was one, and otherwise keep the old reply that the script is
+            // missing.
             if !is_refusal_of_eval(&new_reply) {
                 replies[position] = new_reply;
             } else if is_load_refused {

@@ -87,7 +87,7 @@ impl KnownCluster {
         if was_created_again { Ok(()) } else { Err(rejected_node_error(node, "belongs to a separate cluster")) }
     }
 
-    /// Whether most addresses of the URL answer, and each of those has one of these ids in its map.
+    /// Whether most seeds answer, and every seed that answers has at least one of the `ids` in its map.
     async fn seeds_agree_with(&self, ids: &BTreeSet<String>) -> bool {
         let ask_for_ids = async |seed| {
             let (socket, _) = dial::connect(seed, &self.env, ignore_events()).await?;

@@ -290,7 +290,7 @@ impl Cluster {
             } else {
                 self.env.timeout(WAIT_FOR_NEXT_MAP, pending.next()).await.flatten()
             };
-            // All nodes have answered, or the remaining ones are too slow.
+            // `None` means that all nodes have answered, or that the remaining ones are too slow.
             let Some(answer) = answer else { break };
             match answer {
                 Ok(map) => maps.push(map),
@@ -312,6 +312,7 @@ impl Cluster {
 
     /// Asks one node for its map.
     async fn map_of<'a>(&self, address: &'a Address) -> Result<NodeMap<'a>> {
+        // The node may be a replica. We still add it as a master, to get a connection to it. `adopt` drops such a node again.
         let node = self.get_or_add_master(address);
         let what = "reading the cluster's map";
         let info = node.connection.ask(what, redis::cmd("CLUSTER").arg("INFO")).await?;
@@ -368,13 +369,13 @@ impl Cluster {
             return None;
         }
         let replicas = master.replicas.lock().clone();
-        let random = self.env.random_bits() as usize;
+        let random_index = self.env.random_bits() as usize;
         if replicas.is_empty() {
             // A new replica appears in the map only after it has copied the data, so a later map may have one.
             self.refresh_map();
             return None;
         }
-        Some(replicas[random % replicas.len()].clone())
+        Some(replicas[random_index % replicas.len()].clone())
     }
 }
 

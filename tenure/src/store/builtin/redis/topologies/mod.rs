@@ -42,16 +42,16 @@ pub(super) enum Servers {
 }
 
 impl Servers {
-    /// Connects to the servers of the configuration. `connect` creates the handle for a master, which only connects when it is opened
-    /// or used.
+    /// Connects to the servers of the configuration. `new_connection` creates the handle for one master. Such a handle only connects
+    /// when it is opened or used.
     pub(super) async fn open(
         config: &Config,
         env: Env,
-        connect: impl Fn(Config, Target) -> ServerConnection + Send + Sync + 'static,
+        new_connection: impl Fn(Config, Target) -> ServerConnection + Send + Sync + 'static,
     ) -> Result<Self> {
         if let Topology::Cluster { seeds } = &config.topology {
-            let connect = Box::new(connect);
-            return Ok(Self::Cluster(Cluster::open(config.clone(), seeds.clone(), env, connect).await?));
+            let new_connection = Box::new(new_connection);
+            return Ok(Self::Cluster(Cluster::open(config.clone(), seeds.clone(), env, new_connection).await?));
         }
         // This is `None` if the URL names a single server.
         let sentinels = Sentinels::new(config, env.clone());
@@ -61,7 +61,7 @@ impl Servers {
             // The master is the server in the URL.
             None => Target::Server,
         };
-        let master = connect(config.clone(), target);
+        let master = new_connection(config.clone(), target);
         master.open().await?;
         // With `read=replica`, the Sentinels also name a replica. Its connection is made by the first read.
         let replica = match sentinels {

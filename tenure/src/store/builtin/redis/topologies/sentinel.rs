@@ -125,6 +125,7 @@ impl Sentinels {
         };
         let details = answers.iter().map(Answer::describe).collect::<Vec<_>>().join("; ");
         let errors_of_reported_kind = errors.into_iter().filter(|error| error.kind() == kind);
+        // Our error can have only one cause. We prefer a cause for which another attempt may help.
         let cause = Cause::most_hopeful_of(errors_of_reported_kind);
         Error::new(kind, format!("Redis at {}: {problem} ({details})", self.config.server)).with_cause(cause)
     }
@@ -159,8 +160,8 @@ impl Sentinels {
     pub(super) async fn until_master_moved(&self, from: &Address) {
         let mut switched = self.switched.subscribe();
         loop {
-            // A Sentinel that has restarted sends us no announcements until we connect again, which happens when we ask it. So the
-            // poll waits for the answers of all Sentinels, and does not stop at a majority as `Self::master` does.
+            // A Sentinel that has restarted sends us no announcements until we connect again, which happens when we ask it. Stopping at
+            // a majority, as `Self::master` does, could cancel that new connection. So the poll waits for the answers of all Sentinels.
             let next_poll = async {
                 self.env.sleep(self.env.jitter(POLL)).await;
                 join_all(self.all.iter().map(|sentinel| self.ask_for_vote(sentinel))).await

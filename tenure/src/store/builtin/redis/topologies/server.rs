@@ -129,12 +129,12 @@ impl ServerConnection {
     }
 
     /// Reads the marker again, and writes it if it is missing or outdated; see [`Store::mark`](crate::store::Store::mark). The marker is
-    /// a key on each node of a quorum, which says since when the server has lost no data. `is_new` says that the server has never granted
-    /// a lock.
+    /// a key on each node of a quorum. It holds a time, and the server has lost no data after that time. `is_new` says that the server
+    /// has never granted a lock.
     pub(crate) async fn mark(&self, is_new: bool) -> Result<()> {
         let Some(key) = &self.0.marker_key else { return Ok(()) };
         let answers = self.send(&Run::questions(Some(key))).await?;
-        // A run describes the server's process: when it started, its marker, and whether it has taken over in a failover.
+        // A `Run` has the facts about the server's present process: its start time, its marker, and the time of a failover to it.
         let reported_run = Run::of(self.server(), &answers)?;
         // The server's answers do not show every failover. So the connector also compares this run with the run of its last session.
         let mut run = self.0.with_failover_since_last_session(reported_run);
@@ -247,6 +247,7 @@ impl ServerConnection {
     /// Writes, and asks for the server's role in the same round trip. A replica may accept writes, but its grants must not count. So if
     /// the server turns out to be a replica, this ends the session, and the write fails.
     async fn write_and_check_role(&self, route: Route<'_>, commands: &[Cmd]) -> Result<Vec<Value>> {
+        // If the server was a replica at the last check, we ask for its role before the write too, so that we do not write to a replica.
         let was_replica = matches!(*self.role(route).lock(), Role::Replica);
         if was_replica {
             let is_still_replica = self.ask_role(route).await?.is_replica;
@@ -325,6 +326,7 @@ impl Transport for ServerConnection {
             // treat them as reads: they fail as soon as a new session replaces this one.
             Box::pin(self.unless_replaced(&session, pending_replies)).await?
         };
+        // If the server has denied our user one of the commands (`NOPERM`), the session remembers that.
         session.remember_missing_right(&replies);
         Ok(replies)
     }
@@ -382,8 +384,8 @@ impl Ready<'_> {
     pub(crate) async fn write(&self, joining: Joining, part: Part) -> Result<Replies> {
         let connection = self.connection;
         let session = &*self.session;
-        // An operation is only joined with others if no question for the server's role is due. Otherwise `write_on` sends it alone,
-        // followed by that question.
+        // `join` lets the operation share its commands with other operations of the same cluster slot. But if we are due to ask for
+        // the server's role, `write_on` sends the operation alone, followed by that question.
         let replies = if let Joining::InSlot(slot) = joining
             && !connection.is_role_due(Route::Session(session))
         {
@@ -393,6 +395,7 @@ impl Ready<'_> {
             let replies = Box::pin(connection.write_on(Route::Session(session), part.commands())).await?;
             Replies::from(replies)
         };
+        // If the server has denied our user one of the commands (`NOPERM`), the session remembers that.
         session.remember_missing_right(&replies);
         // The first answer to a write proves that this session works, so the connector closes the sessions that it has replaced.
         connection.0.write_was_answered(session);

@@ -206,8 +206,8 @@ impl Sessions {
         self.end_replaced(|session| now >= session.replaced_at + WAIT_FOR_LATE_REPLIES);
         let is_attempt_due = self.attempt_is_due_at().is_some_and(|at| now >= at);
         if is_attempt_due {
-            // A session that is silent, but not yet overdue, still takes commands. Those do not wait for a session, so `is_awaited`
-            // does not count them.
+            // A session that is silent, but not yet overdue, still takes commands. These commands need the server, but
+            // `is_awaited` does not count them, because they already have a session.
             let may_be_in_use = self.present.is_some() && self.standing == Standing::Silent;
             let is_server_needed = is_awaited || may_be_in_use;
             // The first attempt of a search is always made, and further ones only while somebody needs the server.

@@ -80,6 +80,7 @@ impl Attempt {
             Some(address) => self.config.at(address),
             None => self.config.clone(),
         };
+        // The server tells its role when we connect. `Role::new` below needs to know how old that answer is.
         let asked_at = self.env.now();
         let (socket, identity) = dial::connect(&config, &self.env, on_event).await?;
         identity.check_can_store_locks(&config.server)?;
@@ -96,8 +97,8 @@ impl Attempt {
             // The node has to belong to our cluster.
             Box::pin(cluster.check(&config, &socket)).await?;
         } else {
-            // If the server was in no cluster at the first session, the store has chosen key names that ignore a cluster's slots. So the
-            // server must not have joined a cluster since.
+            // The store has chosen its key names for the server as it was in the first session. Names for a standalone server ignore the
+            // slots of a cluster. So we refuse a server that was standalone then, and is a node of a cluster now.
             let first_identity = self.first_identity.get_or_init(|| identity.clone());
             identity.check_has_joined_no_cluster(first_identity, &config.server)?;
         }

@@ -65,7 +65,7 @@ pub(super) struct Connector {
     subscribes: AtomicBool,
     /// The key of a quorum node's marker; see `connection/data_loss.rs`.
     pub(super) marker_key: Option<String>,
-    /// Since when the server has lost nothing that it acknowledged, by its own clock.
+    /// A time on the server's own clock. The server has kept every write that it has acknowledged after that time.
     kept_since: AtomicU64,
     /// Each command that waits for a session has a receiver of this.
     state: watch::Sender<State>,
@@ -173,7 +173,8 @@ impl Connector {
         let has_waiting_commands = self.has_waiting_commands();
         self.update(|state, _| {
             state.sessions.clear();
-            // A command that is under way has its own reference to its session. So each socket closes after its last command.
+            // We mark each session as ended and drop it, but do not close its socket. A command that is under way has its own
+            // reference to its session. So each socket closes after its last command.
             for session in std::mem::take(&mut state.open).into_values() {
                 session.has_ended.send_replace(true);
             }
@@ -316,6 +317,7 @@ impl Connector {
             state.sessions.connected(id, now);
             let is_present = state.sessions.present() == Some(id);
             if is_present {
+                // We compare the new session's run with that of the last session. If they show a failover, the new run records it.
                 state.run = session.run.clone().with_failover_since(&state.run);
                 // A restart or a failover since the last session may have lost writes. The new run then has a later `kept_since`, which
                 // replaces ours.
@@ -342,7 +344,7 @@ impl Connector {
         let connector = Arc::downgrade(self);
         let id = session.id;
         let mut standings = session.socket.standings();
-        // The standing may have changed before this call, so the task also reports the present one.
+        // The standing may have changed before this call, so the task begins by reporting the standing as it is now.
         standings.mark_changed();
         Executor::OwnThread.spawn(async move {
             // The loop ends when the socket is gone.

@@ -81,9 +81,9 @@ impl Subscription {
                 let error = errors::refused(&self.server, "subscribing", &refusal);
                 // After the first refusal, the waiters poll and the user has been warned. So later refusals need neither step.
                 if self.is_first_try {
-                    // The waiters may have missed a notification, so we wake them. The call also tells `keep_listening` that a subscription
-                    // has begun, which is not true. That does no harm: `keep_listening` only resets its pause between tries after a
-                    // subscription that has lasted for a while, and this try ends at once.
+                    // The waiters get no notifications, so we wake them, and they ask the store again.
+                    // The call also marks this try as confirmed, although the server has refused it. That does no harm: the mark only
+                    // shortens the pauses of `keep_listening` after a try that has lasted for a while, and this try ends at once.
                     listener.confirm_and_wake_waiters();
                     let error = error.clone();
                     env::log(
