@@ -113,8 +113,10 @@ impl PostgresBuilder {
         let mut database = Database::new(self.connections());
         let LockTables { chosen: table, others: other_tables } = database.find_table(&self.schemas).await?;
         use_table(&mut database, &table, &other_tables);
+        let user_may_lock = table.may_lock;
+        let has_outdated_functions = !table.is_current;
         // Outdated SQL functions still work, so they only cause a hint in the log. A user who may only read gets no hint.
-        if table.may_lock && !table.is_current {
+        if user_may_lock && has_outdated_functions {
             let server = database.location().to_owned();
             env::log(Level::INFO, move || {
                 tracing::info!(
@@ -207,7 +209,8 @@ fn use_table(database: &mut Database, table: &LockTable, other_tables: &[LockTab
     // A database that was set up by an old version has only the table of locks. `has_apply` says that the database also has the
     // newer table `tenure_request`, and the function `tenure_apply`.
     let has_all_tables = table.has_apply;
-    // If all tables exist now and one is missing later, `database` assumes that a restore is running, and reports a transient error.
+    // A table that exists now may be missing later, while a backup is being restored. If this flag is set, the error for a missing
+    // table counts as transient.
     database.had_all_tables_at_open = has_all_tables;
     if table.is_alone_in_search_path(other_tables) {
         // The statements name no schema. So each new connection has to check that its search path leads to the same table.

@@ -216,8 +216,8 @@ impl Postgres {
 }
 
 impl Inner {
-    /// Starts or stops all that keeps connections open: the pool's idle connections, the upkeep, and the listener for notifications.
-    /// A store that no client uses keeps no connection open.
+    /// A store that no client uses must keep no connection open. So this turns three things on or off: the pool's idle connections,
+    /// the upkeep, and the listener for notifications.
     fn set_used(&self, is_used: bool) {
         // If this process is the child of a fork, it has inherited the store, and the connections belong to the parent.
         if self.database.process.has_forked() {

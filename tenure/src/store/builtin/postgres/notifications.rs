@@ -59,7 +59,7 @@ impl Listener {
         let Some(mut session) = connect_unless_pooled(&connector, database).await? else { return Ok(None) };
         subscribe(&connector, &session, &inbox).await?;
         send(database, &inbox, "test").await?;
-        // Nothing arrives if the time runs out, or if the connection ends.
+        // `timeout` returns `None` if the time runs out, and `recv` returns `None` if the connection ends.
         let has_arrived = env.timeout(TEST_TIMEOUT, session.notifications.recv()).await.flatten().is_some();
         if !has_arrived {
             // The cause may be a pooler that `connect_unless_pooled` has missed. We unsubscribe, because the subscription would
@@ -99,28 +99,29 @@ impl Drop for Listener {
 /// The function asks both the new connection and `database`, which has the store's other connections, for their backends. Two signs
 /// show such a pooler: both get the same backend, or the new connection moves to another backend.
 async fn connect_unless_pooled(connector: &Arc<Connector>, database: &Database) -> Result<Option<Session>> {
-    let before_connecting = Backend::of_database(database).await?;
+    let database_backend = Backend::of_database(database).await?;
     let mut session = connector.connect().await?;
-    let ours = Backend::of_session(&mut session, connector).await?;
-    let shares_backend = ours.pid == before_connecting.pid;
+    let session_backend = Backend::of_session(&mut session, connector).await?;
+    let shares_backend = session_backend.pid == database_backend.pid;
     if shares_backend {
         return Ok(None);
     }
-    // The server starts a new backend for each direct connection, so a backend that is older than our connection belongs to a pooler.
-    // Only several rounds show whether that pooler is in transaction mode.
-    let is_new_backend = ours.started_at > before_connecting.answered_at;
+    // The server starts a new backend for each direct connection. `database_backend` answered just before we connected, so a new backend
+    // has started after that answer. An older backend belongs to a pooler, and only several rounds show whether that pooler is in
+    // transaction mode.
+    let is_new_backend = session_backend.started_at > database_backend.answered_at;
     let rounds = if is_new_backend { 1 } else { ROUNDS_FOR_POOLER };
     for round in 0..rounds {
         // A pooler may hand out its backends in a circle. If all rounds had the same number of statements, the new connection could
         // get the same backend in each round, and would look direct. So the number alternates.
         let statements_of_database = if round % 2 == 0 { 2 } else { 1 };
         for _ in 0..statements_of_database {
-            let is_shared = Backend::of_database(database).await?.pid == ours.pid;
+            let is_shared = Backend::of_database(database).await?.pid == session_backend.pid;
             if is_shared {
                 return Ok(None);
             }
         }
-        let has_moved = Backend::of_session(&mut session, connector).await?.pid != ours.pid;
+        let has_moved = Backend::of_session(&mut session, connector).await?.pid != session_backend.pid;
         if has_moved {
             return Ok(None);
         }

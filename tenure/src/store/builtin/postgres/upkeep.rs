@@ -132,7 +132,7 @@ async fn check_table(store: &Inner) {
     let check_result = match schema::find_again(database.location(), &rows, &named_schemas, schema_of_our_table) {
         // `has_rule` fails if the table lacks its primary key.
         Ok(table) => table.has_rule(database.location()),
-        // Another table comes before ours. Its clients would not exclude ours, so operations have to fail.
+        // Another table comes before ours in the search path. Both tables could grant the same lock, so operations have to fail.
         Err(error) if error.kind() == ErrorKind::Mismatch => Err(error),
         // After any other error, the store keeps the result of the last check.
         Err(_) => return,
@@ -143,12 +143,12 @@ async fn check_table(store: &Inner) {
 /// Deletes the unused rows among the next names of the table, and plans the next batch.
 async fn clean_batch(store: &Inner) {
     let Inner { database, upkeep, .. } = store;
-    let after = upkeep.state.lock().cleaned_up_to.clone();
-    // `tenure_clean` deletes unused rows among the names after `after`, and returns the last name that it has looked at. It returns an
-    // empty name at the end of the table. An error counts as an empty name, and so also ends this cleaning.
-    let last_name =
-        database.query_one(StatementClass::SLOW, "SELECT @tenure_clean($1)", &[&after]).await.unwrap_or_default();
-    let is_first_batch = after.is_empty();
+    let cleaned_up_to = upkeep.state.lock().cleaned_up_to.clone();
+    // `tenure_clean` deletes unused rows among the names after `cleaned_up_to`, and returns the last name that it has looked at. It
+    // returns an empty name at the end of the table. An error counts as an empty name, and so also ends this cleaning.
+    let statement = "SELECT @tenure_clean($1)";
+    let last_name = database.query_one(StatementClass::SLOW, statement, &[&cleaned_up_to]).await.unwrap_or_default();
+    let is_first_batch = cleaned_up_to.is_empty();
     // The table of requests is cleaned once in each cleaning. Only a database with the rule has that table.
     if is_first_batch && upkeep.has_rule().unwrap_or(false) {
         let _ = database.query(StatementClass::SLOW, DELETE_ORPHANED_REQUESTS, &[]).await;

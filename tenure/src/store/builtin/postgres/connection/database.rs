@@ -229,7 +229,7 @@ impl Reservation<'_> {
         drop(self);
         // The questions count as renewals, so that they do not wait behind other statements.
         let class = StatementClass { is_renewal: true, ..StatementClass::QUICK };
-        // A log position is a place in the server's write-ahead log. The answer is empty once the standbys have reached that place.
+        // A log position is a place in the server's write-ahead log. This query returns no row once the standbys have reached that place.
         let ask_how_far_standbys_are = |log_position: String| async move {
             database.query(class, standby::UNCONFIRMED_POSITION, &[&log_position]).await
         };
@@ -253,7 +253,7 @@ impl Reservation<'_> {
         let statement = statement.replace('@', &prefix);
 
         // Our SQL functions name their tables without a schema, so they need the schema as their search path. The argument `true`
-        // limits the setting to this transaction. `set_config` returns the new value, so comparing that with '' is always true.
+        // limits the setting to this transaction. `set_config` returns the new value, which is never empty, so `<> ''` is always true.
         let condition_that_sets_path =
             schema.map(|schema| format!("(SELECT set_config('search_path', {}, true)) <> ''", literal(&schema)));
         let mut conditions: Vec<&str> = Vec::new();

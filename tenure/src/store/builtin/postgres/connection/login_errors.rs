@@ -14,7 +14,7 @@ use crate::store::builtin::postgres::sqlstate;
 /// Stands for the SQLSTATE of an error that does not come from the server.
 const NO_CODE: &str = "";
 
-/// Whether the same login may succeed with TLS if it was without, or the other way round.
+/// Whether the failed login may succeed if we switch TLS on, or if we switch it off.
 pub(super) fn may_depend_on_tls(failure: &Failure) -> bool {
     if let Some(answer) = failure.as_db_error() {
         // The server's pg_hba.conf can have different rules for connections with and without TLS.
@@ -117,6 +117,7 @@ impl LoginAttempt<'_> {
         };
         let detail = format!("{code} {text}");
         let message = format!("{location} {what} ({}). {advice}", detail.trim());
+        // The cause is an enum value such as `WrongLogin`. Other code decides by that value, and not by the message.
         let cause = cause(code, &text);
         Error::with_source(kind, message, failure).with_cause(cause)
     }

@@ -132,7 +132,7 @@ impl Session {
                 let _ = self.client.batch_execute("SET lock_timeout = '3s'").await;
             }
         };
-        // The setting is sent first, and the statement follows without waiting for its reply.
+        // `join` polls the `SET` first, so the server gets it first. The statement is sent without waiting for the reply to the `SET`.
         let ((), rows) = join(set_timeout_once, self.client.query_typed(statement, &typed(parameters))).await;
         rows
     }

@@ -52,7 +52,8 @@ where
         return Ok(rows);
     }
     // We first ask with an empty position, which means the present end of the log. A standby that has the log up to there also has our
-    // write. If the standbys lack that position, the answer names it. We then keep asking for that position, although the log grows.
+    // write. If the standbys lack that position, the answer names it. From then on we ask for that fixed position, because the end
+    // of the log moves on with the writes of others.
     let mut position = String::new();
     for pause in PAUSES {
         let mut answer_rows = match ask(position).await {

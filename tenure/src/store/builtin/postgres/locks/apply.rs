@@ -65,7 +65,8 @@ async fn finish(store: &Arc<Inner>, key: &Key, op: &Op, mut answer: String) -> R
     if is_from_fast_function {
         let row = Answer::parse(&answer)?;
         if !row.done {
-            // The statement would have called the rule if the database had one. So the client has to apply the rule itself.
+            // When a fast function cannot do an operation, the statement goes on to call the rule. We have got the fast function's answer
+            // instead, so the database lacks the rule. `legacy` then does the rule's work in the client.
             return Box::pin(legacy::apply(store, key, op, row)).await;
         }
         // A fast function only succeeds for a lone holder. So a release has ended a hold, and nobody waits behind a grant or a renewal.

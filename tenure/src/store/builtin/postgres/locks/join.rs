@@ -148,7 +148,7 @@ impl WaitingLines {
         sent_renewals.retain(SentRenewals::is_under_way);
         sent_renewals.push(SentRenewals { sent_at: now, holds: Arc::downgrade(&holds) });
 
-        // A statement of renewals is overdue after `SUSPECT_AFTER`. We call it slow after twice that time.
+        // An earlier statement counts as slow if it was sent more than this long ago.
         let slow_after = 2 * SUSPECT_AFTER;
         let mut repeated = HashSet::new();
         for earlier in sent_renewals.iter() {
@@ -235,6 +235,7 @@ fn advance(store: &Arc<Inner>, line_id: &LineId) {
     let is_due = match line_id.kind {
         // Each statement of this line takes a connection while it waits for the row, so their number is limited.
         Kind::Lock(_) => line.under_way.len() < store.waiting_lines.statements_per_lock,
+        // The line waits for more operations if its next statement would be tiny beside those under way.
         Kind::Renewals | Kind::Others => line.waiting.len() >= line.smallest_next_statement(),
     };
     if !is_due {
@@ -291,8 +292,8 @@ async fn send_and_reply(sending: &Sending, has_renewal: bool) {
     let mut taken = sending.take_operations();
     if !may_wait_for_row {
         // Many operations on one lock would delay the other locks in this statement, so they move to the line of their lock.
-        let of_busy_locks = take_those_of_busy_locks(&mut taken);
-        move_to_lines_of_their_locks(store, of_busy_locks);
+        let operations_to_move = take_operations_of_crowded_locks(&mut taken);
+        move_to_lines_of_their_locks(store, operations_to_move);
     }
     let (operations, mut callers): (Vec<Operation>, Vec<Caller>) =
         taken.into_iter().map(|waiting| (waiting.operation, waiting.reply_to)).unzip();
@@ -323,8 +324,9 @@ async fn send_and_reply(sending: &Sending, has_renewal: bool) {
         never = return_permit_when_overdue(permit) => match never {},
     };
 
-    // We leave the line before we reply, because the caller of a single operation may send its next one at once. While any line
-    // exists, `send` may put that operation into a joined statement. That costs more, because the server plans it each time.
+    // The caller of a single operation may send its next one as soon as it has the reply. If any line still exists then, `send` may put
+    // that operation into a joined statement. That costs more, because the server plans it each time. So we leave the line before we
+    // reply, which removes the line if nothing else is in it.
     if operations.len() == 1 {
         sending.leave_line_and_start_next();
     }
@@ -332,15 +334,16 @@ async fn send_and_reply(sending: &Sending, has_renewal: bool) {
     move_to_lines_of_their_locks(store, undone);
 }
 
-/// Takes out the operations of each *busy* lock, which has at least [`OPERATIONS_FOR_OWN_LINE`] of them. `operations` must be sorted by lock.
-fn take_those_of_busy_locks(operations: &mut Vec<Waiting>) -> Vec<Waiting> {
-    let mut busy_locks = Vec::new();
+/// Takes out the operations of each *crowded* lock, which has at least [`OPERATIONS_FOR_OWN_LINE`] of them. `operations` must be
+/// sorted by lock.
+fn take_operations_of_crowded_locks(operations: &mut Vec<Waiting>) -> Vec<Waiting> {
+    let mut crowded_locks = Vec::new();
     for of_one_lock in operations.chunk_by(|one, next| one.operation.name == next.operation.name) {
         if of_one_lock.len() >= OPERATIONS_FOR_OWN_LINE {
-            busy_locks.push(of_one_lock[0].operation.name.clone());
+            crowded_locks.push(of_one_lock[0].operation.name.clone());
         }
     }
-    operations.extract_if(.., |waiting| busy_locks.contains(&waiting.operation.name)).collect()
+    operations.extract_if(.., |waiting| crowded_locks.contains(&waiting.operation.name)).collect()
 }
 
 async fn until_all_have_gone(callers: &mut [Caller]) {

@@ -93,8 +93,8 @@ async fn apply_and_write(store: &Inner, key: &Key, op: &Op, mut row: Answer) -> 
         let (reply, notifications_of_rule) = after.apply(op, row.now, &store.inbox);
         // The transaction was only added for the rule, and must not be stored.
         after.holders.retain(|holder| holder.id != TRANSACTION);
-        // The limit, which is the lock's number of permits, means nothing without holders and waiters. It is set back, so that it does
-        // not count as a change.
+        // The limit is the lock's number of permits, and the request may have set a new one. Without holders and waiters, the limit
+        // means nothing. So we restore the old limit, to avoid a write for that change alone.
         if after.is_empty() {
             after.limit = before.limit;
         }
@@ -184,7 +184,7 @@ fn has_new_holder(before: &Record, after: &Record) -> bool {
 /// Whether the request `id` has changed the record enough to write it. The expiry of the record as a whole does not count.
 ///
 /// A waiter *refreshes* its entry in the queue each time it asks: the entry gets a later expiry. If `client_polls`, the waiter asks very
-/// often. Then its refresh only counts once half of the entry's time has passed.
+/// often. Then we ignore its refresh until half of the entry's time has passed.
 fn has_changed(before: &Record, after: &Record, id: RequestId, now: Micros, client_polls: bool) -> bool {
     let ignores_refresh = client_polls && old_entry_has_half_its_time(before, after, id, now);
     // This copies a record, and sets the expiries that do not count to zero.

@@ -85,8 +85,8 @@ fn snapshot(key: &Key, text: &str) -> Result<Snapshot> {
     Ok(Snapshot { record, now: row.now })
 }
 
-/// Merges the waiters from the table `tenure_request` into `record`, before those of the lock's row. A waiter that both have counts
-/// once, and a request that already holds the lock is left out.
+/// Merges the waiters from the table `tenure_request` into `record`, before those of the lock's row. If a waiter is in both places, it
+/// is listed only once. A request that already holds the lock is left out.
 fn add_waiters(record: &mut Record, from_request_table: &Record) {
     if from_request_table.queue.is_empty() {
         return;

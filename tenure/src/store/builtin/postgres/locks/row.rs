@@ -85,7 +85,8 @@ impl Answer {
             id,
             owner: None,
             permits: Permits::ALL,
-            // The row does not store the time of the grant. The fence stands in for it, because the server takes fences from its clock.
+            // The row does not store the time of the grant. But the server makes each fence from its current time, so the fence is about
+            // the time of the grant.
             since: self.fence,
             until,
             fence: self.fence,

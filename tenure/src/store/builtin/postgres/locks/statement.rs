@@ -179,9 +179,11 @@ impl<'a> AcquireTerms<'a> {
         Self {
             queue_ttl: micros(acquire.queue_ttl),
             permits: acquire.permits.count(),
+            // The lock's total number of permits.
             capacity: acquire.permits.limit(),
             owner: acquire.owner.as_ref().map(|owner| to_hex(owner.as_str().as_bytes())),
             owner_limit: acquire.owner_limit,
+            // How long the store remembers the last fence once the lock is free.
             retention: micros(acquire.retention),
             inbox,
             meta: to_hex(&acquire.meta),
@@ -208,8 +210,8 @@ fn json_without_closing_brace(value: &impl Serialize) -> String {
     text
 }
 
-/// Carries out operations in one transaction, and returns their answers. If an operation's row is kept, the statement waits for it with
-/// `may_wait_for_row`. Otherwise it skips that operation, and answers [`KEPT`].
+/// Carries out operations in one transaction, and returns their answers. Another transaction may have locked an operation's row. If
+/// `may_wait_for_row` is set, the statement waits for that row. Otherwise it skips the operation, and answers [`KEPT`].
 pub(super) async fn run(
     store: &Inner,
     reservation: Reservation<'_>,
@@ -224,11 +226,11 @@ pub(super) async fn run(
     let only_releases = operations.iter().all(|operation| operation.fast == FastFunction::Release);
     let statement = joined_statement(has_rule, may_wait_for_row, only_releases);
     let skips_kept_rows = !may_wait_for_row;
-    // A statement that skips kept rows finds them with `IS_KEPT`, which reads the table directly, and not through our functions. The
-    // connection has to send such a statement in a special way, so we tell it with `reading_table`.
+    // A statement that skips kept rows finds them with `IS_KEPT`, which reads the table directly, and not through our functions. Such a
+    // statement must lock the table first, and must be planned anew each time. `reading_table` tells the connection to see to that.
     let reservation = if skips_kept_rows { reservation.reading_table() } else { reservation };
     if only_releases {
-        // Unlike `write`, `query` does not wait for the standbys. A release need not: if a failover undoes it, the lock expires.
+        // Unlike `write`, `query` does not wait for the standbys. If a failover undoes a release, the lock simply expires.
         reservation.query(&statement, &[&list]).await
     } else {
         reservation.write(&statement, &[&list]).await
@@ -241,12 +243,12 @@ pub(super) async fn run(
 /// and the rule's argument (`$5`) if the database has the rule.
 async fn run_alone(reservation: Reservation<'_>, operation: &Operation, has_rule: bool) -> Result<Vec<String>> {
     let rule_argument = operation.rule_argument(RuleFlags { is_only_operation_in_transaction: true, may_yield: true });
+    // This is the SQL that calls the fast function. If the operation has none, the last two arms send another statement and return.
     let from_clause = match operation.fast {
         FastFunction::Acquire => "@tenure_acquire($1, $2, $3::bigint, $4::bytea)",
         FastFunction::Renew => "@tenure_renew_or_release($1, $2, $3::bigint, $4::bigint)",
-        // A release makes two calls. The first turns off the wait for the disk. The second gets the ttl -1, which tells it to release.
-        // A fast release leaves no tombstone, so its ttl `$3` is zero. We write the -1 as `$3 - 1`, because the statement has to use
-        // all its parameters.
+        // `NO_WAIT_FOR_DISK` runs before the function. The function releases the lock if it gets the ttl -1. We write that -1 as
+        // `$3 - 1`, because the statement has to use all its parameters. `$3` is zero here, because a fast release leaves no tombstone.
         FastFunction::Release => {
             &format!("{NO_WAIT_FOR_DISK}, @tenure_renew_or_release($1, $2, $3::bigint - 1, $4::bigint)")
         }
@@ -274,7 +276,7 @@ async fn run_alone(reservation: Reservation<'_>, operation: &Operation, has_rule
         &[&operation.name, &operation.id, &ttl, &data_or_fence]
     };
     if operation.fast == FastFunction::Release {
-        // Unlike `write`, `query` does not wait for the standbys. A release need not: if a failover undoes it, the lock expires.
+        // Unlike `write`, `query` does not wait for the standbys. If a failover undoes a release, the lock simply expires.
         reservation.query(&statement, parameters).await
     } else {
         reservation.write(&statement, parameters).await
@@ -297,8 +299,8 @@ fn joined_statement(has_rule: bool, may_wait_for_row: bool, only_releases: bool)
     let is_kept = if may_wait_for_row { "false" } else { IS_KEPT };
     let fallback = if has_rule { "@tenure_apply(op.request)" } else { "coalesce(answer, @tenure_read(op.name))" };
     // The statement's last word, `fast`, is the alias of the `LATERAL` part. It has nothing to do with the column `op.fast`.
-    // Do not rename that alias. After a migration has added the rule, `tenure_read` searches the calling statement for the text `) fast`.
-    // With that text it answers `later`, and without it, it fails.
+    // Do not rename that alias. A migration may add the rule while we still call `tenure_read`. That function then looks for the text
+    // `) fast` in our statement. If the text is there, the function answers `later`, and our caller tries again. If not, the call fails.
     let statement = format!(
         "SELECT CASE WHEN answer LIKE 't%' OR answer = '{KEPT}' THEN answer
                      WHEN op.fast = 'acquire' AND {is_kept} THEN '{KEPT}' ELSE {fallback} END

@@ -39,7 +39,8 @@ pub(crate) async fn verify(transaction: &mut impl PostgresTransaction, key: &Key
     if let Some(text) = rows.first() {
         let answer = Answer::parse(text)?;
         let is_lock_held = answer.done;
-        // `tenure_verify` may have found the lock held by other requests only. So we also look for our request among the holders.
+        // `done` only says that `tenure_verify` has found the lock held. The holders may all be other requests, so we also look for our
+        // request among them.
         if is_lock_held {
             let record = answer.record(key)?;
             if record.holders.iter().any(|holder| holder.id == id) {

@@ -401,7 +401,7 @@ fn config(info: &Conninfo, ssl_modes: &[SslMode]) -> Result<Config> {
     // With `direct`, the connection begins with the TLS handshake, and does not ask the server first whether it has TLS.
     let is_direct = info.choice("sslnegotiation", &[("postgres", false), ("direct", true)])?.unwrap_or(false);
     if is_direct {
-        // Only `allow` and `prefer` have two modes, and one of the two is plain text.
+        // `ssl_modes` only has a second entry with `sslmode=allow` or `sslmode=prefer`. Both of those permit plain text.
         let has_fallback = ssl_modes.len() > 1;
         if has_fallback {
             return Err(invalid(
@@ -411,7 +411,7 @@ fn config(info: &Conninfo, ssl_modes: &[SslMode]) -> Result<Config> {
         config.ssl_negotiation(SslNegotiation::Direct);
     }
 
-    // A time may be written as a number without a unit. `read_time` converts such a number with the function that it gets last.
+    // The last argument of `read_time` says what a number without a unit means.
     let user_timeout = read_time(info, "tcp_user_timeout", seconds_or_milliseconds)?;
     config.tcp_user_timeout(user_timeout.unwrap_or(SILENCE_LIMIT));
 

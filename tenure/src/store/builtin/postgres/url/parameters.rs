@@ -151,15 +151,15 @@ impl Conninfo {
 
     /// Adds the options behind the URL's `?` that are not set yet, and refuses unknown ones.
     fn add_options(&mut self, url: &mut Url<'_>) -> Result<()> {
-        // These two facts decide below whether `ssl=true` overrides `sslmode`. We note them now, because the loop moves the options from
-        // the URL to `self`.
+        // These two facts decide below whether `ssl=true` overrides `sslmode`. We note them now, because the loop takes the options out
+        // of the URL and puts them into `self`. So far no option is taken, so `not_taken_as_query` gives all the text behind the `?`.
         let has_sslmode_from_earlier_source = self.get("sslmode").is_some();
         let url_demands_tls = ends_with_demand_for_tls(&url.options.not_taken_as_query());
 
         // Each option may be given under the name of its parameter, and some also under an alias.
         let names_with_variable = VARIABLES.iter().map(|(name, _)| *name);
         let names = names_with_variable.chain(PARAMETERS_WITHOUT_VARIABLE.split(' '));
-        // Like those of `ALIASES`, each pair has the spelling in the URL, and then the name of the parameter.
+        // The loop needs pairs of a spelling in the URL and a parameter's name, as in `ALIASES`. Each name is also a spelling of itself.
         let own_spellings = names.map(|name| (name, name));
         for (given_as, name) in own_spellings.chain(ALIASES) {
             let values = url.options.take_all(given_as);

@@ -201,8 +201,8 @@ impl Pool {
             self.carry_out(action, &mut shared, now);
         }
         if let Some(due) = shared.state.next_wake(now) {
-            // A timer that fires too early does no harm, because the next one is set then. So a new timer is only needed if there is
-            // none, or if it would fire too late.
+            // A timer that fires too early does no harm: it calls this function, which sets the next timer. So we keep the running
+            // timer, unless it would fire too late.
             let is_timer_in_time = shared.timer.as_ref().is_some_and(|timer| timer.due <= due);
             if !is_timer_in_time {
                 shared.timer = Some(self.start_timer(due));
@@ -375,8 +375,8 @@ impl InUse {
         };
         pool.report_and_act(|shared, now| shared.state.answered(*ticket, condition, now));
 
-        // The server's warning about an unconfirmed commit does not say which statement it is about. So all statements fail that were
-        // under way on this connection, with the error for an unknown outcome.
+        // The server's warning about an unconfirmed commit does not say which statement it is about. So if such a warning has come on
+        // this connection while our statement was under way, our statement fails with the error for an unknown outcome.
         if session.unconfirmed_commits() != unconfirmed_commits_before {
             return Err(PostgresError::NoReply(unconfirmed(pool.location()).into()));
         }

@@ -367,10 +367,11 @@ impl State {
         self.advance(now);
     }
 
-    /// An attempt to connect has failed. This fails the waiters that have no hope of another connection.
+    /// An attempt to connect has failed. This fails the waiters that have no hope of another connection. If the pool has no other
+    /// connection or attempt, all waiters fail.
     ///
-    /// It also pauses further attempts if the server is full, or if the pool has another connection. Otherwise all waiters fail, and
-    /// the next statement may try to connect at once.
+    /// It also pauses further attempts if the server is full, or if the pool has another connection or attempt. Otherwise the next
+    /// statement may try to connect at once.
     pub(super) fn failed(&mut self, id: ConnectionId, refusal: Refusal, now: Moment) {
         let Some(attempt) = self.take_attempt(id) else { return };
         let cancelled_count = self.busy.iter().filter(|busy| busy.phase == Phase::Cancelled).count();
@@ -427,10 +428,11 @@ impl State {
         }
         self.time_out_waiters_if_stuck(now);
         // If no client uses the store and no statement waits, the idle connections and the attempts end.
+        //
+        // While a client uses the store, the attempts go on even without a waiter. The client's timeout may be shorter than connecting
+        // takes. If each attempt ended when its caller gave up, that client would never get a connection.
         if !self.keeps_idle && self.queue.is_empty() {
             self.close_all_idle();
-            // An empty queue alone is no reason to end the attempts. A client's timeout may be shorter than connecting takes. If each
-            // attempt ended when its caller gave up, that client would never get a connection.
             for attempt in self.attempts.drain(..) {
                 self.actions.push_back(Action::Close(attempt.id));
             }
@@ -645,7 +647,7 @@ impl State {
 
     /// Begins a new attempt, even without a free place, if the attempts under way seem to hang. They must not block all new ones.
     ///
-    /// Of several attempts, the new one replaces the youngest. The older ones go on, and so does a single one, because they succeed
+    /// If several attempts are under way, the new one replaces the youngest. The oldest attempt is never ended, because it will succeed
     /// if the server is only slow.
     fn restart_youngest_attempt_if_due(&mut self, now: Moment) {
         let Some(restart_at) = self.restart_at() else { return };
@@ -689,8 +691,9 @@ impl State {
             return false;
         }
         if self.is_at_connection_limit() {
-            // At the limit, `begin_attempt` has to close a doubtful idle connection first, so there must be one. But the waiters need the
-            // doubtful connections if the attempts hang. So the pool closes one only if no other attempt is under way.
+            // At the limit, `begin_attempt` has to close an idle connection first, so there must be one. All idle ones are doubtful here,
+            // because a waiter would have taken a good one. But the waiters need the doubtful connections if the attempts hang. So the
+            // pool closes one only if no other attempt is under way.
             return self.attempts.is_empty() && !self.idle.is_empty();
         }
         true
@@ -784,7 +787,7 @@ impl State {
         }
         let open_connections = self.idle.len() + self.busy.len();
         if open_connections >= self.limits.connection_limit() {
-            // The pool is full, and a cancellation makes room for a new connection. So a slow server gets no extra time.
+            // No new connection can open until one has closed. So the statement gets only the usual time, even on a slow server.
             return CANCEL_AFTER;
         }
         // Cancelling closes the connection, which is hard to replace on a slow server. So the statement gets one and a half times as long
