@@ -165,14 +165,16 @@ impl QuorumBuilder {
 
         let executor = self.executor();
         let names = self.nodes.iter().map(|(name, _)| name.clone()).collect();
+        // While the members change, there are two groups: the old members and the new ones. At the start there is only one.
+        let groups_of_names = vec![names];
         // The rest of the code names a node by its number, which is its index in `nodes`.
         let numbers = (0..self.nodes.len()).collect();
-        // While the members change, there are two groups: the old members and the new ones. At the start there is only one.
-        let groups = vec![names];
+        let groups_of_numbers = vec![numbers];
         // The epoch is a number that rises with each change of the members.
-        let membership = Membership::new(Membership::FIRST_EPOCH, groups, self.weights);
-        // The view is what this client knows about the members. The quorum counts as new until a node shows stored members.
-        let view = View { is_new: true, ..View::new(membership, vec![numbers]) };
+        let membership = Membership::new(Membership::FIRST_EPOCH, groups_of_names, self.weights);
+        // The view is what this client knows about the members. It assumes a new quorum until it finds members stored on a node.
+        let view = View { is_new: true, ..View::new(membership, groups_of_numbers) };
+        // A node that is opened later passes its notifications to this hub, which delivers them to the quorum's listeners.
         let listeners = Hub::new();
         let mut nodes = Vec::new();
         for (name, store) in self.nodes {

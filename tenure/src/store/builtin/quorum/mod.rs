@@ -220,8 +220,8 @@ impl Inner {
 
     /// The time that the nodes agree on: the median of the `times` on their clocks, or this machine's time if there are none.
     ///
-    /// If two times are in the middle, the one that is nearer to this machine's clock counts. So one wrong clock does not count, even
-    /// if only one other node has answered.
+    /// An even number of times has two in the middle. The result is then the one that is nearer to this machine's clock. So a single
+    /// node with a wrong clock is ignored, even if only two nodes have answered.
     fn agreed_clock(&self, times: impl Iterator<Item = Micros>) -> Micros {
         let mut times: Vec<Micros> = times.collect();
         let own_clock = self.env.wall();
@@ -296,11 +296,11 @@ impl Inner {
 
     /// The nodes that decide about a lock that has so many `permits`.
     fn voters(&self, view: &View, key: &Key, permits: u32) -> Voters {
-        // A reserved key names one of the quorum's own records, such as the members. A majority decides about those also in a ring.
+        // A reserved key names one of the quorum's own records, such as the members. These records need a majority, even in a ring.
         if !self.is_ring || is_reserved(key) {
             return view.voters(|members| votes_needed(members, permits));
         }
-        // In a ring, the one node of each group that the key prefers decides alone.
+        // In a ring, the key prefers one node in each group. That node alone decides for its group.
         let preferred_node_alone = |group: &Vec<usize>| {
             let mut ranked = self.by_preference(view, key, group.clone());
             ranked.truncate(1);
@@ -360,7 +360,7 @@ impl Inner {
         // Only the nodes of a ring can have weights. The map leaves out the nodes whose weight is 1.
         let weights = &view.membership.weights;
         let score = |name: &str| {
-            // This is a hash of both names.
+            // `preference` is a hash of the key and the node's name.
             let unweighted = preference(key.as_str(), name);
             if weights.is_empty() {
                 return unweighted;
@@ -428,7 +428,8 @@ impl Store for Quorum {
     }
 
     async fn flush(&self) {
-        // Each client of this store is one of its listeners.
+        // A client calls `flush` when it closes, but other clients may still use this store. Each client is registered in `listeners`,
+        // so `listeners` knows whether any is left.
         let all_clients_are_closed = self.0.listeners.are_all_clients_done();
         if all_clients_are_closed {
             // Nobody needs an overdue answer any more, and waiting for it would keep its connection open.

@@ -350,7 +350,7 @@ impl fmt::Debug for Node {
 
 /// Checks that a store notices when its server lost data. Otherwise it would never have a vote.
 pub(super) fn check_node(name: &str, store: &Arc<dyn Store>) -> Result<()> {
-    // A store reports `u64::MAX` if it cannot tell since when it has kept its data.
+    // `kept_since` is the time after which the store has lost no data. A store that does not know this time reports `u64::MAX`.
     let notices_lost_data = store.capabilities().kept_since < u64::MAX;
     if notices_lost_data {
         return Ok(());
@@ -406,7 +406,7 @@ pub(super) fn too_few_error(did: &str, voters: &Voters, errors: &[(usize, Error)
     }
     match lasting_errors().next() {
         Some((_, error)) => summary.with_kind(error.kind()).with_cause(error.cause()),
-        // No node has a lasting error. The nodes are too few anyway, because a group needs more votes than it has members.
+        // This should not occur. Without a lasting error, the check above counts all nodes, and all nodes together are enough.
         None => summary,
     }
 }

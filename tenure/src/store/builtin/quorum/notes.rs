@@ -78,8 +78,8 @@ impl NoteStore for Quorum {
         if enough_have_it && highest(&stored) == Some(note) {
             return Ok(note.clone());
         }
-        // Our note has not won, so we must not return it: the caller would take that for a win. `highest` could still pick our note, if
-        // some nodes have ours and the rest have another note of the same version. So we pick among the other notes only.
+        // Our note has not won. We must not return it, because the caller would think that it has won. `highest` could still pick our
+        // note, if some nodes have ours and the rest have another note of the same version. So we pick among the other notes only.
         match highest_except(&stored, note) {
             Some(rival) => Ok(rival.clone()),
             None => Err(unsettled_error(key)),
@@ -213,7 +213,7 @@ impl Inner {
                     result => return result,
                 }
             }
-            // In the last attempt, a ring does without the dead nodes that it can spare.
+            // A dead node may have made those attempts fail. So in a ring, the last attempt skips each dead node that is not needed.
             let last_sources = if self.is_ring { self.ring_without_dead_nodes(both, after) } else { sources };
             self.copy_from(&last_sources, after).await
         })
@@ -225,8 +225,8 @@ impl Inner {
     /// A dead node that stays is needed only if other nodes join, because only then do some of its keys move.
     fn ring_without_dead_nodes(&self, both: &View, after: &View) -> Voters {
         let members_after = after.nodes();
-        // A node of `members_after` joins if the ring did not have it before. Usually the old group is the one that lacks such a node.
-        // If a change is being undone, it is the new group. So we look at both groups.
+        // `both` has two groups of members: the old and the new one. Usually `after` is the new group, but it is the old group if the
+        // change is being undone. In either case, a member of `after` joins the ring if the other group lacks it.
         let joins = |member: &usize| both.groups.iter().any(|group| !group.contains(member));
         let some_node_joins = members_after.iter().any(joins);
         let mut needed = Vec::new();
@@ -243,7 +243,7 @@ impl Inner {
         all_of(needed)
     }
 
-    /// Copies each note that one of the `sources` has to its nodes `after` the change.
+    /// Lists the notes at the `sources`, and copies each note to the nodes that are its voters in the view `after`.
     async fn copy_from(&self, sources: &Voters, after: &View) -> Result<()> {
         let mut nodes_by_key: BTreeMap<Key, Vec<usize>> = BTreeMap::new();
         for (node, keys) in self.ask_all_with_min_timeout(SCAN_TIMEOUT, sources, list_if_any).await? {

@@ -283,11 +283,12 @@ fn opener(url_of: UrlOf, listed_urls: Vec<String>) -> Opener {
 /// alone, without options. They would then look for the locks in another place than we do.
 fn url_like_listed_nodes(listed_urls: &[String], name: &str) -> Option<String> {
     let member = parse_url(name).ok()?;
-    // We build a URL only for a bare name that we have no URL for. But another client has stored this name, so it may have a login or
-    // options of its own. `name_of` strips both, so in that case it returns another text than `name`.
+    // Another client has stored `name`, and may have left a login or options in it. `name_of` strips both, so we compare its result
+    // with `name`.
     let stripped_name = name_of(name).ok()?;
     let has_login_or_options = stripped_name != name;
     let is_listed = listed_urls.iter().any(|url| name_of(url).is_ok_and(|listed_name| listed_name == name));
+    // In both cases the member already has a URL of its own, so we build none.
     if is_listed || has_login_or_options {
         return None;
     }
@@ -445,8 +446,8 @@ fn name_of(text: &str) -> Result<String> {
         Some(hosts) => format!("//{hosts}{}", url.path),
         None => url.path.to_owned(),
     };
-    // The path may still have an `@`, for example in the name of a file or of a Postgres database. The text before an `@` could be a
-    // login, so the name leaves out everything between the `//` and the last `@`.
+    // The path may still have an `@`, for example in the name of a file or of a Postgres database. The text before that `@` could
+    // be a login that the parser has not recognized. To be safe, the name leaves out everything between the `//` and the last `@`.
     if let Some(after_slashes) = location.strip_prefix("//")
         && let Some((_login, after_login)) = after_slashes.rsplit_once('@')
     {

@@ -116,6 +116,7 @@ impl Inner {
         let mut ballot = Ballot { key, op, voters, nodes, home: None };
         // The request may have a fence already, from an earlier grant or from the caller. Zero means that it has none.
         let own_fence = progress.granted_fence.max(op.fence);
+        // `fence` is what we propose to the nodes in the first round. A grant at the home replaces it below.
         let mut fence = if own_fence > 0 { own_fence } else { self.new_fence(&ballot) };
         if let Some(home) = progress.home {
             match self.return_to_home(&ballot, home, &progress).await? {
@@ -154,7 +155,7 @@ impl Inner {
         request.call_mutex.clone()
     }
 
-    /// Records that the request is about to be sent, and returns what earlier calls have reached. A notified fence and a deferral
+    /// Records that the request is about to be sent, and returns the progress of its earlier calls. A notified fence and a deferral
     /// count for one call only, so this clears them. Returns `None` if the request was released meanwhile.
     fn mark_sent_and_take_progress(&self, op: &Acquire, keep_for: Duration) -> Option<Progress> {
         let mut requests = self.requests.lock();
@@ -163,7 +164,7 @@ impl Inner {
             return None;
         }
         request.is_unsent = false;
-        // After a grant, some nodes may lack the hold. It is later copied to them with this operation, so we keep the operation.
+        // The request has to remember its operation. After a grant, we use that operation to copy the hold to the nodes that lack it.
         if request.acquire.is_none() {
             request.acquire = Some(op.clone());
         }
@@ -245,9 +246,10 @@ impl Inner {
     /// Runs rounds of voting until the request is granted or refused. `fence` is the proposal for the first round. `own_fence` is
     /// the fence that the request had before this call, or zero.
     async fn vote(self: &Arc<Self>, ballot: &Ballot<'_>, mut fence: u64, own_fence: u64) -> Result<Reply> {
-        // A reader or a permit that is outbid too often draws a fence that no other request gets. A node that has granted the request
-        // takes that fence as a renewal. Any other node may still grant it under a later fence, which costs a round. That can happen
-        // once at each node, so such a request gets one more round for each node.
+        // If a reader or a permit is outbid too often, it *draws* a fence: it gets one from a counter that gives it to nobody else.
+        // A node that has granted the request already always takes the drawn fence. Any other node may answer with a later fence,
+        // and we then need another round. That happens at most once at each node, because the node has granted the request from then
+        // on. So a request that may draw gets one more round for each node.
         let max_rounds = if ballot.may_draw() { ROUNDS + ballot.nodes.len() as u32 } else { ROUNDS };
         let mut round = 0;
         let mut times_outbid = 0;
@@ -331,8 +333,9 @@ impl Inner {
         // Only `Kept::Grant` is left: the home has granted the request, so nobody is ahead of it. But other nodes have refused it. Either
         // the previous holder has not yet released the lock at those nodes, or a rival with another home has got their votes.
         let busy = Reply { outcome: Outcome::Busy { ahead: 0, retry_in }, ..refusal };
-        // Rivals with different homes keep each other from a majority. We may have chosen our home while the preferred node was down.
-        // If that node is back, we give up our grant, so that the next call goes there. We also give up after too many lost rounds.
+        // Rivals with different homes keep each other from a majority, so all requests for a lock prefer the same node as their home.
+        // We may have chosen another home while that node was down. If it is back, we give up our grant, so that the next call goes to
+        // the preferred node. We also give up after too many lost rounds.
         if self.has_better_home(ballot) || loss.lost_rounds >= MAX_LOST_ROUNDS_AT_HOME {
             self.give_up(ballot.key, ballot.op.id);
             return AfterRefusal::Return(busy);

@@ -92,7 +92,7 @@ impl Inner {
     }
 
     /// Like [`send`](Self::send), for releases. It also sends each node the unconfirmed releases of the request's earlier attempts.
-    /// The answer of a node is an error if either of the two fails.
+    /// The answer of a node is an error if the new release or one of the earlier releases fails.
     pub(super) fn send_releases(self: &Arc<Self>, key: &Key, ops: Vec<(usize, Op)>) -> Pending {
         let answers = FuturesUnordered::new();
         for (node, op) in ops {
@@ -137,7 +137,8 @@ impl Inner {
             let op = op.clone();
             async move { store.apply(&key, &op).await }.boxed()
         };
-        // A slow node gets more time if the quick nodes are too few for this lock. How many nodes the lock needs depends on its permits.
+        // The time limit below depends on the lock's permits, because they decide how many nodes the lock needs. If the quick nodes
+        // are too few, a slow node gets more time.
         let permits = || self.requests.lock().permits_of(op.id());
         // The time limit is a function, because it may grow during the wait.
         let limit = || self.time_limit_for_lock(node, permits);

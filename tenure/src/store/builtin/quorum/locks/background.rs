@@ -101,7 +101,8 @@ impl Background {
 }
 
 impl Inner {
-    /// Sends each node its release in the background, and repeats it until the node confirms it or everything has expired.
+    /// Sends each node its release in the background. A release is repeated until its node confirms it, or until `longest_ttl` has
+    /// passed, after which the request has expired by itself.
     ///
     /// The returned task ends when each node has been asked once. There is no task if there is nothing to release, or no runtime.
     pub(crate) fn release_later(
@@ -140,11 +141,12 @@ impl Inner {
         self.env.timeout(2 * self.node_timeout, self.background.until_idle()).await;
         let ids: Vec<ReleaseId> = self.background.releases.lock().unconfirmed.keys().copied().collect();
         for id in &ids {
-            // A node that failed lately gets no requests for a while. End that rest: the node may be back, and this is the last try.
+            // A node that has failed lately *rests*: it gets no requests for a while. We end its rest, because the node may be back, and
+            // this is our last try.
             self.node(id.node).end_rest();
         }
         join_all(ids.into_iter().map(|id| self.try_release(id))).await;
-        // The stores of the nodes may have background work of their own, also for those releases.
+        // The store of each node may have background work of its own, and the releases above may have added to that work.
         let stores = self.opened_stores((0..self.node_count()).collect());
         join_all(stores.iter().map(|store| store.flush())).await;
     }

@@ -117,9 +117,9 @@ impl Inner {
         }
         let needs_copy = |node: &usize| match request.state(*node) {
             State::Holder => false,
-            // The node has another holder, so an earlier copy waits in the node's queue. That queue entry expires unless a new copy
-            // extends it. An ordinary hold can let it expire, because one of its regular renewals then leads to a new copy. A lease
-            // may never be renewed again, so the first attempt extends its entry now.
+            // The node has another holder, so an earlier copy waits in the node's queue, until that copy expires. An ordinary hold can
+            // let it expire, because the hold is renewed regularly, and a later renewal sends a new copy. A lease may never be renewed
+            // again. So the first attempt sends a new copy now, which extends the wait in the queue.
             State::Waiter => request.is_lease && attempt == Attempt::First,
             State::Absent | State::Asked | State::Unknown => true,
         };

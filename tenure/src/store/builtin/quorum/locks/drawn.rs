@@ -53,8 +53,9 @@ impl Inner {
         let take_period = Op::Acquire(Acquire {
             // Only the fence of the grant matters, so the hold may expire at once.
             ttl: Duration::from_millis(1),
-            // Another request may not have seen our fence, and so may ask for the same period. If the home had forgotten the counter by
-            // then, both would draw the same fence. So the counter must outlast such a request, whose hold lasts up to `longest_ttl`.
+            // `retention` is how long the home remembers the counter. Another request may not know our fence, and so may ask for the same
+            // period. If the home had forgotten the counter by then, it would give out that period twice, and both requests would draw
+            // the same fence. So the counter must outlast the other request, whose hold lasts up to `longest_ttl`.
             retention: self.longest_ttl,
             // Ask for the first period that begins at `least` or later.
             fence: least.div_ceil(period_length),
@@ -66,8 +67,8 @@ impl Inner {
         let block_start = period.checked_mul(period_length)? + block_of_home * BLOCK;
         // The last fence of the block is the one that is set aside.
         let fence = block_start + (BLOCK - 1);
-        // Fences are times in microseconds. A store may ignore the period that we ask for, and answer with its clock. Multiplied by the
-        // length of a period, that answer would put the lock's fences centuries ahead.
+        // Fences are times in microseconds. The home's store may ignore the period that we ask for, and answer with the time on its
+        // clock. We have multiplied the answer by `period_length`, so `fence` would then be centuries ahead. We do not use such a fence.
         let is_near = fence <= least + micros(MOST_AHEAD);
         // A home that lost its data lately has no vote, and may have forgotten its counter.
         if is_near && self.has_vote_at(home, reply.now) { Some(fence) } else { None }

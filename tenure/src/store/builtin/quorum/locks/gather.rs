@@ -81,8 +81,8 @@ impl Inner {
         loop {
             let next = if are_enough(voters, &answers) {
                 // The remaining answers are optional. Nodes that failed lately are probably still down, so we wait only briefly for them.
-                // A node that is well is worth waiting for. Its request usually times out after `node_timeout`, so we wait twice as long
-                // to get either its answer or its error.
+                // A node that is well is worth waiting for. The usual time limit of its request is `node_timeout`. We wait twice as long,
+                // so that we get either its answer or its error.
                 let only_failed_nodes_are_left = well_and_pending.is_empty();
                 let limit = if only_failed_nodes_are_left { BRIEF_WAIT } else { 2 * self.node_timeout };
                 self.env.timeout(limit, pending.next()).await.flatten()

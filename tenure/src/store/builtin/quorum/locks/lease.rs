@@ -329,8 +329,9 @@ impl Inner {
                     continue;
                 }
             }
-            // Too few answers could miss all nodes that have the hold. No kind of lock is granted by fewer nodes than a mutex, which
-            // usually needs a majority. So we demand as many answers as a mutex needs votes, whatever the kind of this lock.
+            // With too few answers, we could miss all nodes that have the hold. So we demand as many answers as a mutex needs votes,
+            // which is usually a majority. That is enough for any kind of lock: each kind needs at least that many votes, so the
+            // nodes that have answered overlap with the nodes that have granted the hold.
             let must_answer = self.voters_that_know_all_holds(&survey.view, key, PERMITS_OF_MUTEX);
             if !survey.is_answered_by(&must_answer) {
                 return Err(too_few_error("answered", &must_answer, &survey.errors));
@@ -355,8 +356,9 @@ impl Inner {
         let mut unanswered = voters.nodes();
         let read = |node: usize| async move { (node, self.read_or_repair_record_at(node, key, id).await) };
         let mut pending: FuturesUnordered<_> = unanswered.iter().copied().map(read).collect();
-        let mut survey =
-            Survey { view, vouching_nodes: voters.only_old_members(), answers: BTreeMap::new(), errors: Vec::new() };
+        // While the members change, we read the old and the new ones. Only the old members know all holds, so only they vouch.
+        let vouching_nodes = voters.only_old_members();
+        let mut survey = Survey { view, vouching_nodes, answers: BTreeMap::new(), errors: Vec::new() };
         loop {
             let answer = match self.limit_for_next_answer(&survey, &voters, &unanswered) {
                 Some(limit) => self.env.timeout(limit, pending.next()).await.flatten(),
@@ -427,7 +429,8 @@ impl Inner {
     /// processes may have made the request, or sent it to further nodes. A request from another process counts as a lease.
     fn record_survey(&self, id: RequestId, survey: &Survey) {
         let mut requests = self.requests.lock();
-        let request = requests.get_or_add(id, self.env.now(), self.longest_ttl);
+        let remember_for = self.longest_ttl;
+        let request = requests.get_or_add(id, self.env.now(), remember_for);
         let is_from_another_process = request.acquire.is_none();
         if is_from_another_process {
             request.is_lease = true;
@@ -438,6 +441,7 @@ impl Inner {
                 continue;
             };
             let state = if is_waiter(entry) { State::Waiter } else { State::Holder };
+            // The entry becomes the request's present attempt at that node, unless this process has made a later attempt there.
             request.take_over(*node, entry.id, state);
             // Copies of the hold need the operation that asked for it, so that is rebuilt from the first valid entry.
             if request.acquire.is_none()

@@ -197,7 +197,8 @@ impl Inner {
         let permits = if has_no_request { PERMITS_OF_MUTEX } else { merged.limit };
         let voters = self.voters_that_know_all_holds(view, key, permits);
         for (id, copies) in holders {
-            // A node that got the hold later may have it under a later fence, so the earliest fence is the granted one.
+            // `copies` has this holder's entry from each node that has one. A node that got the hold after the grant may have it under a
+            // later fence. So the entry with the earliest fence is the original, and has the fence that was granted.
             let Some(original) = copies.iter().min_by_key(|copy| copy.entry.fence) else { continue };
             if let Some(holder) = agreed_holder(&voters, snapshots, original, &copies) {
                 waiters.remove(&id);
@@ -253,8 +254,8 @@ fn agreed_holder(
     original: &HolderAtNode<'_>,
     copies: &[HolderAtNode<'_>],
 ) -> Option<Entry> {
-    // The nodes vote on two durations below: the time that the hold has left, and the time for which it has been held. This gives
-    // one node's answer. `measure` says which of the two durations is meant.
+    // The nodes vote on two durations below: the time that the hold has left, and the time for which it has been held. `duration_at`
+    // returns the vote of one node. `measure` computes one of those durations from the node's entry.
     let duration_at = |node: usize, measure: fn(&HolderAtNode<'_>) -> Micros| {
         if let Some(copy) = copies.iter().find(|copy| copy.node == node) {
             return Some(measure(copy));
@@ -263,10 +264,10 @@ fn agreed_holder(
             // The node has answered, and lacks the hold.
             return None;
         }
-        // A node that did not answer may have the hold, and for any time.
+        // A node that did not answer may have the hold. We do not know its duration, so we assume the longest possible one.
         Some(Micros::MAX)
     };
-    // `agreed_value` returns the longest duration that enough nodes reach.
+    // A vote for a duration also counts for all shorter ones. `agreed_value` returns the longest duration that has enough votes.
     let left = voters.agreed_value(|node| duration_at(node, time_left_at_node))?;
     let held_for = voters.agreed_value(|node| duration_at(node, time_held_at_node))?;
     let now = original.clocks.agreed;

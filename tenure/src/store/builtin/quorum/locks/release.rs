@@ -117,6 +117,7 @@ impl Inner {
         let target = Target { key, op, is_holder, survey: Some(&survey) };
         let (_, released) = join(releasing_earlier_attempts, self.release_at_all(target)).await;
         let (reply, votes) = released?;
+        // The lease may have expired, or reached more nodes, between the survey and the release. The answers to the release show that.
         survey.update_after_release(&votes);
         // The reply has to say whether the lease lasted until now. If the nodes cannot tell, the call fails although it has released.
         if may_be_lease && survey.verdict() == Verdict::Unknown {
@@ -133,7 +134,8 @@ impl Inner {
         let permits = self.requests.lock().permits_of(op.id);
         let voters = self.voters(&view, key, permits);
         if target.is_holder {
-            // This client skips a node for a while after it has failed. If the other nodes are too few, we ask that node all the same.
+            // After a node has failed, this client skips that node for a while. A holder cannot wait that long. So if too few nodes are
+            // well, we ask the failed nodes too.
             self.stop_skipping_failed_nodes_if_needed(&voters);
         }
         let (ops, mut tally) = self.end_request_and_plan_releases(target, voters);
@@ -151,7 +153,7 @@ impl Inner {
             } else {
                 pending.next().await
             };
-            // There is no answer if all nodes have answered, or if the rest is too slow.
+            // `answer` is `None` if no node is left to wait for, or if the brief wait is over.
             let Some((node, reply)) = answer else { break };
             tally.votes[node] = Vote::of_release(&reply);
             match reply {
@@ -184,12 +186,13 @@ impl Inner {
         let request = requests.get_or_add(op.id, now, remember_for);
         request.is_over = true;
 
+        // `asked` collects the nodes that will get the release.
         let mut asked = request.nodes_that_may_have_it();
         // `held_until` is zero unless this process has seen a grant.
         let was_granted_here = request.held_until != Moment::default();
         // If we needed a survey, or have seen no grant, another process may have sent the request to nodes that `asked` lacks.
         let may_be_at_any_node = target.survey.is_some() || !was_granted_here;
-        // The caller asks for tombstones if an acquisition may still be on its way, so every node needs one.
+        // The caller asks for tombstones if an acquisition may still be on its way. That may arrive at any node, so each needs a tombstone.
         let wants_tombstones = !op.tombstone.is_zero();
         if may_be_at_any_node || wants_tombstones {
             asked.extend(voters.nodes());

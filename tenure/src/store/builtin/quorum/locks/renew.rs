@@ -128,8 +128,9 @@ impl Inner {
 
         let mut grant = self.await_renewal(&mut renewal, &mut pending).await;
         if grant.is_none() {
-            // Vouching may need fewer nodes than renewing. While the members change, only the old ones vouch. And the user's option
-            // `votes`, which can demand more than a majority for a renewal, does not apply to vouching.
+            // Too few nodes have renewed the hold. But enough may still vouch for it, which lets `restore` copy it to the others.
+            // Vouching may need fewer nodes than renewing: while the members change, only the old members vouch. And the user's option
+            // `votes` can demand more than a majority for a renewal, but not for vouching.
             let vouching_nodes = self.voters_that_know_all_holds(&view, key, permits);
             grant = self.restore(&mut renewal, &vouching_nodes).await;
         }
@@ -150,7 +151,7 @@ impl Inner {
         let mut requests = self.requests.lock();
         let remember_for = op.ttl;
         let request = requests.get_or_add(op.id, self.env.now(), remember_for);
-        // `acquire` is what the request first asked for. A later release reads from its ttl for how long a node may keep the request.
+        // `acquire` is what the request first asked for. Its ttl tells a later release how long a node may keep the request.
         // A node may now get a copy that lasts as long as this renewal, so we raise that ttl.
         if let Some(acquire) = &mut request.acquire {
             acquire.ttl = acquire.ttl.max(op.ttl);
@@ -167,8 +168,8 @@ impl Inner {
         loop {
             let answer = match grant {
                 None => pending.next().await,
-                // An earlier operation has given the hold more time than this renewal asks for, and the hold keeps that time. The nodes
-                // may differ in how much they have left. So we wait briefly for more answers, which may prove a longer time to the caller.
+                // Enough nodes have renewed the hold, and it has more time left than this renewal asks for, from an earlier operation.
+                // Nodes that have not answered yet may have even more left. We wait briefly for them, so that the reply can promise more.
                 Some(grant) if grant.time_left() > renewal.op.ttl => {
                     self.env.timeout(BRIEF_WAIT, pending.next()).await.flatten()
                 }
@@ -218,7 +219,7 @@ impl Inner {
                 // A renewal never shortens a hold, so the copy lasts at least as long as the hold does at any node.
                 op.ttl.max(Duration::from_micros(longest_left))
             } else {
-                // The difference is zero if that time has passed.
+                // This is zero if `vouched_until` has passed.
                 vouched_until - self.env.now()
             };
             if ttl.is_zero() {

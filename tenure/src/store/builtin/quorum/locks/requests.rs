@@ -181,8 +181,8 @@ impl Request {
     /// none if this process does not know what the request asked for.
     pub(super) fn begin_copies_at(&mut self, nodes: Vec<usize>, ttl: Duration) -> Vec<(usize, Op)> {
         let Some(acquire) = self.acquire.clone() else { return Vec::new() };
-        // A rival may have the lock at a node for a moment. It will lose its vote and leave, so the copy gets a `queue_ttl` and
-        // waits in the queue.
+        // A conflicting request may have the lock at one of these nodes. That request cannot get a majority while ours holds the lock, so
+        // it will soon release the lock there. We give the copy a `queue_ttl`, so that the copy waits in the queue until then.
         let copy = Acquire { fence: self.fence, ttl, queue_ttl: ttl, ..acquire };
         let mut ops = Vec::with_capacity(nodes.len());
         for node in nodes {
@@ -226,14 +226,14 @@ impl Request {
         Some(Release { tombstone, ..Release::new(id) })
     }
 
-    /// Makes the attempt with that `id`, which a node has shown in that `state`, the present one at that node. Another process may
-    /// have made it. Nothing changes if this process has a later attempt there.
+    /// The node has shown an attempt with this `id` and `state`, which another process may have made. This records it as the present
+    /// attempt at that node. Nothing changes if this process has a later attempt there.
     pub(super) fn take_over(&mut self, node: usize, id: RequestId, state: State) {
         // The number of an attempt is the distance of its id from the first one.
         let number = id.attempts_after(self.first_id);
         let own = self.attempt_mut(node);
-        // The node may still show an attempt that this process has given up. If that replaced a later attempt here, nobody would
-        // release the later one.
+        // The node may still show an old attempt that this process has given up. If we overwrote our later attempt with the old one,
+        // we would forget the later attempt, and nobody would release it.
         let has_later_attempt = own.number > number && own.state != State::Absent;
         if has_later_attempt {
             return;

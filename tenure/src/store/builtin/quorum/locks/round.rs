@@ -66,7 +66,8 @@ impl Inner {
         let mut decision = self.await_decision(&mut round, bid, &mut pending, others, &mut errors).await;
 
         match &mut decision {
-            // The nodes agree, but on a fence that another request may draw. So the grant does not count, and a further round follows.
+            // The nodes agree on a fence that is set aside for drawing. Another request may draw it, and would then have the same fence.
+            // So the grant does not count, and a further round follows.
             Decision::Granted(grant) if collides_with_drawn_fences(&round, bid, grant.fence) => {
                 decision = Decision::Outbid { latest_fence: grant.fence.max(fence) };
             }
@@ -131,7 +132,7 @@ impl Inner {
             let deserves_second_try = has_hung_up && !ballot.may_wait();
             if deserves_second_try && !asked_twice.contains(&node) {
                 asked_twice.push(node);
-                // A node that failed gets no requests for a while, so that rest has to end first.
+                // After a failure, a node rests: it gets no requests for a while. We end its rest, so that our request is sent.
                 self.node(node).end_rest();
                 pending.add(self.propose(ballot, &[node], round.fence_for_others(), bid));
             } else {
@@ -185,8 +186,8 @@ impl Inner {
             Vote::No(reply) if is_at_owner_limit(&reply) && has_earlier_attempt() => {
                 Vote::No(Reply { outcome: BUSY_FOR_A_MOMENT, ..reply })
             }
-            // A drawn fence is sent as a renewal, and this node has lost the grant that it was to renew. That answer does not say
-            // whether the lock is busy, so it counts as none.
+            // Only a renewal gets this answer. `proposals` sends a drawn fence in a renewal if the node has granted the request before.
+            // The node has lost that grant since. Its answer does not say whether the lock is busy, so we count the node as failed.
             Vote::No(Reply { outcome: Outcome::NotHeld { .. }, .. }) => Vote::Failed,
             vote => vote,
         };
@@ -227,9 +228,9 @@ impl Inner {
     /// Reads the lock's last fence at the nodes that have not reliably granted `fence`. Returns the latest one that a reliable node
     /// has, or zero. Returns `None` if a node that does not answer may be the only one to know a later fence.
     ///
-    /// So many nodes may have lost their data that not even the silent ones could settle the question. Then this returns what it has
-    /// found, and the order of the fences rests on the clock, as for a single store. The nodes that lost their data have had no vote
-    /// for the longest ttl by then.
+    /// If too many nodes have lost their data, even the answers of all nodes cannot rule out a later fence. This then returns the latest
+    /// fence that it has found, and only the clock keeps the fences in order, as in a single store. The clock has moved on meanwhile,
+    /// because a node that loses its data has no vote for the longest ttl.
     async fn latest_other_fence(&self, round: &Round<'_>, fence: u64) -> Option<u64> {
         let ballot = round.ballot;
         let has_reliably_granted = |node: usize| match round.votes[node] {
@@ -251,8 +252,8 @@ impl Inner {
         let reliable_answers = answers.values().filter(|answer| answer.is_reliable);
         let latest_known = reliable_answers.map(|answer| answer.last_fence).max().unwrap_or(0);
 
-        // This client may be set up to need more votes than usual, and `ballot.voters` then has that higher number. But another client
-        // may have got a later fence with the usual number.
+        // Another client may have got a later fence with the usual number of votes. So we cannot use `ballot.voters` here, which has a
+        // higher number if this client is set up to need more votes.
         let usual_voters = self.voters(&self.view(), ballot.key, ballot.op.permits.limit());
         // The nodes that remember are enough if one of them is in every set of nodes that could have granted a later fence.
         let enough_remember = usual_voters.overlap_with(remembers);

@@ -197,8 +197,8 @@ impl Round<'_> {
             return None;
         }
         let has_waiters_at_home = self.home_vote().is_some_and(|vote| vote.has_waiters());
-        // Waiters at the home always go first. A holder whom only the home knows goes first only in our first round. The home may have
-        // missed that holder's release, so deferring in each round could keep us from a lock that is free.
+        // Waiters at the home always go first. The home may also have a holder that other nodes do not know. We defer to that holder in
+        // our first round, but not later. The home may have missed the holder's release, and then we would wait for a lock that is free.
         let others_go_first = has_waiters_at_home || self.defers_to_holder_at_home();
         // A node with `Trust::KnowsHolds` may have forgotten the lock's last fence. Its vote only counts once other nodes have confirmed
         // that they know no later fence.
@@ -310,7 +310,7 @@ impl Round<'_> {
         // A refusal that waiting cannot change counts most, and then the reply of the home.
         let mut reply = lasting_refusal.or(refusal_of_home).unwrap_or(any_refusal);
 
-        // The lock may be free as soon as one of the nodes has it free, so the shortest wait counts.
+        // The nodes name different times to wait. We may get the lock as soon as it is free at one more node, so we take the shortest.
         if let Outcome::Busy { retry_in, .. } = &mut reply.outcome {
             for other in refusals() {
                 if let Outcome::Busy { retry_in: other_retry_in, .. } = other.outcome {
@@ -332,13 +332,14 @@ impl Round<'_> {
         self.owner_fence().unwrap_or(self.fence)
     }
 
-    /// The fence under which the request's owner holds the lock already, if a node has answered with one. A node answers with an
-    /// earlier fence than the proposed one only in that case, so any earlier fence is the owner's. If the nodes differ, the most frequent
-    /// fence counts, and among equally frequent ones the latest.
+    /// The fence under which the request's owner holds the lock already, if a node has answered with one.
+    ///
+    /// A node only answers with an earlier fence than the proposed one if the owner holds the lock there. So any earlier fence is the
+    /// owner's. If the nodes differ, the most frequent fence counts, and among equally frequent ones the latest.
     ///
     /// Proposing the owner's fence to the other nodes is safe. A node that holds the lock for the owner has granted the lock to no rival
-    /// meanwhile. Any other node accepts the fence only if that node knows no later fence. For this check the nodes must still remember
-    /// later fences, so a fence that is too old does not count.
+    /// meanwhile. Any other node accepts the fence only if that node knows no later fence. But nodes forget fences after the `retention`.
+    /// So we ignore an owner's fence that is older than that (see [`is_remembered`]).
     fn owner_fence(&self) -> Option<u64> {
         if !self.ballot.has_owner() {
             return None;
@@ -354,8 +355,8 @@ impl Round<'_> {
         candidates().max_by_key(|fence| (frequency(*fence), *fence))
     }
 
-    /// A round first asks only as many nodes as are enough if all agree. This says whether it has to ask the remaining nodes now,
-    /// because one of the first is slow, or has not given a fully trusted grant under the proposed fence.
+    /// At first, a round asks only the fewest nodes that can grant the lock together. This says whether it has to ask the remaining
+    /// nodes now. It has to if one of the first nodes is slow, or answers anything but a fully trusted grant under the proposed fence.
     pub(super) fn needs_others(&self) -> bool {
         if self.ballot.has_owner() {
             return self.owner_needs_others();
@@ -370,15 +371,15 @@ impl Round<'_> {
 
     /// Whether a request with an owner has to ask the remaining nodes now.
     ///
-    /// The owner may hold the lock already, so a slow node that knows the owner's fence is worth waiting for. The remaining nodes are
-    /// asked once that fence is known, or once they can tell as much as the slow nodes.
+    /// The owner may hold the lock already, so a slow node that knows the owner's fence is worth waiting for. We stop waiting once we
+    /// know that fence, or once the remaining nodes would know it as surely as the slow ones.
     fn owner_needs_others(&self) -> bool {
         if self.owner_fence().is_some() {
             return true;
         }
-        // An owner that holds the lock has it at `votes_needed` nodes or more. Suppose that at most so many nodes may still know the
-        // owner's fence. If the owner has a hold, each of them knows that fence, so a remaining node can tell it as well as a slow one.
-        // If the owner has no hold, there is no fence to wait for.
+        // If the owner has a hold, at least `votes_needed` nodes know its fence. We count the nodes that may be among them. If that count
+        // is no higher than `votes_needed`, every counted node must know the fence. Then we need not wait for a slow node, because the
+        // remaining nodes can tell us the fence. If the owner has no hold, there is no fence to wait for.
         let few_may_know_fence = |group: &Group| {
             let votes_needed = group.votes;
             // A node that has granted the proposed fence has no earlier hold of the owner.

@@ -183,7 +183,7 @@ impl Inner {
             // change gets a later epoch. The nodes then refuse our writes.
             both.membership.epoch = self.next_epoch(&before, &both).await;
             self.get_promise(&both).await?;
-            // The promise stops only the changes that are written after it. So read the members again, to find one that came before.
+            // The promise only stops later writes. Another change may have been written before the promise, so we read the members again.
             if self.read_members().await?.membership != before.membership {
                 return Err(unavailable("somebody else has just changed the members. Look at them, and try again"));
             }
@@ -213,9 +213,9 @@ impl Inner {
         for snapshot in join_all(reads).await.into_iter().filter_map(Result::ok) {
             latest = latest.max(snapshot.record.fence);
         }
-        // A node stores even a write that it refuses, under its last fence plus one. So the nodes' fences may still rise a little. They
-        // must not reach our epoch, so the epoch has to be at least one whole step above `latest`. We add two steps, because the
-        // rounding below takes away up to one.
+        // If the fence of an entry is too low, a node still stores the entry, but under its own last fence plus one. So late writes of
+        // other changes may raise the nodes' fences a little. Those fences must not reach our epoch, so the epoch has to be at least one
+        // whole step above `latest`. We add two steps, because the rounding below takes away up to one.
         let above_latest = latest + 2 * EPOCH_STEP;
         // Like any fence, the epoch is not to fall behind the wall clock.
         let unrounded = above_latest.max(self.fence_clock());
@@ -247,6 +247,8 @@ impl Inner {
         progress(ChangeStep::Joint { wait_ms: wait.as_millis() as u64 });
         self.env.sleep(wait).await;
 
+        // The nodes only take a later epoch than that of `both`. Half a step stays below the epoch of any change that has begun after
+        // ours, so this write cannot override such a change.
         let epoch = both.membership.epoch + HALF_STEP;
         let after = self.view_of(Membership::new(epoch, vec![new_members], both.membership.weights.clone()))?;
         self.copy_notes(&both, &after).await.map_err(|error| {
@@ -271,8 +273,10 @@ impl Inner {
         Ok(())
     }
 
-    /// Refuses to remove a member that works while a faulty member stays, because holds would come to depend on the faulty one.
-    /// This only concerns a ring, and a quorum that shrinks.
+    /// Refuses a change in which a working member leaves and a faulty member stays. Holds would come to depend on the faulty one.
+    ///
+    /// In a ring, the faulty member may get keys of the one that leaves. In a quorum that shrinks, fewer members are left to make up
+    /// for the faulty one. Other changes are not checked.
     async fn check_staying_members(&self, both: &View) -> Result<()> {
         let old = &both.groups[0];
         let new = &both.groups[1];

@@ -393,7 +393,7 @@ impl Inner {
     /// Whether the nodes that answered would know of a change since the members were last read. They would if a majority has
     /// forgotten nothing since then, or if all members have answered.
     fn would_know_of_change(&self, view: &View, snapshots: &[(usize, Snapshot)]) -> bool {
-        // At the first reading, there is no earlier one since which a change could have been forgotten.
+        // Only the time after our last reading matters. If this is our first reading, there is nothing to check.
         let Some(read_at) = view.read_at else { return true };
         let age = self.env.now() - read_at;
         // The clocks of the nodes may run faster by a hundredth.
@@ -489,7 +489,9 @@ impl Inner {
         view.without_vote = without_vote.map(|(node, _)| *node).collect();
 
         let agreed_time = self.agreed_clock(snapshots.iter().map(|(_, snapshot)| snapshot.now));
-        // We tolerate a clock that is ahead by up to the retention. We add `node_timeout`, because the nodes do not answer at the same time.
+        // A node makes fences from its clock, and the nodes remember the last fence of a free lock for the time `retention`. If a clock
+        // is ahead by more than that, later fences could be lower than a forgotten one. We also allow for `node_timeout`, because the
+        // nodes do not answer at the same time.
         let latest_allowed = agreed_time + micros(self.retention + self.node_timeout);
         let ahead = snapshots.iter().filter(|(_, snapshot)| snapshot.now > latest_allowed);
         view.with_clock_ahead = ahead.map(|(node, _)| *node).collect();
@@ -559,7 +561,7 @@ impl Inner {
 async fn read_and_mark(store: Arc<dyn Store>) -> Result<OwnRecords> {
     let (members, options) = try_join(store.read(&members_key()), store.read(&options_key())).await?;
     let is_certainly_new = false;
-    // `mark` only writes the marker if it is missing or outdated.
+    // `mark` only writes if the marker is missing, or dates from before a failover, which may have lost data.
     match store.mark(is_certainly_new).await {
         Ok(()) => {}
         // A client that may only read leaves the marker to others.

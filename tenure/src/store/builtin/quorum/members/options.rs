@@ -96,8 +96,8 @@ impl Quorum {
     /// Makes this client's `longest_ttl`, `members_ttl` and `retention` those of the quorum. Clients with others are refused
     /// afterwards.
     ///
-    /// **No lock is granted or renewed meanwhile.** It takes the three times together, as they were before: 130 s by default.
-    /// It does nothing if the quorum has these options already.
+    /// **No lock is granted or renewed meanwhile.** The change takes as long as the sum of the old `longest_ttl`, `members_ttl` and
+    /// `retention`: 130 s by default. It does nothing if the quorum has these options already.
     ///
     /// # Errors
     ///
@@ -122,8 +122,8 @@ impl Quorum {
         // A client's last request may still be on its way to a node, so we wait for `node_timeout` longer.
         let wait = drain_time + inner.node_timeout;
 
-        // Pause all clients, and wait until nothing is left of what they were granted. Any entry beside the options pauses them,
-        // whatever its id is.
+        // Pause all clients, and wait until nothing is left of what they were granted. Clients pause while the record has any entry other
+        // than `OPTIONS`. So we add an entry with a random id.
         let pause_id = RequestId::new(inner.env.random_bits());
         let paused_at = inner.env.now();
         let pause = Acquire { ttl: wait + SPARE, ..shared_hold_without_value(pause_id) };
@@ -144,7 +144,7 @@ impl Quorum {
         let replacement = [Op::Release(op_to_remove_entry(OPTIONS)), Op::Acquire(op_to_add_entry(OPTIONS, &ours))];
         inner.write_options_at_all(&view, &replacement).await?;
         inner.write_options_at_all(&view, &[Op::Release(op_to_remove_entry(pause_id))]).await?;
-        // Read the options back, and fail if the nodes still refuse those of this client.
+        // `read_members` also reads the options, and compares them with those of this client. We fail if this client is still refused.
         inner.read_members().await?.options_agreement.fail_if_refused()
     }
 }
@@ -208,8 +208,9 @@ impl Inner {
         if view.majority().agree(has_our_options) {
             return Agreement::Same;
         }
-        // No majority has our options. If even one node has different options, a majority may have had them too, and lost its data since.
-        // A hold that was granted under the different options may still last. So that one node is enough to refuse this client.
+        // No majority has our options. If even one node has different options, a majority may once have had those options, and the other
+        // nodes of that majority may have lost their data. A hold that this majority has granted may still last. So one node with
+        // different options is enough to refuse this client.
         let Some(differences) = differences_by_node.values().find(|differences| !differences.is_empty()) else {
             return Agreement::NotStored;
         };

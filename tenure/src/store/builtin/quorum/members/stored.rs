@@ -70,7 +70,8 @@ pub(crate) fn op_to_add_entry(id: RequestId, value: &impl Serialize) -> Acquire 
         owner_limit: 1,
         retention: RETENTION_OF_EMPTY_RECORD,
         meta: Bytes::from(serde_json::to_vec(value).expect("names and numbers can be written as JSON")),
-        // This is the lowest fence. With zero, the node would choose a fence by its clock.
+        // We propose the lowest fence, which is 1. Zero would propose none, and leave the choice to the node's clock.
+        // A caller that needs a particular fence replaces this field.
         fence: 1,
     }
 }
