@@ -1,6 +1,7 @@
 //! Shows the URL of any store without its secrets, and prepares it for another process. The command needs both.
 //!
-//! No store takes any option here, so `url.options.not_taken` has all options of the URL.
+//! A store removes each option that it reads from the list `url.options.not_taken`. This file opens no store, so here that list has
+//! all options of the URL.
 
 use std::path::{Path, PathBuf};
 

@@ -82,7 +82,8 @@ pub(super) fn explain(server: &str, prefix: &str, error: etcd_client::Error, kin
     };
     // The kind and the advice are for the user. The cause tells tenure's own code whether another attempt may help.
     let cause = match status.code() {
-        // The cause `HungUp` makes the client send the request once more. That helps here, because the client logs in again first.
+        // An expired login has the same cause as a closed connection, `HungUp`. The client then logs in again, and sends the request
+        // once more.
         _ if needs_login(&error) => Cause::HungUp,
         _ if says(&error, "authentication failed") => Cause::WrongLogin,
         _ if says(&error, "request timed out") => Cause::Silent,

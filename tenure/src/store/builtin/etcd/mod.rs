@@ -147,7 +147,7 @@ impl Etcd {
     }
 
     /// Starts the task that watches our inbox and passes its notifications to the hub, unless that task is running already.
-    /// An earlier task may have ended with the runtime of the program's client, or `flush` may have stopped it.
+    /// An earlier task may be gone: `flush` may have stopped it, or it ran in a runtime of the user that has ended since.
     fn ensure_delivery_task(&self) {
         let Inner { connection, inbox, hub, delivery } = &*self.0;
         let mut delivery = delivery.lock();

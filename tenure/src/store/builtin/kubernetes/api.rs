@@ -155,9 +155,9 @@ impl Api {
         let mut lease = Lease::parse(json, now)?;
         // A namespace that has a Lease exists.
         self.trust_namespace();
-        // A program may hold this Lease through another library than tenure. Its hold expires some time after the Lease's last write, so we
-        // need the time of that write. But if a Lease was created empty, the server does not record when it is written. Like client-go,
-        // we then use the time at which we first saw the Lease's present version.
+        // A program that does not use tenure may hold this Lease. Such a hold expires some time after the Lease's last write, so we need
+        // the time of that write. The server usually records it, but not for a Lease that was created empty. If the Lease has no such
+        // times, we use the time at which we first saw its present version, as client-go does.
         let has_no_times = lease.write_times().all(Value::is_null);
         if has_no_times {
             let mut versions = self.versions.lock();
@@ -272,6 +272,7 @@ impl Api {
         let mut conflicts = Conflicts::default();
         loop {
             let begun = env.now();
+            // The loop only repeats after a write that got a conflict.
             let has_sent_write = conflicts.count > 0;
             let mut lease = match self.get(name).await {
                 Ok(lease) => lease,
@@ -293,7 +294,8 @@ impl Api {
             // another cause.
             let is_race = conflicts.count == 1;
             let pause = if is_race {
-                // This pause does not grow from race to race. The more races a renewal has lost, the more urgent it is.
+                // The pause only depends on how long the attempt took. It does not grow with each lost race, because a renewal that
+                // keeps losing gets more and more urgent.
                 let attempt_took = env.now() - begun;
                 (2 * attempt_took).min(LONGEST_PAUSE)
             } else {
@@ -335,12 +337,13 @@ impl Api {
         Err(self.explain_answer(&answer, needed_rights))
     }
 
-    /// Deletes the Lease of that name, if tenure has written it as that kind.
+    /// Deletes the Lease of that name, if tenure has written it. `kind` says what the Lease must store, such as a lock.
     pub(super) async fn remove(&self, kind: Kind, name: &str) -> Result<()> {
         let mut conflicts = Conflicts::default();
         loop {
             let lease = self.get(name).await?;
-            // A Lease that is missing, or that only another library has written, lacks our annotation with the key.
+            // tenure writes the name of what a Lease stores into an annotation, and `key` reads that name. It finds none if the Lease
+            // is missing, or if only another library has written it.
             let is_ours = lease.key(kind).is_some();
             if !is_ours {
                 return Ok(());

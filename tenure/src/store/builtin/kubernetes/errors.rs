@@ -38,7 +38,8 @@ pub(super) fn explain(code: u16, status: &Value, namespace: &str, verbs: &str) -
         404 if status["details"]["kind"] == "namespaces" => {
             (ErrorKind::Invalid, "Create the namespace, or name another")
         }
-        // The callers try again after a conflict. So a 409 only gets here after several conflicts on a Lease that has not changed.
+        // 409 is a conflict, which normally means that somebody else has changed the Lease. The callers then read it and try again.
+        // They only give up, and call this function, after several conflicts on the same version of the Lease.
         409 => (ErrorKind::Unavailable, "Nobody changes the Lease, so look for a caching proxy or a webhook"),
         408 | 429 | 500.. => (ErrorKind::Unavailable, "Check that it and its etcd are up and not overloaded"),
         // A body of the kind `Status` shows that an API server has refused the request, and not some other server.

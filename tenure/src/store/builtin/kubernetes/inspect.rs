@@ -51,7 +51,7 @@ impl KubernetesUrl {
 
     /// As [`Kubernetes::over`], with the URL's `skew`, and its namespace if it has one. It sends nothing.
     ///
-    /// `send` and its futures run on tenure's thread, and must not block. The tasks of a client that is built there run there too.
+    /// `send` and its futures run on tenure's thread, and must not block. If they build a client, its tasks also run on that thread.
     ///
     /// # Errors
     ///

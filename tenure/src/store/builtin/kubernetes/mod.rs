@@ -1,4 +1,4 @@
-//! Records in the Leases of Kubernetes, one Lease for each lock and each note.
+//! Records in the Leases of Kubernetes, one Lease for each lock and each note. A *note* is a value that outlasts the holds of its lock.
 //!
 //! An operation reads the Lease (`lease.rs`), applies the rule at the time of the reply's `Date` header (`locks/`), and writes the
 //! Lease if nobody has changed it meanwhile (`api.rs`, over `connection/`). `docs/design/kubernetes.md` gives the reasons.
@@ -201,8 +201,9 @@ impl Kubernetes {
         }
         let mut by_key = HashMap::new();
         for lease in leases {
-            // The name of a Lease is computed from its key. A Lease whose name matches no key is left out. For example, somebody may have
-            // copied one of our Leases under a generated name.
+            // The key is the name of the lock or note. Our own Leases have it in an annotation. For a Lease of another library, it is
+            // the Lease's name. A Lease is left out if we would store its key under another name. For example, somebody may have copied
+            // one of our Leases under a generated name.
             if let Some(key) = lease.own_or_foreign_key(kind) {
                 by_key.insert(key, lease);
             }
@@ -249,8 +250,9 @@ impl Inner {
             let mut decision = locks::apply(lease, &key, &op, padding)?;
             let creates_lease = !lease.exists() && matches!(decision, Decision::Write(_));
             tried_to_create_at = creates_lease.then_some(lease.now);
-            // An earlier attempt may have removed the request, although it got a conflict. This attempt then finds nothing to release,
-            // which would look like a lost lock. So the reply gets the role that the earlier attempt has found.
+            // A proxy may have sent the write of an earlier attempt twice. The first copy has removed the request, and we only saw the
+            // conflict of the second copy. This attempt then finds nothing to release, which would look like a lost lock. So the reply
+            // gets the role that the earlier attempt has found.
             if is_release {
                 let reply = decision.result_mut();
                 released_role = role_before_release(reply.outcome, released_role);
@@ -367,11 +369,11 @@ impl Store for Kubernetes {
     fn capabilities(&self) -> Capabilities {
         Capabilities {
             notifications: false,
-            // A hold may expire so much later than its ttl says. The padding is added to its ttl. And the server's `Date` is rounded
-            // down, so a reader sees the expiry up to a second late.
+            // A hold may outlast its ttl for two reasons. We add the padding to its ttl. And the server's `Date` is rounded down, so
+            // a reader sees the expiry up to a second late.
             expiry_delay: micros(self.padding() + DATE_RESOLUTION),
             durable: true,
-            // This value says that nobody knows since when the store has kept all its data.
+            // `MAX` stands for "unknown": we cannot tell when the store last lost data.
             kept_since: Micros::MAX,
             ..Capabilities::new("kubernetes")
         }

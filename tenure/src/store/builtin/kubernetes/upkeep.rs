@@ -44,13 +44,14 @@ impl Upkeep {
     }
 }
 
-/// Deletes some abandoned Leases. An error ends this silently, because the account need not have the rights.
+/// Deletes some abandoned Leases. An error ends this silently, because our Kubernetes account may lack the right to list or delete them.
 async fn clean_up(api: &Api, now: Micros) {
     let this_hour = now / HOUR;
     let last_hour = this_hour.saturating_sub(1);
     // Each of our Leases has a label with the hour of its last write. With this selector, the server leaves out those that were written
     // recently, so the Leases in use do not slow the listing down.
     let selector = format!("{KIND_LABEL}=lock,{HOUR_LABEL} notin ({this_hour},{last_hour})");
+    // The listing comes in pages. It stops as soon as it has enough abandoned Leases for one cleaning.
     let Ok(mut leases) = api.list_until(&selector, has_enough_abandoned).await else { return };
     leases.retain(is_abandoned);
     leases.truncate(MAX_DELETIONS);

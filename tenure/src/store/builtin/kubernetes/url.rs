@@ -63,7 +63,7 @@ impl Pod {
     }
 }
 
-/// Parses and checks a URL. It reads nothing of the pod: [`Config::complete`] does that.
+/// Parses and checks a URL. [`Config::complete`] later adds the settings of the pod in which we run.
 pub(super) fn parse(text: &str) -> Result<Config> {
     let mut url = parse_url(text)?;
     let has_path = !matches!(url.path, "" | "/");

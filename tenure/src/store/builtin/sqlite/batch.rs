@@ -30,12 +30,13 @@ pub(super) fn apply(
 ) -> (Vec<Result<Reply>>, Vec<Notification>) {
     let mut replies = Vec::with_capacity(ops.len());
     let mut notifications = Vec::new();
-    // Counting the clients is slow, so it is done only when needed, and only once. A batch adds no entries of other clients.
+    // Counting the clients is slow, so we count at most once. The count stays right, because a batch only adds entries of our client.
     let mut counted_clients = None;
     let mut last_outcome = None;
     // If the last operation takes a shortcut, we have to repeat it through the rule after the loop.
     let mut last_op_if_shortcut = None;
     for op in ops {
+        // `may_be_full` is a cheap test, which spares us the count for a lock with few requests.
         if matches!(op, Op::Acquire(_)) && may_be_full(record) {
             let clients = *counted_clients.get_or_insert_with(|| count_clients(record, now, inbox));
             if let Err(error) = refuse_if_overloaded(key, record, op, clients, now) {
@@ -74,7 +75,8 @@ fn try_shortcut(
     now: Micros,
     inbox: &Inbox,
 ) -> Option<Outcome> {
-    // The first operation of a batch needs the rule, which removes what has expired and grants the free permits to waiters.
+    // The first operation of a batch has no `last_outcome`, so it takes no shortcut. It needs the rule, which removes what has expired
+    // and grants the free permits to waiters.
     let last_outcome = last_outcome?;
     match (op, last_outcome) {
         (Op::Renew(op), _) => renew(record, op, now),
@@ -96,8 +98,8 @@ fn renew(record: &mut Record, op: &Renew, now: Micros) -> Option<Outcome> {
 
 /// Adds a waiter to the queue or refreshes its entry, as the rule would. `None` if the request needs the rule itself.
 ///
-/// The lock has just been busy for another request, with the answer `retry_in`. The rule has then told the holder that others wait, so
-/// this function sends no notification. Nothing in the record expires sooner than `retry_in`, so this function reuses that time.
+/// The previous request of the batch has found the lock busy, and was told to ask again after `retry_in`. Nothing in the record expires
+/// sooner, so this function reuses that time. It sends no notification, because the rule has already told the holder that others wait.
 fn queue_waiter(record: &mut Record, op: &Acquire, retry_in: Duration, now: Micros, inbox: &Inbox) -> Option<Outcome> {
     // A request with an owner may overtake the queue, and one with a `queue_ttl` of zero does not wait.
     let waits_in_order = op.owner.is_none() && !op.queue_ttl.is_zero();
@@ -164,7 +166,7 @@ fn count_clients(record: &Record, now: Micros, inbox: &Inbox) -> usize {
 /// renewals would become too slow.
 fn refuse_if_overloaded(key: &Key, record: &Record, op: &Op, clients: usize, now: Micros) -> Result<()> {
     let max_entries = MOST_WORK / clients;
-    // With few clients, the rule's own limit comes first.
+    // With few clients, the rule's own limit is the lower one, so we leave any refusal to the rule.
     if max_entries >= Record::MAX_REQUESTS {
         return Ok(());
     }

@@ -71,8 +71,9 @@ impl Clock {
         let offset = format!("{clock_begins_at} - ?3");
         let seen = "?2";
         let insert = format!("INSERT OR IGNORE INTO clock SELECT {name}, {offset}, {seen} FROM clock");
-        // If a restore from a backup has removed our row, this clock is running already. It may be ahead of the wall clock, and must not
-        // go back. If the offset was never loaded, `self.now()` cannot be ahead, so this is the time on the wall clock.
+        // If a restore from a backup has removed our row, this clock is running already. `self.now()` may then be ahead of the wall
+        // clock, and must not go back, so we use the later time. If the offset is still `OFFSET_NOT_LOADED`, `self.now()` is never ahead,
+        // so we use the wall clock.
         let present = self.env.wall().max(self.now());
         connection.execute(&insert, params![self.name, present as i64, self.since_start() as i64])?;
         Ok(())

@@ -22,8 +22,8 @@ use crate::store::shared::url::shorten_for_message;
 const SHARED_FOLDER: u32 = 0o2020;
 const ROOT: u32 = 0;
 
-/// Creates an empty file if there is none: for this user, and for the group if the folder or the umask says so. Root creates it
-/// for the owner of the folder.
+/// Creates an empty file if there is none. Its owner can use it. Its group can too, if the folder is shared with the group or the umask
+/// allows it. If root creates the file, it belongs to the owner of the folder.
 ///
 /// # Errors
 ///
@@ -50,8 +50,8 @@ pub fn create(path: &Path) -> Result<()> {
     // `new_file` has asked for the group's bits, so only the umask can have removed them.
     let umask_admits_group =
         || file.metadata().is_ok_and(|file| file.mode() & GROUP_READS_AND_WRITES == GROUP_READS_AND_WRITES);
-    // We never give the group the right to read alone. A user with only that right could take no locks, but could find the secret ids of
-    // requests in the file. With such an id, that user could tell a waiter falsely that it has got the lock.
+    // The group may either read and write, or do nothing. A user who may only read could take no locks, but could find the secret ids
+    // of requests in the file. With such an id, that user could tell a waiter falsely that it has got the lock.
     let mode = if folder_is_shared || umask_admits_group() { 0o660 } else { 0o600 };
     // An error is ignored, because some file systems have no modes.
     let _ = file.set_permissions(Permissions::from_mode(mode));
@@ -138,7 +138,8 @@ fn new_folder(path: &Path) -> io::Result<()> {
         return DirBuilder::new().mode(0o700).create(path);
     };
     mkdirat(&above, name, Mode::RWXU)?;
-    // The user may have replaced the new folder with a link, to make root give away its target. So this follows no link.
+    // We open the new folder in order to change its owner. Meanwhile, the user may have replaced it with a link. Root would then give
+    // that user the link's target. `NOFOLLOW` prevents that.
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     if let Ok(folder) = openat(&above, name, flags, Mode::empty()) {
         give_to(&folder, owner);

@@ -38,7 +38,7 @@ pub fn explain(path: &Path, error: rusqlite::Error) -> Error {
         Some(DatabaseCorrupt) => {
             (ErrorKind::Corrupt, "is damaged. It was left alone. Stop all processes that use it, and move it away")
         }
-        // We take any other error for a table or a column that is missing or was changed.
+        // For any other error, we assume that a table or a column is missing or was changed.
         _ => {
             (ErrorKind::Corrupt, "has lost some of its contents. If it has locks, `tenure migrate` repairs its tables")
         }

@@ -303,8 +303,9 @@ fn connect_alone(path: &Path) -> rusqlite::Result<Connection> {
 fn refuse_removed_log(options: &Options) -> Result<()> {
     let path = &options.path;
     let check = || {
-        // An empty file has never had a log. The side files are the log and SQLite's shared memory.
+        // An empty file has never had a log, so nobody can have removed its log.
         let is_new = path.metadata().is_ok_and(|file| file.len() == 0);
+        // SQLite keeps two *side files* beside the database: the log and the shared memory.
         if is_new || missing_side_file(path).is_none() {
             return Ok(());
         }
@@ -315,7 +316,7 @@ fn refuse_removed_log(options: &Options) -> Result<()> {
     // The log is also missing for a moment while another process opens or closes the file. So a busy file is checked again.
     let checked = retry(&Env::system(), options.busy_timeout, || Urgency::Patient, check);
     let Err(error) = checked else { return Ok(()) };
-    // The file has stayed in use without its side file, so somebody has removed that.
+    // If the file is still busy, another process has had it open during all our checks. So a missing side file must have been removed.
     if is_busy(&error)
         && let Some(missing_file) = missing_side_file(path)
     {

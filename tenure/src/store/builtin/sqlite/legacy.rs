@@ -71,7 +71,7 @@ pub(super) fn migrate(connection: &mut Connection, schema: &str) -> rusqlite::Re
     tx.commit()
 }
 
-/// Rewrites each record in the new table, which has got it in the old encoding.
+/// The migration has copied the records into the new table in their old encoding. This rewrites each of them in the new encoding.
 fn encode_records_anew(tx: &Connection) -> rusqlite::Result<()> {
     let mut select = tx.prepare("SELECT name, value FROM first_record")?;
     let rows = select.query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?;

@@ -168,8 +168,8 @@ impl Files {
     /// opened all of them.
     pub(super) fn share_and_remember(path: &Path) -> Self {
         let SideFiles { log, shared_memory } = SideFiles::of(path);
-        // SQLite gives the side files the database's mode, but this user's own group. If the database is shared with its group, that
-        // would keep the other members out.
+        // SQLite creates the side files with the database's mode, but they belong to this user's own group. If the database is shared
+        // with another group, the other members of that group could not open the side files.
         if let Ok(database) = path.metadata()
             && database.mode() & GROUP_READS_AND_WRITES != 0
         {

@@ -78,7 +78,8 @@ impl Worker {
     /// An error of SQLite rolls back the whole transaction, and is the outer error. An error of a single operation is only its reply.
     fn carry_out(&self, tx: Transaction<'_>, requests: &[Request]) -> Result<Vec<Result<Reply>>> {
         let explain = |error| self.file.explain(error);
-        // The clock's offset is stored in the file, where a restore from a backup may have changed it.
+        // The store's clock is a clock of the machine plus an offset, which is stored in the file. A restore from a backup may have
+        // changed that offset, so we read it again.
         self.clock.reload_offset(&tx, self.file.format).map_err(explain)?;
         let mut notifications = Vec::new();
         let mut replies = Vec::with_capacity(requests.len());

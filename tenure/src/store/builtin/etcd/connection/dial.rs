@@ -267,7 +267,8 @@ async fn is_one_cluster(config: &Config, one: &Member, other: &Member) -> Result
 /// cluster. The test needs no permission and changes no key.
 async fn share_their_leases(config: &Config, one: &Member, other: &Member) -> Result<bool> {
     let failed = |member: &Member, error| explain(&member.name, &config.prefix, error, ErrorKind::Unavailable);
-    // The id is random, because an id that etcd chooses could also be that of a lease in the other cluster.
+    // We choose a random id for the lease. If etcd chose the id, a separate cluster could have a lease with the same id. `other` would
+    // then revoke that lease, and we would see one cluster where there are two.
     let random = Env::system().random_bits() as i64;
     // The id must be above zero. So this clears the sign bit, and sets the lowest bit.
     let lease = (random & i64::MAX) | 1;

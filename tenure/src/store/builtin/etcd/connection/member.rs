@@ -83,7 +83,8 @@ impl Member {
                 Ok((client, identity)) => return Ok(Self { client, name, address: address.clone(), identity }),
                 Err(error) => error,
             };
-            // If the next greeting ended after the deadline, the caller would get a timeout. The server's error says more than that.
+            // We only greet again if that can end before the deadline. Otherwise the caller would get a timeout, which says less than
+            // the server's error.
             let has_time = env.now() + (PAUSE_BEFORE_GREETING + TIME_FOR_GREETING) <= deadline;
             // A missing leader is elected in about a second. An expired login is replaced by the next greeting.
             let may_pass_soon = says(&error, "leader") || needs_login(&error);

@@ -104,8 +104,8 @@ impl Connection {
             if session.is_usable() {
                 return current.clone();
             }
-            // A silent member may still answer before the new connection is open. `target` then returns this session in place of a new
-            // one, so it has to know this session.
+            // We hand the old session to `target`. If its member was only silent, and answers before a new connection is open,
+            // `target.connect()` returns the old session again.
             *target.last_session.lock() = Some(session);
         }
         // The session is not usable, or there is none: the last attempt to connect has failed, or the connection was closed.
@@ -119,7 +119,8 @@ impl Connection {
         let (mut sender, receiver) = oneshot::channel();
         self.executor.spawn(async move {
             tokio::select! {
-                // Nobody has the returned future any more, which can happen after `disconnect`. The attempt then ends.
+                // The channel closes when all callers have dropped the future that we return, as may happen after `disconnect`. The
+                // attempt then ends.
                 () = sender.closed() => {}
                 connected = target.connect() => {
                     let _ = sender.send(connected);
@@ -291,6 +292,7 @@ impl Connection {
             return Ok(None);
         }
         let micros = |seconds: i64| seconds.max(0) as Micros * 1_000_000;
+        // A new leader adds its election timeout to each lease, so etcd may report more time than it has granted.
         let seconds_left = time.ttl().min(time.granted_ttl());
         Ok(Some(LeaseTime { left: micros(seconds_left), full_length: micros(time.granted_ttl()) }))
     }

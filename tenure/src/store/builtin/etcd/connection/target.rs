@@ -54,8 +54,9 @@ impl Target {
         Ok(Session::new(member.client, member.name))
     }
 
-    /// Tries to connect once in each [`CONNECT_AGAIN`], until an attempt succeeds. It begins with a pause, because the caller makes
-    /// the first attempt itself. If the cluster is only slow, that first attempt wins.
+    /// Tries to connect once in each [`CONNECT_AGAIN`], until an attempt succeeds. It begins with a pause, because the caller makes the
+    /// first attempt itself. That first attempt goes on meanwhile, so it can still succeed if the cluster is too slow for the time limit
+    /// here.
     async fn make_further_attempts(&self, cluster_before: &Cluster) -> Chosen {
         let env = Env::system();
         let mut next_at = env.now() + CONNECT_AGAIN;

@@ -106,7 +106,7 @@ impl<'a> Operation<'a> {
     /// Carries out the operation, and returns its reply.
     ///
     /// It begins with a guess if there is a reason for one. If there is none, or if the guess is wrong, it reads the lock and then
-    /// writes. It does the same if the guess fails or is slow, but must then allow for the guess being written after all.
+    /// writes. It does the same if the guess fails or is slow. But etcd may still write such a guess, so the reply then needs a check.
     pub(crate) async fn apply(mut self, op: &Op) -> Result<Reply> {
         // The future of a slow guess stays alive while `read_and_write` borrows `self` mutably. So the guess runs on a copy.
         let guesser = self.clone();
@@ -163,8 +163,8 @@ impl<'a> Operation<'a> {
         // If this request has just taken the lock while it was free, we still know the state that its grant left behind.
         let remembered = self.recent.take(op.id(), self.key);
         match (op, remembered) {
-            // We guess that no other request has come since the grant. A release that leaves a tombstone, which blocks its request's id
-            // for a while, does not guess: the tombstone would need a new lease.
+            // We guess that no other request has come since the grant. We only do so for a release without a tombstone, because a
+            // tombstone would need a new lease. (A tombstone blocks the request's id for a while.)
             (Op::Release(release), Some(held_lock)) if release.tombstone.is_zero() => {
                 let held_lock = held_lock.at_later_time(env.wall());
                 let new_lease = None;
@@ -280,9 +280,9 @@ impl<'a> Operation<'a> {
             return self.write_then_grant(&lock, op, Basis::OwnKeyOnly).await;
         };
         check_request_limit(self.key, &lock, op)?;
-        // The rule's answer if the operation were free to grant the lock. This plan is not written.
-        let by_rule = self.plan(&lock, op, Basis::ClockUnchanged).reply;
-        match next_step(&lock, acquire, by_rule.outcome, self.has_joined) {
+        // We find out what the rule would reply if this operation were allowed to write grants. This plan is not written.
+        let reply_of_rule = self.plan(&lock, op, Basis::ClockUnchanged).reply;
+        match next_step(&lock, acquire, reply_of_rule.outcome, self.has_joined) {
             NextStep::Apply(basis) => self.write_then_grant(&lock, op, basis).await,
             NextStep::GrantToWaiters => {
                 let Some(_right_to_grant) = self.shared.try_take_right_to_grant() else {
@@ -294,7 +294,7 @@ impl<'a> Operation<'a> {
                 let basis = basis_of_grants(&lock, failed_attempts);
                 self.write_then_grant(&lock, op, basis).await
             }
-            NextStep::KeepWaiting => Ok(Attempt::Done(by_rule)),
+            NextStep::KeepWaiting => Ok(Attempt::Done(reply_of_rule)),
             NextStep::JoinQueue => self.join_queue(&lock, acquire).await,
             NextStep::LeaveOverOwnerLimit => self.leave_over_owner_limit(&lock, acquire.id).await,
         }
@@ -341,8 +341,8 @@ impl<'a> Operation<'a> {
         // `plan.ttl` is how long the request's key has to stay. It is zero, for example, if a request that only tries gives up.
         let needs_no_key = plan.ttl == 0;
         let has_left = was_in_lock && (is_release || needs_no_key);
-        // Waiters may be due a grant if this request has left the lock, or if our transaction has reached its limit of grants. Only
-        // then does this operation write further grants. If every waiter's operation tried to write them, they would only conflict.
+        // Waiters may be due a grant if this request has left the lock, or if our transaction has reached its limit of grants. In all
+        // other cases we do not call `grant_waiters`: if the operations of all waiters tried to write grants, they would only conflict.
         if has_left || plan.may_leave_out_grants() {
             self.grant_waiters().await;
         }
@@ -485,7 +485,8 @@ impl<'a> Operation<'a> {
             self.revoke_old_lease(plan);
             return Write::Done;
         }
-        // etcd has refused this transaction, but a proxy may have sent a second copy of it. Only a new lease lets us recognise that copy.
+        // etcd has refused this transaction. But a proxy may have sent a second copy of it, and etcd may have written that copy. We can
+        // only recognise such a copy by its new lease. So without a new lease, we report a conflict.
         let Some(new_lease) = new_lease else { return Write::Conflict };
         let own = own_key(reply);
         // Only a copy of this transaction can have put the key on the new lease.
@@ -495,8 +496,8 @@ impl<'a> Operation<'a> {
             return Write::Done;
         }
         if plan.late_copy_may_move_hold(own.as_ref()) {
-            // The request holds the lock, or may come to, and a late copy could still move its key to the new lease. Revoking that lease
-            // would then delete the key and end a valid hold. So we let the lease expire.
+            // The request holds the lock, or may be granted it later. A late copy could still move the request's key to the new lease.
+            // Revoking that lease would then delete the key and end a valid hold. So we let the lease expire.
             return Write::Conflict;
         }
         // No valid hold can come to depend on the new lease. Revoking it stops a late copy, or removes what that copy has written.

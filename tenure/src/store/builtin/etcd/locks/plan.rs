@@ -105,8 +105,8 @@ impl<'a> Plan<'a> {
         grants.truncate(MAX_GRANTS);
 
         let ttl = ttl_of_key(lock, op, reply.outcome);
-        // For a waiter, the key's `ttl` is its `queue_ttl`, which may be longer than `acquire.ttl`, the ttl that it wants for its hold. If
-        // such a waiter is granted the lock later, its hold needs no new lease, and so depends on the lease that this plan writes.
+        // A waiter's lease lasts for its `queue_ttl`. That may be longer than `acquire.ttl`, which the waiter wants for its hold. If such
+        // a waiter is granted the lock later, it needs no new lease. So the lease that this plan writes may come to carry a hold.
         let lease_outlasts_hold = match op {
             Op::Acquire(acquire) => lease_seconds(ttl) > lease_seconds(micros(acquire.ttl)),
             _ => false,
@@ -143,7 +143,8 @@ impl<'a> Plan<'a> {
     }
 
     /// Decides whether the request keeps its present lease, of which etcd has said how much is left. The request keeps it if that is
-    /// enough for the plan's ttl. Otherwise it gets a new lease, which ends no sooner than the old one, because both count whole seconds.
+    /// enough for the plan's ttl. Otherwise it gets a new lease. The new lease ends no sooner than the old one: etcd rounds the time left
+    /// down to whole seconds, but we round the longer ttl up to whole seconds.
     ///
     /// This also corrects the expiry in the reply, so that it promises only what etcd will keep even if the clients' clocks are wrong.
     pub(super) fn keep_or_replace_lease(&mut self, lease: LeaseTime) {
@@ -229,10 +230,11 @@ impl<'a> Plan<'a> {
         let notify = |notification: &Notification, lease_of_receiver: i64| match own_lease {
             Some(own_lease) => put_into_inbox(prefix, notification, own_lease),
             None => {
-                // We have to use the receiver's lease. A nested transaction skips the notification if that lease may have been replaced.
-                let has_same_lease = self.key_is_unchanged(keys, notification.id);
+                // We have to use the receiver's lease. If the receiver's key has changed since our read, that lease may have been
+                // replaced. A nested transaction then skips the notification.
+                let receiver_is_unchanged = self.key_is_unchanged(keys, notification.id);
                 let put = put_into_inbox(prefix, notification, lease_of_receiver);
-                TxnOp::txn(Txn::new().when([has_same_lease]).and_then([put]))
+                TxnOp::txn(Txn::new().when([receiver_is_unchanged]).and_then([put]))
             }
         };
         for grant in &self.grants {
@@ -351,8 +353,8 @@ impl<'a> Plan<'a> {
         let after = Role::of(self.entry_after());
         let changes_own_hold = before != after && (before.is_holder() || after.is_holder());
         let changes_holders = changes_own_hold || !self.grants.is_empty();
-        // A waiter's tombstone replaces its entry in the same key. Unless we write the clock, another client that is about to grant the
-        // lock to this waiter would still find that key, and overwrite the tombstone.
+        // A waiter's tombstone replaces its entry in the same key. Another client may be about to grant the lock to this waiter, and
+        // its check that the key still exists would pass. Unless we write the clock, that client would overwrite the tombstone.
         let creates_tombstone = after == Role::Absent && self.ttl > 0;
         // Another client may have read the lock while it had a waiter. That client then joins the queue, even if enough permits are
         // free. If the queue is empty by then, that client would wait behind nobody. Our write of the clock gives it a conflict, after
@@ -369,8 +371,8 @@ impl<'a> Plan<'a> {
         if matches!(self.basis, Basis::ClockUnchanged | Basis::LockIsFree) {
             return TxnOp::put(clock, time, None);
         }
-        // Otherwise a nested transaction compares the two. A later clock keeps its time, but still gets a new revision, which others
-        // notice. etcd compares text, but all times have the same number of digits.
+        // Otherwise a nested transaction compares the clock with `time`. If the clock is later, it keeps its value, but still gets a new
+        // revision, so that others notice our change. etcd compares text, which works because all times have the same number of digits.
         let clock_is_later = Compare::value(clock, CompareOp::Greater, &*time);
         let only_give_new_revision = TxnOp::put(clock, "", Some(PutOptions::new().with_ignore_value()));
         let set_time = TxnOp::put(clock, time, None);

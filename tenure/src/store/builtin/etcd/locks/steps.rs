@@ -52,9 +52,9 @@ pub(super) fn first_step(lock: &Lock, op: &Op) -> FirstStep {
     if matches!(op, Op::Renew(_)) {
         return FirstStep::Apply(Basis::OwnKeyOnly);
     }
-    // A reader is a holder that leaves permits for others.
-    let leaves_permits = lock.entry(op.id()).is_some_and(|own| own.permits < lock.record.limit);
-    let is_reader = lock.is_held_by(op.id()) && leaves_permits;
+    // A reader is a holder that takes only some of the lock's permits.
+    let takes_only_some = lock.entry(op.id()).is_some_and(|own| own.permits < lock.record.limit);
+    let is_reader = lock.is_held_by(op.id()) && takes_only_some;
     // An `Acquire` of a reader that holds the lock only confirms a grant that it got while it waited. Many readers confirm at once.
     // Their writes would conflict with each other if they relied on more than their own keys.
     if is_reader && matches!(op, Op::Acquire(_)) {
@@ -83,12 +83,12 @@ fn may_rely_on_waiter(sample: &Lock, op: &Op) -> bool {
         // The holder only confirms its grant.
         Op::Acquire(_) if is_holder => true,
         Op::Acquire(acquire) => {
-            // A request with an owner needs the whole lock, because that owner may hold it by a key outside of the sample.
+            // The request must have no owner. An owner might already hold the lock with another request, which the sample has missed.
             let has_no_owner = acquire.owner.is_none();
-            // A request that does not queue needs the whole lock too, because its first answer is final.
+            // It must be willing to queue. Otherwise its first answer is final, and a final answer needs the whole lock.
             let will_queue = !acquire.queue_ttl.is_zero();
-            // A lock with too many requests may have to refuse this one, which needs the whole lock as well. `count` is the number of all
-            // requests in etcd, also those outside of the sample.
+            // The lock must not be full, because a refusal needs the whole lock too. `count` is the number of all the lock's requests in
+            // etcd, also those outside of the sample.
             has_no_owner && will_queue && sample.count < max_requests(acquire)
         }
         Op::Renew(_) => true,
@@ -137,10 +137,11 @@ pub(super) fn next_step(lock: &Lock, acquire: &Acquire, by_rule: Outcome, has_jo
         }
     } else {
         match by_rule {
-            // In these two cases the rule's answer is final, so the request gets that answer without joining the queue.
+            // In the next two arms, the rule's answer is final, so the request does not join the queue. It gets no grant either, so
+            // `OwnKeyOnly` is enough.
             Outcome::Refused(_) => NextStep::Apply(Basis::OwnKeyOnly),
             Outcome::Busy { .. } if only_tries => NextStep::Apply(Basis::OwnKeyOnly),
-            // Even a request that fits joins the queue, because other clients cannot make that write fail.
+            // Even a request that fits joins the queue. Writing its grant could conflict again, but other clients cannot make a join fail.
             _ => NextStep::JoinQueue,
         }
     }

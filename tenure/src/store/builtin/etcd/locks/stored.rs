@@ -172,6 +172,7 @@ impl Lock {
         };
 
         let mut keys = folder.keys;
+        // Only a sample has a third reply. It has the key of the operation's own request.
         if let Some(own) = replies.next() {
             keys.extend(own.keys);
         }
@@ -214,7 +215,7 @@ impl Lock {
         // Fences rise, so this is the order of the grants.
         record.holders.sort_by_key(|holder| holder.fence);
 
-        // Each key stores a limit. That of the first holder counts, or without holders that of the first waiter.
+        // Each key stores a limit. The lock takes the limit of its first holder. If it has no holder, it takes that of its first waiter.
         let limit_of = |entry: &Entry| requests.get(&entry.id).map_or(0, |request| request.limit);
         let first_entry = record.holders.first().or(record.queue.first());
         record.limit = first_entry.map_or(0, limit_of);
@@ -248,6 +249,7 @@ impl Lock {
         for tombstone in &mut record.tombstones {
             tombstone.until = corrected(tombstone.id, tombstone.until);
         }
+        // The record as a whole must not expire either.
         record.expires = Micros::MAX;
     }
 

@@ -108,7 +108,7 @@ impl Direct {
 
     /// Sends the request on an idle connection. If there is none, or if the request fails on it, this sends the request on a new one.
     async fn send_on_any(&self, request: Request<Full<Bytes>>) -> Result<Response<Bytes>> {
-        // We only ever set this header as `Connection: close`, on a request that wants a connection of its own.
+        // A request that wants a connection of its own has the header `Connection: close`. We never give that header another value.
         let wants_new_connection = request.headers().contains_key(CONNECTION);
         let idle = if wants_new_connection { None } else { self.take_ready().await };
         let Some(sender) = idle else { return self.send_on_new(request).await };
@@ -163,10 +163,11 @@ impl Direct {
         let answered = match Env::system().timeout(SUSPECT_AFTER, &mut sent).await {
             Some(answered) => answered,
             None => {
-                // The reply is slow, so the server may be dead, and the idle connections may lead to the same server. We close them,
-                // except those that have had a reply during the `SUSPECT_AFTER` that we have just waited. Then we wait on.
+                // The reply is slow, so the server may be dead, and the idle connections may lead to the same server. So we close
+                // them. We only keep those that have had a reply while we were waiting.
                 let has_replied_meanwhile = |idle: &Idle| Env::system().now() - idle.since < SUSPECT_AFTER;
                 self.idle.lock().retain(has_replied_meanwhile);
+                // Our own request may still get its reply.
                 sent.await
             }
         };

@@ -141,7 +141,7 @@ impl Connection {
         Ok(Answer { code, date, body: serde_json::from_slice(response.body()).unwrap_or_default() })
     }
 
-    /// Waits until the pause is over that the server has asked for in an earlier answer. It fails at once if much of the pause is left.
+    /// An earlier answer may have asked for a pause. This waits for its end, but fails at once if more than [`SHORT_PAUSE`] is left.
     async fn wait_for_end_of_pause(&self) -> Result<()> {
         let env = Env::system();
         // The difference is zero if the pause is over.
@@ -165,7 +165,7 @@ fn explain_error_of_program(error: BoxError) -> Error {
     }
 }
 
-/// A request without a host and a login, which the transport adds.
+/// Builds a request. The transport later adds the host and the login. The caller must check or encode each part of `path`.
 pub(super) fn request(method: Method, path: &str, body: Option<&Value>) -> Request<Vec<u8>> {
     let json = HeaderValue::from_static("application/json");
     Request::builder()

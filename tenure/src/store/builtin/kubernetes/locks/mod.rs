@@ -71,8 +71,8 @@ fn with_last_fence_protected(mut record: Record, now: Micros, padding: Duration)
     // as expired.
     record.expires = record.expires.max(now + 1);
     if record.fence == 0 {
-        // The record has no fence yet. But somebody may just have deleted an earlier Lease, with its last fence. So we begin with a time
-        // that no server has reached yet.
+        // The record has no fence yet. But somebody may just have deleted an earlier Lease of this lock, and our fences must be later
+        // than the last fence of that Lease. No server's clock is ahead of `now` by more than the padding, so we begin there.
         record.fence = now + micros(padding);
     }
     record
@@ -119,10 +119,10 @@ pub(super) fn is_abandoned(lease: &Lease) -> bool {
 fn load(lease: &Lease, padding: Duration) -> Result<State> {
     let mut record = lease.data(Record::from_bytes)?.unwrap_or_default();
     let spec_names_our_holder = spec::names_first_holder(lease, &record);
-    // An operator who applies a manifest again may put any name into the `spec`, or none. Our holders keep the lock then, unless the
-    // `spec` shows that another library has really taken over.
-    let is_held = record.holders.iter().any(|holder| holder.until > lease.now);
-    let is_still_held_by_us = is_held && !spec::was_taken_over(lease, &record);
+    // The `spec` may name no holder of ours although we hold the lock: applying a manifest again can overwrite or remove the name. So our
+    // holders keep the lock, unless the `spec` shows that another library has really taken over.
+    let has_unexpired_holder = record.holders.iter().any(|holder| holder.until > lease.now);
+    let is_still_held_by_us = has_unexpired_holder && !spec::was_taken_over(lease, &record);
     if spec_names_our_holder || is_still_held_by_us {
         return Ok(State::Ours(record));
     }
@@ -187,7 +187,8 @@ fn is_worth_writing(before: &Record, after: &Record, op: &Op) -> bool {
     };
     // The queues have the same length, so we compare them waiter by waiter.
     for (old, new) in before.queue.iter().zip(&after.queue) {
-        // Each refresh sets the expiry to the present time plus the `queue_ttl`. So the expiry has moved by the time that has passed.
+        // Each refresh sets the expiry to the present time plus the `queue_ttl`. So the difference between the new expiry and the stored
+        // one is the time since the last refresh that was written.
         let since_last_write = new.until.saturating_sub(old.until);
         let needs_refresh = since_last_write > half_queue_ttl;
         let new_with_old_expiry = Entry { until: old.until, ..new.clone() };

@@ -22,7 +22,7 @@ pub(super) fn write_holders(lease: &mut Lease, record: &Record) {
     let now = lease.now;
     let old_spec_names_first_holder = names_first_holder(lease, record);
     // `leaseTransitions` below counts the changes of holder. The first holder of a new Lease is no such change.
-    let has_new_holder = lease.exists() && !old_spec_names_first_holder;
+    let counts_as_transition = lease.exists() && !old_spec_names_first_holder;
     let spec = &mut lease.json["spec"];
     let Some(first) = record.holders.first() else {
         // Nobody holds the lock, so we write what client-go writes for a release. The Java clients fail if one of these fields is missing.
@@ -35,7 +35,7 @@ pub(super) fn write_holders(lease: &mut Lease, record: &Record) {
     let last_expiry = record.holders.iter().map(|holder| holder.until).max().unwrap_or(first.until);
     let time_left = last_expiry.saturating_sub(now);
     let mut transitions = spec["leaseTransitions"].as_u64().unwrap_or(0);
-    if has_new_holder {
+    if counts_as_transition {
         transitions = transitions.saturating_add(1);
     }
     // The `spec` has room for one holder. It names the first one, and lasts as long as the one that expires last.
@@ -75,8 +75,8 @@ pub(super) fn is_ours(lease: &Lease, record: &Record) -> bool {
 
 /// Whether another library has taken the Lease since our first holder got it. That library's `renewTime` shows this.
 pub(super) fn was_taken_over(lease: &Lease, record: &Record) -> bool {
-    // The other library may still hold the Lease, or may have released it as client-go does. If the `spec` shows neither, its
-    // `renewTime` may come from a manifest, and proves nothing.
+    // After a takeover, the `spec` shows either a holder or a release as client-go writes it. If it shows neither, a manifest may have
+    // written the `spec`, so the `renewTime` proves nothing.
     let has_holder = holder_identity(lease).is_some();
     let is_released = lease.json["spec"]["leaseDurationSeconds"] == DURATION_AT_RELEASE;
     if !has_holder && !is_released {
