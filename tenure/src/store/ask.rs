@@ -100,7 +100,7 @@ pub(crate) fn read_or_write<'a, T: Send + 'static>(
     limit: Duration,
     operation: impl for<'b> Fn(&'b dyn Store, &'b Key) -> BoxFuture<'b, Result<T>> + Send + Sync + 'static,
 ) -> BoxFuture<'a, Result<T>> {
-    // Each future that `send` returns keeps these two alive, because a late answer may be awaited after this call has ended.
+    // A late answer may be awaited after this call has ended. So each future that `send` returns must own the key and the operation.
     let key_and_operation = Arc::new((key.clone(), operation));
     let send = move |inner: Arc<dyn Store>| {
         let key_and_operation = key_and_operation.clone();
@@ -119,7 +119,7 @@ pub(crate) fn read_or_write<'a, T: Send + 'static>(
 pub(crate) async fn list<T, F>(
     store: &Arc<ClientStore>,
     limit: Duration,
-    list: impl Fn(Arc<dyn Store>) -> F + Send + Sync + 'static,
+    list_from: impl Fn(Arc<dyn Store>) -> F + Send + Sync + 'static,
 ) -> Result<T>
 where
     T: Send + 'static,
@@ -127,7 +127,7 @@ where
 {
     // A listing takes many round trips, and our time limit only covers the whole of it. `under_limits_of_store` tells the `inner` store
     // to apply its own time limit to each round trip.
-    let send = move |inner| under_limits_of_store(list(inner));
+    let send = move |inner| under_limits_of_store(list_from(inner));
     // A listing is not about one lock.
     let no_key = None;
     let answer = one_attempt(store, Purpose::Listing, no_key, LISTING_LIMIT_FACTOR * limit, send).await?;

@@ -135,7 +135,7 @@ where
         None => operations,
     };
     // The time limit counts from this moment, also if the operations have to be sent a second time.
-    let sent = match &room {
+    let sent_at = match &room {
         Some(room) => room.admitted_at,
         None => store.env.now(),
     };
@@ -149,7 +149,7 @@ where
     // This keeps the error of the first send, if the store may have carried out that operation.
     let mut first_send_error = None;
     let timed = loop {
-        let due = || sent + current_limit();
+        let due = || sent_at + current_limit();
         // `wait` records in `health_to_update` how long the answer takes.
         match time_limit::wait(&store.env, health_to_update, due, send(operations_to_send)).await {
             // After the first hang-up, the loop sends once more, because a new connection may work. The server may only have closed an
@@ -165,17 +165,17 @@ where
     };
 
     let ending = match timed {
-        Timed::InTime(result) => match record_result(store, purpose, sent, result, first_send_error) {
+        Timed::InTime(result) => match record_result(store, purpose, sent_at, result, first_send_error) {
             Ok(answer) => Ending::Answered(answer),
             Err(error) => Ending::Failed(error),
         },
         Timed::Overdue(answer) => {
-            let error = record_overdue(store, purpose, sent, current_limit());
+            let error = record_overdue(store, purpose, sent_at, current_limit());
             let store = store.clone();
             // This future only runs if the caller polls it. It then waits for the late answer, and records that too.
             let late = Box::pin(async move {
                 let result = answer.await;
-                record_result(&store, purpose, sent, result, first_send_error)
+                record_result(&store, purpose, sent_at, result, first_send_error)
             });
             Ending::Overdue { error, late }
         }
@@ -196,7 +196,8 @@ impl<T: Send + 'static> Ending<T> {
             Self::Answered(answer) => Ok(answer),
             Self::Failed(error) => Err(error),
             Self::Overdue { error, late } => {
-                // `record_overdue` makes the error ambiguous for exactly those attempts that count for the node's health.
+                // Only some attempts count for the node's health. We no longer have the `Purpose` here, but the error tells us:
+                // `record_overdue` has made it ambiguous if the attempt counts, and only then.
                 let counts_for_health = error.is_ambiguous();
                 if counts_for_health {
                     // A background task waits for the late answer, so that the health records how long it took.
@@ -208,20 +209,20 @@ impl<T: Send + 'static> Ending<T> {
     }
 }
 
-/// Records in the node's health that a request got no answer before the lock's timeout ended the wait. The request was sent at `sent`,
-/// and its own time limit had not passed yet.
+/// Records in the node's health that a request got no answer before the lock's timeout ended the wait. The request was sent at
+/// `sent_at`, and its own time limit had not passed yet.
 ///
 /// Returns an error if the store is to blame: if it is down, or if a working store would have answered by now.
-pub(crate) fn record_unanswered_at_timeout(store: &ClientStore, sent: Moment) -> Option<Error> {
+pub(crate) fn record_unanswered_at_timeout(store: &ClientStore, sent_at: Moment) -> Option<Error> {
     /// A request may take several round trips.
     const ROUND_TRIPS: u32 = 3;
     /// The round trip that is assumed before the first answer.
     const ASSUMED_ROUND_TRIP: Duration = Duration::from_millis(50);
-    let waited = whole_millis(store.env.now() - sent);
+    let waited = whole_millis(store.env.now() - sent_at);
     let usual_round_trip = store.health.longest_usual_answer().unwrap_or(ASSUMED_ROUND_TRIP);
     let has_waited_long = waited >= ROUND_TRIPS * usual_round_trip;
     // We treat the request as overdue, as if its limit had been the time that we have waited.
-    let error = record_overdue(store, Purpose::Request, sent, waited);
+    let error = record_overdue(store, Purpose::Request, sent_at, waited);
     if store.health.is_down() || has_waited_long { Some(error) } else { None }
 }
 
@@ -231,12 +232,12 @@ pub(crate) fn record_unanswered_at_timeout(store: &ClientStore, sent: Moment) ->
 fn record_result<T>(
     store: &ClientStore,
     purpose: Purpose,
-    sent: Moment,
+    sent_at: Moment,
     result: Result<T>,
     first_send_error: Option<Error>,
 ) -> Result<Answer<T>> {
     if purpose.counts_for_health() {
-        store.record_health(sent, result.as_ref().err());
+        store.record_health(sent_at, result.as_ref().err());
     }
     match result {
         Ok(value) => Ok(Answer { value, first_send_error }),
@@ -247,9 +248,9 @@ fn record_result<T>(
 
 /// Returns the error for an attempt that got no answer within `limit`. If the purpose counts for the node's health, this also records
 /// the failure there.
-fn record_overdue(store: &ClientStore, purpose: Purpose, sent: Moment, limit: Duration) -> Error {
+fn record_overdue(store: &ClientStore, purpose: Purpose, sent_at: Moment, limit: Duration) -> Error {
     let limit = whole_millis(limit);
-    // The outcome of a write is unknown if no answer has come. The purposes that may write are the same that count for the health.
+    // If a write gets no answer, its outcome is unknown. `counts_for_health` is true for exactly those purposes that may write.
     let is_ambiguous = purpose.counts_for_health();
     let kind = if is_ambiguous { ErrorKind::NoReply } else { ErrorKind::Unavailable };
     let ambiguity_hint = if is_ambiguous { "; it may have done what was asked" } else { "" };
@@ -264,7 +265,7 @@ fn record_overdue(store: &ClientStore, purpose: Purpose, sent: Moment, limit: Du
     };
     let error = Error::new(kind, message).with_cause(Cause::Silent);
     if purpose.counts_for_health() {
-        store.record_health(sent, Some(&error));
+        store.record_health(sent_at, Some(&error));
     }
     error
 }

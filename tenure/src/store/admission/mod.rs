@@ -105,8 +105,8 @@ impl Gate {
         self.lane == lane && self.node == node
     }
 
-    /// Waits until there is room for one operation, and then takes free room for up to `wanted` operations in all. `limit` is their
-    /// time limit. If the window stalls, the operations may be admitted without any room.
+    /// Admits at least one operation, and at most `wanted`. It only waits for the room of the first one. `limit` is the time limit of
+    /// the operations. If the window stalls, they may be admitted without any room.
     pub(super) async fn admit(
         self: Arc<Self>,
         key: &Key,
@@ -122,7 +122,8 @@ impl Gate {
             room = 1;
         }
         let had_room_at_once = room > 0;
-        // This value is built before the wait, so that its drop gives the room back if the caller cancels the wait.
+        // Even an operation that has its room must wait while the window is paused, and the caller may cancel that wait. So we build
+        // `admitted` before the wait, because its drop gives the room back.
         let mut admitted = Admitted { gate: self, room, lock_beyond_window: None, limit, admitted_at: env.now() };
         let must_wait = !had_room_at_once || admitted.is_window_paused();
         if must_wait {
@@ -210,7 +211,7 @@ impl Admitted {
             // A store may ask for quicker answers than the time limit does.
             limit: self.limit.min(load.answer_within),
             is_answered,
-            // Only a full window grows. It counts as full if another group of as many operations would not fit into its free room.
+            // Only a full window grows. It counts as full if its free room is less than the room that our operations took.
             was_full: self.gate.free_room.available_permits() < self.room,
         };
         let freed_room = self.gate.window.lock().adapt_size_and_free_room(sample, now);

@@ -85,7 +85,7 @@ impl Window {
     /// was full. Returns how much room has become free.
     pub(super) fn adapt_size_and_free_room(&mut self, sample: Sample, now: Moment) -> usize {
         let Sample { room, took, limit, is_answered, was_full } = sample;
-        // Operations that were sent without room are not timed, and their answer does not end a stall.
+        // `note_answer` updates `fastest`, and ends a stall. An answer to operations that were sent without room must do neither.
         if is_answered && room > 0 {
             self.note_answer(took, now);
         }
@@ -152,7 +152,8 @@ impl Window {
     ) -> Blocked {
         // The store cannot answer while we send nothing, so its silence counts from the end of a pause.
         let silent_since = self.answered_at.max(self.paused_until);
-        // The operation stops waiting for room when it has waited for `limit`, and the store has been silent all that time.
+        // If the operation has waited for `limit`, and the store has been silent all that time, the operation stops waiting for room. It
+        // is then sent anyway, so that it gets its error.
         let give_up_at = silent_since.max(waiting_since) + limit;
         if now >= give_up_at {
             return Blocked::SendUncounted;

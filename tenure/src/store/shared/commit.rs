@@ -179,10 +179,10 @@ impl Verdict {
                 let message = "it was resolved before it was committed".to_owned();
                 Some(NotCommitted { error_kind: ErrorKind::RolledBack, metric_label: "resolved", message })
             }
-            // The commit has reached the store after its time was over, so the store has refused it. If an earlier attempt got no
-            // reply, it may have committed. But the client then reports an unknown outcome, and never gets here. So this is a rollback.
+            // The store has refused this attempt, because the time for the commit was over. No earlier attempt has committed either:
+            // if one got no reply, the client's `verdict_if_known` turns `TooLate` into an error, and this function is not called.
             Self::TooLate => {
-                // "Was committed" refers to the user's call of `commit`. Nothing was written.
+                // The message means that the user has called `commit` too late. Nothing was written.
                 let message = "it was committed too late: see outcome_retention".to_owned();
                 Some(NotCommitted { error_kind: ErrorKind::RolledBack, metric_label: "late", message })
             }

@@ -80,8 +80,8 @@ impl<'a> Url<'a> {
     /// Reads `[login@]hosts[/path][?options][#insecure]`.
     fn parse_with_hosts(scheme: Scheme, text: &'a str) -> Result<Self> {
         let dialect = scheme.family.dialect;
-        // `#insecure` turns off the check of the server's certificate. Some dialects reserve the `#` for it. In the others, it only has
-        // that meaning in a URL with TLS, and is ordinary text otherwise.
+        // The suffix `#insecure` turns off the check of the server's certificate. A dialect with `reserves_hash` accepts the suffix in
+        // any URL, and refuses every other `#`. The other dialects accept the suffix only with TLS. Without TLS it is ordinary text.
         let allows_insecure = dialect.reserves_hash || scheme.is_tls;
         let (text, is_insecure) = match text.strip_suffix("#insecure") {
             Some(without_suffix) if allows_insecure => (without_suffix, true),
@@ -169,7 +169,7 @@ fn is_login_unclear(dialect: Dialect, login: Option<&str>, hosts: &str, path: &s
     {
         // Some dialects allow an `@` in the path, but only if an earlier `@` has already ended the login.
         let path_may_have_at_sign = dialect.allows_at_in_path && login.is_some();
-        // Even where a path may contain an `@`, a `host:port` or a `host/path` after it shows that it was meant to end the login.
+        // In any dialect, an `@` that is followed by `host:port` or `host/path` was meant to end the login.
         let looks_like_address = after_at.contains([':', '/']);
         if looks_like_address || !path_may_have_at_sign {
             return true;
@@ -398,6 +398,7 @@ impl<'a> Options<'a> {
         let Some(Pair { name, may_be_part_of_password, .. }) = self.not_taken.first() else { return Ok(()) };
         let scheme = self.scheme.name;
         let problem = match self.similar_name(name) {
+            // A name that is so close to a known option is a typing error, and not a piece of a password. So the message shows it.
             Some(similar) => format!("{scheme} URLs have no option {name:?}. Did you mean {similar}?"),
             // The message must not show a name that may be a piece of a password.
             None if *may_be_part_of_password => {

@@ -127,8 +127,8 @@ impl Lazy {
             };
             let _ = sender.send(opening);
         });
-        // Only a successful attempt empties `watched`, so it would keep growing during an outage. So each new attempt removes the
-        // requests that nobody watches any more.
+        // `watched` is only emptied when the store opens, and must not keep growing during an outage. So with each new attempt, we remove
+        // the requests that nobody watches any more.
         before_open.watched.retain(|id, _| self.0.hub.is_waiting(*id));
         before_open.attempt = Some(attempt.clone());
         attempt

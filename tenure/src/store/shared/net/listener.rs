@@ -20,13 +20,13 @@ pub(crate) struct Listener {
     env: Env,
     hub: Hub,
     /// When the server confirmed the subscription.
-    began_at: Arc<OnceLock<Moment>>,
+    confirmed_at: Arc<OnceLock<Moment>>,
 }
 
 impl Listener {
     /// The server has confirmed the subscription. All waiters ask again, because they may have missed a notification.
     pub(crate) fn confirm_and_wake_waiters(&self) {
-        let _ = self.began_at.set(self.env.now());
+        let _ = self.confirmed_at.set(self.env.now());
         self.hub.wake_all();
     }
 
@@ -49,13 +49,13 @@ where
 {
     let mut backoff = Backoff::default();
     loop {
-        // The listener sets this time when the server confirms the subscription. It stays empty if the connection fails before that.
-        let began_at = Arc::new(OnceLock::new());
-        let listener = Listener { env: env.clone(), hub: hub.clone(), began_at: began_at.clone() };
+        // The listener fills this cell when the server confirms the subscription. It stays empty if the connection fails before that.
+        let confirmed_at = Arc::new(OnceLock::new());
+        let listener = Listener { env: env.clone(), hub: hub.clone(), confirmed_at: confirmed_at.clone() };
         if let Err(error) = listen(listener).await {
             env::log(Level::DEBUG, move || tracing::debug!(%error, "no notifications for a while"));
         }
-        let was_stable = began_at.get().is_some_and(|began_at| env.now() - *began_at >= STABLE);
+        let was_stable = confirmed_at.get().is_some_and(|confirmed_at| env.now() - *confirmed_at >= STABLE);
         if was_stable {
             // The delays begin again with the shortest one.
             backoff = Backoff::default();

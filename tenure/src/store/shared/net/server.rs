@@ -20,8 +20,8 @@ pub(crate) struct KnownServer {
 }
 
 impl KnownServer {
-    /// Finds or creates the entry of a server. It also removes the entry of each server that nobody uses, unless a recent or an awaited
-    /// answer says how slow that server is.
+    /// Finds or creates the entry of a server. It also removes the entries that nobody uses. But it keeps an unused entry that knows how
+    /// slow its server was lately, or that is still measuring this.
     pub(crate) fn find_or_create(name: &str) -> Arc<Self> {
         static SERVERS: PerProcess<Mutex<HashMap<String, Arc<KnownServer>>>> = PerProcess::new();
         let mut servers = SERVERS.get().lock();
@@ -58,7 +58,8 @@ impl KnownServer {
         match time_limit::wait(&env, Some(&self.health), due, attempt).await {
             Timed::InTime(result) => Some(result),
             Timed::Overdue(late) => {
-                // The attempt goes on in the background, so that the next limit can allow for a slow server.
+                // The attempt goes on in the background, and records in `health` how long it took. So the next attempt to connect to a
+                // slow server gets a longer limit.
                 self.late_answer_waiter.wait_in_background(&env, Executor::OwnThread, late);
                 None
             }

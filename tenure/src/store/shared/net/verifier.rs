@@ -80,7 +80,8 @@ impl Verifier {
         chain: &[CertificateDer<'_>],
         name: &ServerName<'_>,
     ) -> bool {
-        // An empty `roots` means that only the rules of rustls count, and those ignore the common name.
+        // `roots` is left empty if the user has given a revocation list. Only the rules of rustls count then, and they ignore the common
+        // name.
         if !self.accepts_common_name || trust.roots.is_empty() {
             return false;
         }
@@ -107,7 +108,8 @@ impl ServerCertVerifier for Verifier {
             // The user has turned verification off.
             return Ok(ServerCertVerified::assertion());
         };
-        // This match returns early unless the certificate is trusted and only its name remains to be judged.
+        // This match returns if rustls accepts the certificate, or if we do not trust it. Otherwise it gives the error about the server's
+        // name, or `None` if the name is right.
         let name_error = match trust.rustls_verifier.verify_server_cert(certificate, chain, name, ocsp, now) {
             Ok(verified) => return Ok(verified),
             // rustls verifies the name last. So if it refuses the name, everything else is valid.

@@ -106,10 +106,11 @@ impl Circuit {
             Some(error) => error.to_string(),
             None => "it did not answer".to_owned(),
         };
+        let threshold = self.failures;
         let message = format!(
-            "the circuit breaker of the {} store is open after {} failures in a row, the last one: {last_failure}. Nothing was \
+            "the circuit breaker of the {} store is open after {threshold} failures in a row, the last one: {last_failure}. Nothing was \
              sent. The next request passes {when}",
-            self.kind, self.failures
+            self.kind
         );
         match &status.last_error {
             // `with_source` copies the `Cause` of the last failure, by which callers decide to reconnect or to wait longer. Neither
@@ -139,6 +140,7 @@ impl Circuit {
     fn record_failure(&self, is_trial: bool, error: Option<&Error>) {
         let now = self.env.now();
         let mut status = self.status.lock();
+        // If this failure begins a cool-down, the next trial may begin at this time.
         let trial_at = now + self.cool_down;
         status.last_error = error.cloned();
         match status.open {

@@ -184,6 +184,7 @@ async fn send_batch_through_circuit<I, T: Clone, F: Future<Output = Vec<Result<T
     // Any success shows that the node is up, and so does any error that is not transient. So the batch counts as a failure only if
     // all its replies are transient errors.
     let are_all_transient_errors = replies.iter().all(|reply| reply.as_ref().is_err_and(Error::is_transient));
+    // The circuit records either one error as the batch's failure, or `None` as a success.
     let first_error = replies.iter().find_map(|reply| reply.as_ref().err());
     let failure = if are_all_transient_errors { first_error } else { None };
     request.record_outcome(failure);
