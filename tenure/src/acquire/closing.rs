@@ -31,13 +31,13 @@ impl Closing {
 
     /// Waits until all work has finished, or until the longest limit of the unfinished work has passed.
     pub(super) async fn until_finished(&self, env: &Env) {
-        let begun = env.now();
+        let wait_began_at = env.now();
         loop {
             // We listen before we check, so that we cannot miss the end of some work in between.
             let finished = self.finished.notified();
             // When no work is left, the longest limit is zero, and the wait ends.
             let longest_limit = self.limits.lock().iter().copied().max().unwrap_or_default();
-            let give_up_at = begun + longest_limit;
+            let give_up_at = wait_began_at + longest_limit;
             let now = env.now();
             if now >= give_up_at {
                 return;

@@ -78,7 +78,7 @@ async fn run(
     let limit = time_limit(store, &request, purpose);
     let plan = Plan { purpose, key: Some(request.key()), operations: 1, limit };
     // `carry_out` calls `send` once there is room for the operation, and once more if the connection hangs up.
-    let send = |_room| {
+    let send = |_batch_size| {
         let now = store.env.now();
         let first_sent_at = *first_sent.get_or_init(|| now);
         // `Exchange::cancel` has stored `NEVER` if it was called while the operation waited for room.
@@ -92,8 +92,10 @@ async fn run(
         Ending::Overdue { error, late: pending_answer } => {
             // A late grant is still of use, so a background task awaits the answer for some more time.
             let env = store.env.clone();
-            // The whole wait lasts as long as a grant is of use, and at least for the `op_timeout`. Of that time, `limit` has passed.
+            // The later a grant arrives, the less of its ttl is left. So the whole wait ends after `longest_useful_wait`, which is a
+            // part of the ttl, or after `op_timeout` if that is longer.
             let whole_wait = request.terms.longest_useful_wait().max(request.terms.op_timeout);
+            // We have already waited for `limit`.
             let rest_of_wait = whole_wait.saturating_sub(limit);
             let overdue_error = error.clone();
             let wait_for_late_answer = async move {

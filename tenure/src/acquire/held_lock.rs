@@ -78,7 +78,7 @@ impl HeldLock {
         Self { client, owner: None, hold, task: None, stage: Stage::Held, lost: None, span: Trace::default() }
     }
 
-    /// A second `HeldLock` for the same hold, which only observes it. It begins as `Released`, so that it never releases the hold.
+    /// A second `HeldLock` for the same hold, which only observes it. Its stage is `Done`, so that it never releases the hold.
     pub(crate) fn view(&self) -> Self {
         Self {
             client: self.client.clone(),
@@ -156,7 +156,7 @@ impl HeldLock {
         let reply = match reply {
             Ok(reply) => reply,
             Err(store_error) => {
-                // The stage stays `Ended`, so that `drop` repeats the release. An earlier loss matters more than the store's error.
+                // The stage stays `NeedsRelease`, so that `drop` repeats the release. An earlier loss matters more than the store's error.
                 self.check_not_lost()?;
                 return Err(store_error);
             }
@@ -213,11 +213,11 @@ impl HeldLock {
 impl Drop for HeldLock {
     fn drop(&mut self) {
         if self.stage == Stage::Held {
-            // `begin_release` sets the stage to `Ended` if the store has to release the hold. We discard the operation that it
+            // `begin_release` sets the stage to `NeedsRelease` if the store has to release the hold. We discard the operation that it
             // returns, because `release_hold` below builds its own.
             let _unused_op = self.begin_release();
         }
-        // The store still has to release an `Ended` hold. But if the option `max_hold` has ended it, that release has begun already.
+        // If the option `max_hold` has ended the hold, its release has begun already, so we do not begin another one.
         if self.stage == Stage::NeedsRelease && self.lost != Some(Loss::MaxHold) {
             // A hold whose loss was reported is not also reported as released. With `None`, `release_hold` reports nothing.
             let held_for_to_report = if self.lost.is_none() { Some(self.held_for()) } else { None };

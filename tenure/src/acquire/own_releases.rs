@@ -32,8 +32,8 @@ pub(super) async fn apply_during_own_releases(
     // An owner may hold the lock several times. If its request overtook the release, the request would enter the old hold again,
     // and get the old fence.
     let could_enter_old_hold = request.may_reenter;
-    // Before a task gives up, its request is sent a second time below. A store without a queue, such as a quorum of nodes, may then block
-    // it: a slow node can still have the first attempt, and refuse the second one because of that.
+    // If the first answer would make the task give up, the code below sends the request a second time. That can fail on a store without
+    // a queue, such as a quorum of nodes: a slow node may still have the first attempt, and therefore refuse the second attempt.
     let could_block_itself = may_give_up_if_busy && !store.properties.has_queue;
     if could_enter_old_hold || could_block_itself {
         // Such a request waits for the releases before it asks at all.

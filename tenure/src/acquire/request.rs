@@ -63,7 +63,8 @@ impl Request {
             queue_ttl,
             owner: self.owner.clone(),
             owner_limit: self.reentry_limit,
-            // The retention is how long the store must remember the last fence once the lock is free. This request does not need that.
+            // The retention is how long the store must remember the last fence once the lock is free. A store that needs a retention,
+            // such as a quorum, sets it itself.
             retention: Duration::ZERO,
             meta: self.meta.clone(),
             // Zero lets the store choose the fence.

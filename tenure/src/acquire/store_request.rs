@@ -137,8 +137,8 @@ impl StoreRequest {
             answer = self.send_and_receive(if_busy) => return answer,
             () = env.sleep_until(give_up_at), if give_up_at < NEVER => {}
         }
-        // The task's time is over. If no operation is under way, the client's load limit has held it back so far. The store has not
-        // seen the operation then, and is not to blame.
+        // `give_up_at` has come. The client's load limit may still be holding the operation back, so that it is not under way yet. Then
+        // the store has not seen the operation, and is not to blame.
         let Some(sent) = self.under_way_since() else { return Ok(Answer::TimedOut) };
         self.sent = sent;
         // The operation stays under way. The store is only to blame if it is down, or if a working store would have answered by now.
@@ -413,12 +413,12 @@ impl StoreRequest {
         }
         let store = &self.holds.store;
         let mut until = now + self.backoff.next_jittered_delay(&store.env);
-        // On a store that is known to be slow, an early second operation would only get in the way of the first.
+        // The store may only be slow, and still be working on an overdue operation. A new operation would get in its way. So the rest
+        // lasts at least until a slow answer would have come.
         if self.awaits_late_reply() {
-            // `grown_limit` returns the time that the store's recent slow answers have needed, with a margin, but at least
-            // `shortest_limit`. We want only that time, so we set no minimum.
-            let shortest_limit = Duration::ZERO;
-            let time_for_slow_answer = store.health.grown_limit(shortest_limit, now);
+            let no_minimum = Duration::ZERO;
+            // This is the time of the store's slowest recent answer, plus a margin.
+            let time_for_slow_answer = store.health.grown_limit(no_minimum, now);
             until = until.max(self.sent + time_for_slow_answer);
         }
         self.state = State::Resting { until };
@@ -428,8 +428,8 @@ impl StoreRequest {
     /// How long the request's entry in the store's queue is to last after the next operation.
     fn next_queue_ttl(&self) -> Duration {
         let usual = self.request.queue_ttl;
-        // Far back in the queue, the entry lasts longer the longer the request has waited, so that the waiter can ask rarely. That
-        // time is capped, because others may have to wait for it if the waiter dies.
+        // Far back in the queue, the entry lasts longer the longer the request has waited, so that the waiter can ask rarely. But if
+        // the waiter dies, those behind it may have to wait until its entry expires. So this stops at four times the usual time.
         let is_far_back = self.ahead.is_some_and(|ahead| ahead >= FAR_BACK);
         let time_for_position = if is_far_back { (usual + self.waited()).min(4 * usual) } else { usual };
         // On a slow store, the entry must not expire between two operations. Otherwise each grant would come too late.
@@ -504,7 +504,7 @@ impl Drop for StoreRequest {
             terms: terms.clone(),
             op: Release { tombstone, ..Release::new(self.id) },
             expires: now + expires_in,
-            // A failed release is repeated for longer, until the request has expired even if one of its operations arrives late.
+            // An operation that arrives late can keep the request in the store beyond `expires`. So we repeat a failed release for longer.
             retry_until: now + longest_stay + terms.op_timeout,
             held_for: None,
             span: self.span.clone(),

@@ -46,8 +46,8 @@ pub(crate) async fn wait(
     let mut acquisition = Acquisition::new(client, request);
     let result = acquisition.report.span().instrument(acquisition.wait(give_up_at, longest_outage)).await;
     match result {
-        // The process may have begun to exit while the grant was on its way. Then this call releases the lock, and waits for the end of
-        // the process. Otherwise it returns the lock at once.
+        // The process may have begun to exit while the grant was on its way. Then `keep_unless_process_exits` releases the lock, and
+        // waits for the end of the process. Otherwise it returns the lock at once.
         Ok(held) => keep_unless_process_exits(held).await,
         Err(error) => {
             acquisition.report.failed(&error);
@@ -63,8 +63,8 @@ pub(crate) async fn try_lock(client: &Arc<ClientCore>, request: &Arc<Request>) -
     let mut acquisition = Acquisition::new(client, request);
     let result = acquisition.report.span().instrument(acquisition.try_lock()).await;
     match result {
-        // The process may have begun to exit while the grant was on its way. Then this call releases the lock, and waits for the end of
-        // the process. Otherwise it returns the lock at once.
+        // The process may have begun to exit while the grant was on its way. Then `keep_unless_process_exits` releases the lock, and
+        // waits for the end of the process. Otherwise it returns the lock at once.
         Ok(Some(held)) => keep_unless_process_exits(Some(held)).await,
         Ok(None) => {
             acquisition.report.busy();
@@ -211,7 +211,8 @@ impl<'a> Acquisition<'a> {
 
     /// Waits until the task may ask the store. Returns the lock if the task gets it before that.
     async fn wait_in_process(&mut self, limits: &mut WaitLimits) -> Result<Option<HeldLock>> {
-        // An owner may hold the lock already, so it also asks the store before it is at the front. Other tasks never ask early.
+        // `may_reenter` says that the user has named an owner. That owner may hold the lock already, and the tasks ahead may be waiting
+        // for it. So such a task also asks the store before it is at the front. Other tasks never ask early.
         let mut ask_early_at = if self.request.may_reenter { self.now } else { NEVER };
         while self.may_ask_from().is_none() {
             let NextRetry::At(retry_at) = limits.next_retry(self.now) else {
@@ -237,11 +238,11 @@ impl<'a> Acquisition<'a> {
             if let Some(held) = self.join_shared_hold()? {
                 return Ok(Some(held));
             }
-            // This task is not asking the store, so it goes by the failures of the tasks at the front.
+            // This task is not asking the store, so it learns of an outage from the tasks at the front.
             self.outage = self.outage_of_the_front();
             self.check_limits(limits)?;
         }
-        // The task is at the front now, but the process may be leaving the lock free for a moment.
+        // The task is at the front now. But if this process has had the mutex for long, it pauses to let other libraries take the lock.
         self.wait_for_end_of_pause(limits.give_up_at).await;
         Ok(None)
     }
@@ -256,9 +257,9 @@ impl<'a> Acquisition<'a> {
         }
     }
 
-    /// Waits until the task is at the front, at the latest until `latest`. Returns the hold if one was passed on to the task. If the
+    /// Waits until the task is at the front, but not beyond `deadline`. Returns the hold if one was passed on to the task. If the
     /// task inherits a request instead, that becomes its `store_request`.
-    async fn wait_for_front(&mut self, latest: Moment) -> Option<Hold> {
+    async fn wait_for_front(&mut self, deadline: Moment) -> Option<Hold> {
         let client = self.client;
         let request = self.request;
         // `ask_early` may just have taken the task out of the local queue. Then the task has no position, and nothing to wait for.
@@ -268,7 +269,7 @@ impl<'a> Acquisition<'a> {
         }
         // Another task may be stuck at the front, because nobody polls it any more. So our task wakes after one `queue_ttl` at the
         // latest, and then calls `remove_stale_front` below.
-        let wake_at = latest.min(self.now + request.queue_ttl);
+        let wake_at = deadline.min(self.now + request.queue_ttl);
         let next = tokio::select! {
             biased;
             // The task has reached the front, and learns what it is to do there.
@@ -389,8 +390,8 @@ impl<'a> Acquisition<'a> {
         // The holder of a mutex stays at the front of the local queue. Its guard needs the task's number to leave the queue later.
         let mut task_at_front = None;
         if let Some(position) = self.position.take() {
-            // A task that has shared a hold may still have a request in the store. `note_granted` takes that request out of
-            // `unused_request` if the next task can inherit it.
+            // If the task got the lock by sharing a hold of this process, it no longer needs the request that it may have in the store.
+            // `note_granted` takes that request out of `unused_request` if the next task can inherit it.
             let mut unused_request = self.take_open_request();
             let queue = &self.client.queue;
             task_at_front = queue.note_granted(position, self.request, &hold, &mut unused_request, self.now);
@@ -485,8 +486,8 @@ impl<'a> Acquisition<'a> {
         // The answer is `Failed` or `TimedOut` here. `TimedOut` means that the task's own timeout has cut the request off before the
         // store's answer was due. That is not the store's fault, so it adds nothing to the outage.
         let Answer::Failed(error) = answer else { return };
-        // A request that was cut off after its answer was due counts as `Failed`. Its error only says that no answer came, so we
-        // prefer an earlier error, which says more about the cause.
+        // The task's timeout may also cut a request off when its answer is overdue, and that counts as `Failed`. The error then only
+        // says that no answer came. So we prefer an earlier error of the outage, which says more about the cause.
         let was_cut_off = self.now >= give_up_at;
         let earlier_error = if was_cut_off { self.outage.last_error().cloned() } else { None };
         let cause = earlier_error.as_ref().unwrap_or(error);

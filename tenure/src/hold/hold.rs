@@ -194,8 +194,10 @@ impl SharedHold {
         read(&self.mutable.lock().state)
     }
 
-    /// Changes the state, and then updates the exit limit. Only the schedule of renewals may call this, because it sorts the
-    /// holds by their state.
+    /// Changes the state, and then updates the exit limit.
+    ///
+    /// Only the schedule of renewals may call this. The state decides where the hold stands in the schedule, so the schedule has to
+    /// move the hold after a change.
     pub(super) fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut mutable = self.mutable.lock();
         let state = &mut mutable.state;

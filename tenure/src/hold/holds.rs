@@ -188,6 +188,7 @@ impl Holds {
     /// Returns false if the hold is over, and the commit must not be sent.
     pub(crate) fn begin_commit(self: &Arc<Self>, hold: &Hold) -> bool {
         let decision = self.handle(&hold.shared, Event::CommitBegun);
+        // A hold that has ended ignores this event, and returns no decision. Any other hold decides `SendCommit`.
         let has_ended_for_all_tasks = decision.is_none();
         if has_ended_for_all_tasks {
             return false;

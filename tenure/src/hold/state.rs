@@ -281,7 +281,8 @@ impl State {
             Duration::from_micros(1)
         } else {
             let age = sent - self.since;
-            // This is `terms.ttl`, except at the start of a hold with the option `keep_for`, where it is `keep_for`.
+            // `ttl_at_age` returns `terms.ttl`, except at the start of a hold with the option `keep_for`, where it returns `keep_for`.
+            // In either case, a renewal must not ask for more than `terms.ttl`.
             terms.ttl_at_age(age).min(terms.ttl)
         };
         // The store should not have the hold for much longer than `max_hold`.
@@ -369,8 +370,9 @@ impl State {
             _ => estimate.renewal_interval(ttl, terms.op_timeout),
         };
         self.renew_at = sent + interval;
-        // The interval assumes that the last renewal has asked for all of `ttl`. But near the end of `max_hold`, a renewal asks for less.
-        // If the hold is passed on meanwhile, `max_hold` begins again, and the hold needs another renewal before its early deadline.
+        // The interval assumes that the last renewal has asked for all of `ttl`. But near the end of `max_hold`, a renewal asks for less,
+        // so the deadline comes earlier. If the hold was passed on during that renewal, `max_hold` has begun again, and the hold has to
+        // outlast that deadline. The interval may be too long for that, so we then renew after a third of the time up to the deadline.
         let would_miss_deadline = self.renew_at >= self.deadline;
         if would_miss_deadline {
             self.renew_at = sent + (self.deadline - sent) / 3;
@@ -413,7 +415,8 @@ impl State {
             return None;
         }
         // No renewal is planned for a hold whose deadline is the end of `max_hold`. But `max_hold` begins again for the next task, so
-        // the hold will need a renewal. Once half of the hold's time is used, too little may be left for that renewal.
+        // the hold will need a renewal before that deadline. If the finished task has used more than half of `max_hold`, too little time
+        // may be left for that renewal. So the hold is then not passed on.
         let ends_by_max_hold = self.ends_by_max_hold(terms);
         let time_used = now - self.since;
         let time_left = self.deadline - now;
@@ -451,12 +454,12 @@ impl State {
             return None;
         }
         // The next task needs some time to renew the hold before the deadline.
-        let time_to_renew = terms.keep_for / 3;
-        if time_left < time_to_renew {
+        let reserve_for_renewal = terms.keep_for / 3;
+        if time_left < reserve_for_renewal {
             return None;
         }
-        let time_to_keep = time_left - time_to_renew;
-        self.pass_on(User::Kept { until: now + time_to_keep }, terms, now)
+        let accept_within = time_left - reserve_for_renewal;
+        self.pass_on(User::Kept { until: now + accept_within }, terms, now)
     }
 
     /// Gives the hold to the next task. `None` if that task comes too late.

@@ -139,7 +139,7 @@ impl Record {
     /// Sets the time at which the store may delete the record. `was_in_use` says that the lock had holders or waiters before
     /// this operation.
     fn set_expiry(&mut self, now: Micros, was_in_use: bool) {
-        // The record of a lock that is or was in use has to outlast its entries and its last fence, by the `retention`.
+        // If the lock is or was in use, its record stays until nothing needs it any more, and then for the `retention`.
         if was_in_use || !self.is_empty() {
             let in_use_until = self.entries().map(|entry| entry.until).max().unwrap_or(now);
             // A fence is a time, and a new record takes its fences from the clock. So this record has to stay until the clock is past
@@ -339,8 +339,8 @@ impl Record {
         if let Some(index) = queue_index {
             old_entry = Some(self.queue.remove(index));
         }
-        // A holder that asks for more permits waits at the head of the queue. If another holder waits there already, each would wait
-        // for the other. So we refuse this request.
+        // A re-entry only gets here if its owner wants more permits than it holds. Such a request waits at the head of the queue. If
+        // another holder waits there already, each would wait for the other. So we refuse this request.
         if is_reentry && self.is_first_waiter_another_holder(op.owner.as_ref()) {
             return Outcome::Refused(Refusal::Deadlock);
         }

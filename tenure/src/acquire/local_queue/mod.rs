@@ -170,9 +170,9 @@ impl LocalQueue {
 
         let now = holds.store.env.now();
         let mut queues = self.queues.lock();
-        // The task accepts its step, unless it has lost the hold or its position by now. `try_accept` also sets the start time of
-        // `hold` to the moment at which this task got the lock.
+        // The task accepts its step, unless it has lost the hold or its position by now.
         let has_accepted = match &mut next {
+            // `try_accept` also changes `hold`: it stores there when this task's turn with the lock began.
             Next::Take(hold) => passing::try_accept(holds, hold),
             Next::Ask { .. } => queues.try_accept_to_ask(request, position, now),
         };
@@ -210,7 +210,8 @@ impl LocalQueue {
     /// Notes that a task got the lock. For a mutex, this returns the number with which the task has to call
     /// [`release`](Self::release).
     ///
-    /// If the task has shared a hold, it may have an `unused_request` in the store. The next task takes that if it can.
+    /// A task can get the lock by sharing the hold of another task. It then no longer needs its own request in the store, and passes
+    /// that as `unused_request`. If the next task wants the same from the store, it inherits that request.
     pub(crate) fn note_granted(
         &self,
         position: Position,
@@ -233,7 +234,7 @@ impl LocalQueue {
         }
 
         // The *width* of the front is the number of tasks that may ask the store at once. For a mutex it never changes. For other
-        // locks it may grow if the hold is not wanted, which means that nobody is queued in the store.
+        // locks it may grow if the store's queue is empty. `is_wanted` says whether somebody is in the store's queue.
         let may_widen_front = kind == Kind::Others && !hold.shared.is_wanted();
         // `None` leaves the width as it is.
         let new_width = if may_widen_front { Some(grants_to_fill_lock(request)) } else { None };
@@ -241,7 +242,7 @@ impl LocalQueue {
             // The grant ends an outage.
             queue.outage = Outage::default();
             if may_widen_front && queue.state.is_at_front(task) {
-                // This task has asked the store, and has found the store's queue empty.
+                // This task is at the front, so it has asked the store itself. `may_widen_front` says that the store's queue was empty.
                 queue.was_busy = false;
             }
             let effects = queue.handle(Event::Granted { task, hold: hold.shared.clone(), new_width }, now);
@@ -279,8 +280,9 @@ impl LocalQueue {
         let effects = queue.handle(event, now);
         queues.carry_out(hold.key(), Kind::Mutex, effects);
 
-        // On a `polled` store, other libraries take the same locks by polling, and need a pause to find the lock free. One task alone
-        // needs no pause, because it releases the lock in the store each time.
+        // On a `polled` store, other libraries take the same locks by polling. While our tasks pass the hold on, those libraries never
+        // find the lock free. So when the hold goes back to the store after a long streak, we begin a pause.
+        // One task alone needs no pause, because it releases the lock in the store each time.
         if is_used_by_several_tasks && !stays_in_process && holds.store.inner.capabilities().polled {
             queues.pauses.begin_if_due(hold.key(), streak_began, now);
         }

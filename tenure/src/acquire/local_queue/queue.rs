@@ -130,7 +130,7 @@ impl<H: Clone> Queue<H> {
     pub(super) fn handle(&mut self, event: Event<H>, now: Moment) -> Actions<H> {
         match event {
             Event::Joined { task, accepts_within, abandoned_at } => {
-                if self.has_room() {
+                if self.front_has_room() {
                     self.front.push(Front::Asking { task, abandoned_at });
                     return smallvec![Action::Ask(task)];
                 }
@@ -149,9 +149,8 @@ impl<H: Clone> Queue<H> {
                 Kind::Mutex => self.set_if_at_front(task, Front::Holding { task, hold }),
                 // Any other task leaves the queue with its grant.
                 Kind::Others => {
-                    // `new_width` is set if nobody is queued in the store. Then more tasks may ask at once.
-                    // A task behind the front can get the lock too, by sharing a hold that this process has already. Such a task has
-                    // not seen the store's queue, so it does not change the width.
+                    // `new_width` is set if nobody is queued in the store, and then more tasks may ask at once. But only a task at the
+                    // front has seen the store's queue. A task behind the front has got the lock by sharing a hold of this process.
                     if let Some(width) = new_width
                         && self.is_at_front(task)
                     {
@@ -182,7 +181,7 @@ impl<H: Clone> Queue<H> {
             }
             return actions;
         }
-        while self.has_room() {
+        while self.front_has_room() {
             let Some((task, accepts_within)) = self.waiting.pop_first() else { break };
             self.front.push(Front::Asking { task, abandoned_at: now + accepts_within });
             actions.push(Action::Ask(task));
@@ -218,7 +217,7 @@ impl<H: Clone> Queue<H> {
         matches!(self.front[..], [Front::Idle(_)])
     }
 
-    fn has_room(&self) -> bool {
+    fn front_has_room(&self) -> bool {
         if self.kind == Kind::Mutex {
             return self.front.is_empty();
         }

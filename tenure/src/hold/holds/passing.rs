@@ -78,7 +78,8 @@ pub(crate) async fn restore_ttl(holds: &Arc<Holds>, hold: &Hold) {
     // decline the hold then.
     let longest_wait_for_clock = whole_time / 10;
     let is_fence_far_ahead = hold.shared.fence_usable_at() > holds.store.env.now() + longest_wait_for_clock;
-    // The time is measured from before the renewal, so that the renewal's own round trip does not count against the hold.
+    // We also decline the hold if it still has too little time, for example because the renewal has failed. That time is measured from
+    // before the renewal, so that the renewal's own round trip does not count against the hold.
     if is_fence_far_ahead || hold.remaining(before_renewal) < enough_time {
         decline(holds, hold);
     }

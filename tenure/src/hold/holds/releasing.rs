@@ -58,8 +58,8 @@ pub(crate) fn release_hold(holds: &Arc<Holds>, hold: &Hold, held_for: Option<Dur
     let terms = hold.shared.terms.clone();
     let now = holds.store.env.now();
     let (deadline, has_open_renewals) = hold.shared.read(|state| (state.deadline(), state.has_open_renewals()));
-    // We estimate when the hold expires in the store. That is usually a little after the deadline, which leaves a margin for clock
-    // drift. Adding 2 % of the ttl covers that margin.
+    // We estimate when the hold expires in the store. The deadline is usually a little before the expiry, as a margin for clock
+    // drift. Adding 2 % of the ttl to the deadline covers that margin.
     let drift_margin = terms.ttl / 50;
     // The store may have the hold for a whole ttl if a renewal got no reply, or if the option `max_hold` has cut the deadline short.
     let may_outlast_deadline = has_open_renewals || terms.max_hold.is_some();
@@ -97,8 +97,8 @@ pub(crate) fn release(holds: &Arc<Holds>, mut release: PendingRelease) {
     let mut schedule = holds.schedule();
     let now = holds.store.env.now();
     schedule.pending_releases += 1;
-    // A closing client waits for this release until the request has expired. But the store may have the request for longer than the
-    // client knows, so the client waits at least for the time of one attempt.
+    // A closing client waits for this release until `expires`, when the store frees the lock by itself. But `expires` is only an
+    // estimate, and may be too early. So the client waits at least for the time of one attempt.
     let worth_waiting_until = release.expires.max(now + release.terms.op_timeout);
     schedule.wait_for_releases_until = schedule.wait_for_releases_until.max(worth_waiting_until);
     holds.ensure_task_runs(&mut schedule);
@@ -210,8 +210,9 @@ pub(super) fn handle_reply(holds: &Holds, mut release: PendingRelease, reply: Re
     }
     // The release is over, with or without success. Its reply says whether the request still held the lock.
     let was_ours = reply.is_ok_and(|reply| reply.outcome == Outcome::NotHeld { was: Role::Holder });
-    // If the hold's exit limit kept its deadline, the hold could count as lost, and an exiting process would not wait for any release.
-    // We remove the deadline even if `was_ours` is false, because an earlier attempt of this release may have ended the hold.
+    // An exit limit that is dropped near its deadline, or after it, counts its hold as lost. After such a loss, an exiting process waits
+    // for no release at all. To prevent that, we remove the deadline.
+    // We do so even if `was_ours` is false, because an earlier attempt of this release may have ended the hold.
     if let Some(hold) = &release.hold {
         hold.exit_limit.remove_deadline();
     }

@@ -87,9 +87,9 @@ pub(crate) async fn refresh(holds: &Arc<Holds>, hold: &Arc<SharedHold>) -> Resul
 /// Sends a batch, and gives each of its holds the result. `limit` is the time limit for the answer.
 async fn renew(holds: Arc<Holds>, batch: Vec<Renewal>, limit: Duration) -> Result<()> {
     let store = &holds.store;
-    // Renewals never wait under the client's load limit, so the plan needs no key.
+    // An attempt with a `key` may have to wait while the client has too many operations under way. Renewals never wait, so they give none.
     let plan = Plan { purpose: Purpose::Renewal, key: None, operations: batch.len(), limit };
-    // `carry_out` passes the number of operations that may be sent. Without a key, that is always the whole batch.
+    // `carry_out` tells `send` how many operations it may send now. For an attempt that does not wait, that is always the whole batch.
     let send = |_allowed_count| call_store(store, &batch);
     match attempt::carry_out(store, plan, send).await {
         Ending::Answered(answer) => {
@@ -273,18 +273,18 @@ fn time_limit_of_hold(hold: &SharedHold, estimate: Estimate, now: Moment) -> Dur
 /// a new batch if its own limit is more than twice that of the batch's first renewal, or if it needs another batch size.
 pub(super) fn batches(holds: Vec<Arc<SharedHold>>, estimate: Estimate, now: Moment) -> Vec<Vec<Arc<SharedHold>>> {
     let mut batches: Vec<Vec<Arc<SharedHold>>> = Vec::new();
-    // The size and the time limit that the last batch allows. The first hold sets them, because it finds no batch to join.
-    let mut max_size = 0;
-    let mut max_limit = Duration::ZERO;
+    // These two values belong to the last batch, and are set whenever a batch begins.
+    let mut batch_max_size = 0;
+    let mut batch_max_limit = Duration::ZERO;
     for hold in holds {
         let max_size_for_hold = batch_size(hold.read(State::failures));
-        let limit = time_limit_of_hold(&hold, estimate, now);
-        let suits_last_batch = max_size_for_hold == max_size && limit <= max_limit;
+        let limit_of_hold = time_limit_of_hold(&hold, estimate, now);
+        let suits_last_batch = max_size_for_hold == batch_max_size && limit_of_hold <= batch_max_limit;
         match batches.last_mut() {
-            Some(batch) if suits_last_batch && batch.len() < max_size => batch.push(hold),
+            Some(batch) if suits_last_batch && batch.len() < batch_max_size => batch.push(hold),
             _ => {
-                max_size = max_size_for_hold;
-                max_limit = 2 * limit;
+                batch_max_size = max_size_for_hold;
+                batch_max_limit = 2 * limit_of_hold;
                 batches.push(vec![hold]);
             }
         }

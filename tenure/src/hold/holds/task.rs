@@ -68,6 +68,7 @@ async fn send_what_is_due(holds: &Arc<Holds>) {
         let max_under_way = store.properties.load.renewals;
         // This takes from the waiting lists as much as each node has room for. Each batch frees its part of that room later.
         let work_to_send = holds.schedule().take_work_and_reserve_room(max_under_way);
+        // The estimate says how fast and how reliably the store answers, judging by its recent replies.
         let estimate = store.health.estimate();
         // A node that cannot keep up with the renewals gets no new requests for locks for a while. That pause is twice as long as
         // a working node may be silent.
@@ -86,7 +87,7 @@ async fn send_what_is_due(holds: &Arc<Holds>) {
             biased;
             // A batch has ended, which frees room. Polling `under_way` is also what sends the new batches.
             Some(()) = under_way.next() => {}
-            // Something has become due sooner than planned, or has got room.
+            // Something has become due sooner than planned, or a batch at a silent node has freed its room early.
             () = holds.wake.notified() => {}
             // The next entry of the schedule is due.
             () = store.env.sleep_until(wakes_at), if wakes_at < NEVER => {}
@@ -136,8 +137,8 @@ impl Room<'_> {
         // pause, and leave no time for other nodes.
         let is_failed_retry = result.is_err() && self.kind == Kind::Retries;
         // If the node was silent, `await_batch` has freed the room already.
-        let still_has_room = self.operations > 0;
-        if is_failed_retry && still_has_room {
+        let still_occupies_room = self.operations > 0;
+        if is_failed_retry && still_occupies_room {
             self.holds.store.env.sleep(pause_after_failure).await;
         }
     }
@@ -160,9 +161,11 @@ impl Room<'_> {
                 return result;
             }
         }
-        // The node is silent. The room is freed now, and not again in `drop`. The renewal task wakes to send further batches.
+        // The node is silent, so we free the room now.
         holds.schedule().free_room(self.node, self.kind, self.operations);
+        // This keeps `drop` from freeing the room a second time.
         self.operations = 0;
+        // The renewal task can now send more batches.
         holds.wake.notify_one();
         batch.await
     }
