@@ -76,8 +76,8 @@ struct Findings {
 }
 
 impl Visit<'_> {
-    /// Adds the slots that the state expects, but that did not run, to the stored gaps. If that changes the gaps, it asks for a check
-    /// for new alerts.
+    /// Finds the expected slots that did not run, and adds them to the stored gaps. If that changes the gaps, it has the job's alerts
+    /// checked again.
     pub(super) async fn record_gaps(&self) -> Result<()> {
         let Plan { client, key, alerts, .. } = self.plan;
         let stored_text = &self.state.timetable.schedule;
@@ -148,8 +148,8 @@ impl Visit<'_> {
         {
             causes.push(Entry::cause_without_detail(slots.present..slots.next, reason));
         }
-        // If an obstacle has kept us from running our previous slot, the job is stuck. Its slots must then count as missed, even if the
-        // schedule has changed.
+        // If an obstacle has kept us from running our previous slot, the job is stuck, and its slots must count as missed. The cause
+        // `ScheduleChanged` would make them count as skipped, so we do not add it for a stuck job.
         let was_kept_from_running = slots.is_our_previous_slot_left_out() && self.obstacle.is_some();
         if slots.is_other_schedule && !was_kept_from_running {
             // Nobody knows when the schedule was edited. We assume that the edit came right after our previous slot, so the old
@@ -171,7 +171,7 @@ impl Visit<'_> {
         }
         // For a run without a recorded end, we only know that it has started.
         let ended = run.ended.unwrap_or(run.started);
-        // The run has blocked the slots before the one in which it ended. That last slot could still have started after the run.
+        // The slot in which the run ended could still have started after the run. So the run has only blocked the earlier slots.
         let mut blocked_until = slots.containing(ended)?;
         if let Some(allowed_delay) = self.plan.late {
             // The option `late` limits how long after its time a slot may start. Slots that were older than that when the run ended could
@@ -189,12 +189,12 @@ impl Visit<'_> {
     /// Adds the obstacle as a cause. If it is still there, it also decides whether the present slot is missed already.
     fn add_obstacle(&self, findings: &mut Findings, obstacle: &Obstacle, slots: &Slots<'_>) -> Result<()> {
         let run = self.state.run.as_ref();
-        let since = self.clock.wall_time_of(obstacle.span.start);
+        let obstacle_began = self.clock.wall_time_of(obstacle.span.start);
         // An obstacle that is still there ends in the future, and `wall_time_of` caps that end at the present time. So `until` is only in
         // the past if the obstacle is over.
         let until = self.clock.wall_time_of(obstacle.span.end);
         let is_over = until < slots.now;
-        let first_blocked = slots.containing(since)?;
+        let first_blocked = slots.containing(obstacle_began)?;
         // A range does not include its end, but the cause has to cover `until` too.
         let just_after_obstacle = until + 1;
         findings.causes.push(obstacle.cause(first_blocked..just_after_obstacle, run, self.clock));
@@ -203,7 +203,8 @@ impl Visit<'_> {
         }
 
         // A daily job must not wait a day for its alert, so we may count the present slot as missed before the next one is due.
-        let tried_for = self.clock.since(since.max(slots.present));
+        let present_blocked_since = obstacle_began.max(slots.present);
+        let tried_for = self.clock.since(present_blocked_since);
         // The job must also be overdue. We ask the pause, because a job is not overdue during a pause or shortly after it.
         let is_stuck = tried_for >= MISSED_AFTER && self.pause.is_job_overdue(self.state, slots.now);
         // We only get here after the store has answered. So if the obstacle is an outage of the store, it has just ended, and the slot is
@@ -213,7 +214,8 @@ impl Visit<'_> {
             findings.left_out_until = slots.next;
         }
 
-        // If the present slot may still run, we store our obstacle for it, because we may be gone by the time that it is missed.
+        // The present slot may still run. If it is missed later, this machine may be gone by then. So we store our obstacle now, and the
+        // machine that records the gap can name it as the cause.
         let is_present_expected = slots.expected <= slots.present;
         let is_present_left_out = findings.left_out_until > slots.present;
         if is_present_expected && !is_present_left_out {
@@ -227,8 +229,8 @@ impl Visit<'_> {
         let run = self.state.run.as_ref();
         // A slot may have run after it was recorded in a gap, as after the end of a pause.
         gaps.remove_slot_of(run);
-        // No gap can lie after the next slot or the present time, whichever is later, except by the allowed difference between clocks. A
-        // gap beyond that `horizon` was recorded with a wrong clock.
+        // With a right clock, no gap lies after both the next slot and the present time. The `horizon` adds the allowed difference
+        // between clocks to that limit. So a gap beyond the `horizon` was recorded with a wrong clock.
         let clock_difference = MAX_SKEW.as_micros() as Micros;
         let horizon = slots.next.max(slots.now).saturating_add(clock_difference);
         gaps.drop_after(horizon);

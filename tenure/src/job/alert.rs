@@ -40,8 +40,8 @@ pub struct Alert {
 impl Alert {
     /// All entries of the history that need a report, the oldest of each kind first.
     ///
-    /// `attempts` is how many attempts the job allows for a slot. `future_run` is the latest run if its slot is in the future, which
-    /// blocks the job.
+    /// `attempts` is how many attempts the job allows for a slot. If the slot of the job's latest run is in the future, the job is
+    /// blocked. `future_run` is then that run, and otherwise `None`.
     pub(super) fn all(key: &Key, attempts: u32, history: &History, future_run: Option<&RunInfo>) -> Vec<Self> {
         // The last failure may be too old to be in `history.runs`. If it is in both, its alert is listed twice. That does no harm,
         // because both copies have the same id, and each id is reported once.

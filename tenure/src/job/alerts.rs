@@ -202,7 +202,7 @@ impl Alerts {
         self.marks.local_copy().unwrap_or(first)
     }
 
-    /// Marks by which everything that has ended in this state counts as reported, so that a new hook gets no old alerts.
+    /// Builds the first marks of a job. They treat all that has ended in `state` as reported, so that a new hook gets no old alerts.
     async fn first_marks(&self, state: &State) -> Marks {
         let run = state.run.clone().unwrap_or_default();
         // A machine with version 0.1.3 may have reported alerts already. That version has no marks, but stores a list such as
@@ -229,7 +229,8 @@ impl Alerts {
     async fn claim(&self) -> Result<Claim> {
         let Some(mut reading) = self.read().await? else { return Ok(Claim::Nothing) };
         let store_health = &self.client.core.store.health;
-        // After an outage, a run that seems to be interrupted may be about to record its end. So we wait, and read again.
+        // A run cannot record its end during an outage of the store. Afterwards it looks interrupted, although it may be about to
+        // record its end. So we wait, and read again.
         if let Some(recovered_at) = store_health.recovered_at()
             && reading.has_new_interruption()
         {
@@ -277,7 +278,8 @@ impl Alerts {
         let has_future_run = observed.state.has_future_run(now);
         let latest_slot = observed.state.run.as_ref().map_or(0, Record::slot);
 
-        // The attempts may be on another server than the job. If only that server is down, we go on without them.
+        // In a ring or a cluster, the history of the attempts may be stored on another server than the job's state. If only the
+        // history's server is down, we go on without the attempts.
         let attempts = unless_its_server_is_down(client, key, || self.read_attempts(&marks)).await?;
         let (pages, latest_failure) = attempts.unwrap_or_default();
 

@@ -68,9 +68,10 @@ impl Attempt<'_> {
         to_system_time(self.run.shown_numbers().slot)
     }
 
-    /// Records the end: a success, unless there is an `error`. It needs no lock, so a late success still counts. The end of
-    /// `output` is kept with a failure. If the job was forgotten during the run, it records nothing. Returns the error
-    /// of a history that could not be written.
+    /// Records the end: a success, unless there is an `error`. It needs no lock, so a late success still counts. With a failure, it
+    /// also stores the last part of `output`. If the job was forgotten during the run, it records nothing.
+    ///
+    /// Returns `Ok(Some(error))` if the end is in the job's state, but the history could not be written.
     ///
     /// # Errors
     ///
@@ -120,7 +121,8 @@ enum FoundJob {
     Gone,
 }
 
-/// Writes an attempt that has ended into the job's state, unless the job is gone. `begun` is the state that its beginning has stored.
+/// Writes an attempt that has ended into the job's state, unless the job is gone. `begun` is the state that we stored when the
+/// attempt began.
 async fn write_end(client: &Client, key: &Key, run: &Record, begun: &State) -> Result<FoundJob> {
     // We read the state again, because another machine may have stored a new schedule during the run.
     let Some(stored) = State::read(client, key).await? else { return Ok(FoundJob::Gone) };
@@ -137,7 +139,7 @@ async fn write_end(client: &Client, key: &Key, run: &Record, begun: &State) -> R
         state.retry = false;
     }
     // The store only takes a higher version. Versions are ordered by the attempt, then by whether it has ended, and last by the revision,
-    // which counts other changes, such as an operator's. So our end replaces our beginning, whichever revision we give it.
+    // which counts other changes, such as an operator's. So this state is newer than `begun`, whichever revision we give it.
     //
     // We may repeat this write after a lost reply, and an operator may have changed the state in between. That change has a revision
     // above 0. So with revision 0, the repeated write cannot overwrite it.

@@ -26,8 +26,8 @@ pub(super) async fn forget(client: &Client, key: &Key) -> Result<()> {
     // write brings the job back. So we wait until the run has released the lock, and then delete what it has written.
     holder::until_released(client, key, &unfinished, WAIT_FOR_LAST_WRITES).await;
     let run_may_have_written = match State::read(client, key).await? {
-        // The run has written this state if the state names the run. Any other state is from a machine that has scheduled the job
-        // again, and has to stay.
+        // If the state names the unfinished run, that run has written it. Any other state is from a machine that has scheduled the
+        // job again, and has to stay.
         Some(state) => state.run.is_some_and(|run| run.id() == unfinished.id()),
         // The run may have written only its history.
         None => true,

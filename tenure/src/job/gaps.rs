@@ -192,7 +192,7 @@ impl Entry {
                 last_time = last_time.min(other_cause.first - 1);
             }
         }
-        // We round down to a slot, but the gap always has its first slot.
+        // `last_time` need not be a slot, so we round it down to one. `max` makes sure that the gap does not end before it begins.
         let last_slot = schedule.slot_at(last_time)?.max(first_slot);
         let slot_count = schedule.count(first_slot, last_slot);
         Ok(Self { first: first_slot, last: last_slot, slots: slot_count, ..cause.clone() })
@@ -255,7 +255,7 @@ impl Gaps {
             self.entries.remove(index);
             return;
         }
-        // Only the newest gap ends after `second_last_slot`, which is the slot before that gap's last one.
+        // `second_last_slot` is the last slot but one of the newest gap. No older gap ends after that slot.
         let is_newest_gap = self.second_last_slot < entry.last;
         // The gap has to end one slot earlier. We only know that slot for the newest gap, so an older gap stays as it is.
         if is_newest_gap {
@@ -269,8 +269,9 @@ impl Gaps {
         self.entries.retain(|entry| entry.last <= horizon);
     }
 
-    /// Adds the slots of the range as gaps, except those that are not after the newest gap. The range must begin with a slot. Each slot
-    /// gets the first of the causes that covers it, or else the fallback. `run` is the latest attempt.
+    /// Adds the slots of the range as gaps. It skips all slots up to the end of the newest gap. The range must begin with a slot.
+    ///
+    /// Each slot gets the first of the causes that covers it, or else the fallback. `run` is the latest attempt.
     pub(super) fn add(
         &mut self,
         schedule: &Schedule,
@@ -313,15 +314,17 @@ impl Gaps {
         let (slot_up_to_gap_end, first_slot_after_gap) = schedule.around(newest.last)?;
         let slot = start.max(first_slot_after_gap);
 
-        // `slot` can extend the newest gap if nothing has run between them. That is so if `slot` comes directly after the gap's last
-        // slot. After a change of the schedule, the gap may not end on a slot at all.
+        // `slot` can extend the newest gap if no slot has run between them. We can know that in two ways.
+        //
+        // First, `slot` may come directly after the gap's last slot. For that, the gap has to end on a slot. After a change of the
+        // schedule, it may end at another time.
         let gap_ends_on_slot = slot_up_to_gap_end == newest.last;
         let are_neighbours = gap_ends_on_slot && slot == first_slot_after_gap;
-        // The caller knows that no slot has run from `start` on. So if the gap reaches `start`, no slot has run since the gap, whatever
-        // schedule the gap was recorded under.
+        // Second, the caller knows that no slot has run from `start` on. If the gap ends at `start` or later, no slot has run after the
+        // gap. This is true even if the gap was recorded under another schedule.
         let reaches_start = newest.last >= start;
         // A run that an operator has started uses up no slot. It still ends the gap, so that the next missed slot raises a new alert.
-        // `retries` counts both the retries and the triggers of operators.
+        // `retries` is above zero for such a run, whether the operator has retried the job or triggered it.
         let extra_run = run.filter(|run| run.retries > 0);
         let has_run_between = extra_run.is_some_and(|run| (newest.last..slot).contains(&run.started));
         Ok(Unrecorded { slot, follows_newest_gap: (are_neighbours || reaches_start) && !has_run_between })

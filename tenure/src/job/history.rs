@@ -59,14 +59,14 @@ impl History {
         }
         runs.extend(pages.entries().map(|entry| RunInfo::of_past(entry.record())));
 
-        // An attempt may be in several notes, and `dedup_by_key` below keeps only its first copy. That should be the copy with the longest
-        // texts. The failure's note has the longest, then the state, and then a page. So the failure's copy goes to the front.
-        // A failure that is too old for the pages stays out of `runs`.
+        // An attempt may be in several notes, so `runs` may have several copies of it. We will keep only the first copy, which should
+        // have the longest texts. The failure's note has longer texts than the state, and the state has longer ones than a page.
         let mut unlisted_failure = None;
         if let Some(failure) = failure {
             if runs.iter().any(|run| run.id() == failure.id()) {
                 runs.insert(0, failure);
             } else {
+                // The failure is too old for the pages. It stays out of `runs`, but may still become `last_failure`.
                 unlisted_failure = Some(failure);
             }
         }
@@ -218,7 +218,7 @@ impl Pages {
 
     /// Writes an attempt that no longer runs into a page, unless it is there. If it has failed, it also becomes the latest failure.
     pub(super) async fn add(&mut self, client: &Client, key: &Key, run: &Record, output: Option<&str>) -> Result<()> {
-        // A read leaves at least one page, so no pages means that we have not read them yet.
+        // After a read, the list has at least one page. So if it is empty, we have not read the pages yet.
         if self.pages.is_empty() {
             *self = Self::read(client, key, ReadFor::Decision).await?;
         }
@@ -244,7 +244,7 @@ impl Pages {
     }
 
     /// The number of the page for the attempt, and the new entries of that page. It chooses the page that has an earlier copy of the
-    /// attempt, or else the newest page if that has room, or else a page that begins anew.
+    /// attempt, or else the newest page if that has room. Otherwise it takes an unused page, or overwrites the oldest one.
     fn choose_page_for(&self, run: &Record) -> (usize, Vec<Entry>) {
         let used = self.used_oldest_first();
         let has_attempt = |page: usize| self.entries_of(page).iter().any(|entry| entry.id() == run.id());
@@ -316,8 +316,8 @@ impl From<Failure> for StoredFailure {
     }
 }
 
-/// Stores the attempt as the latest failure, with as much of the end of its output as fits. It leaves a later failure in place, and
-/// also a copy of this attempt to which we have nothing to add.
+/// Stores the attempt as the latest failure, with as much of the end of its output as fits. It writes nothing if the stored failure is
+/// a later attempt, or if it is this attempt and we have nothing to add.
 async fn store_failure(client: &Client, key: &Key, run: &Record, output: Option<&str>) -> Result<()> {
     let entry = shorten_to_fit_with_spare(|max_chars| Entry::of(run, max_chars), SPARE);
     let output = output.and_then(|output| end_that_fits(&entry, output));

@@ -161,7 +161,7 @@ impl JobInfo {
         // One reading of the clock serves all jobs, unless each job has the clock of its own node.
         let common_clock = match client.core.store.properties.wall_clock {
             WallClock::PerNode => None,
-            // `clock_of` reads the store's clock at any one job. If the store has no wall clock, it gives the clock of this machine.
+            // `clock_of` needs the key of a job, and any job will do. If the store has no wall clock, it gives the clock of this machine.
             WallClock::Common | WallClock::None => Some(clock_of(client, first).await?),
         };
         let common_clock = common_clock.as_ref();
@@ -207,8 +207,8 @@ impl JobInfo {
         };
         let blocked = state.has_future_run(now);
         let overdue = pause.is_job_overdue(&state, now);
-        // `previous_failure` is only shown while the latest attempt runs. An attempt clears the field when it records its end. An
-        // interrupted attempt could not do that, so we hide the field here.
+        // `JobInfo::previous_failure` must only be set while the latest attempt runs. An attempt clears `state.previous_failure` when it
+        // records its end. An interrupted attempt has recorded no end, so we leave the value out here.
         let previous_failure = if is_interrupted { None } else { state.previous_failure };
         Ok(Some(Self {
             name: key.as_str().to_owned(),
@@ -274,8 +274,8 @@ pub(super) async fn observe(client: &Client, key: &Key) -> Result<Option<Observe
     observe_run(client, key, state).await
 }
 
-/// Finds out whether the latest attempt in a state that the caller has just read was interrupted. That is so if the attempt has
-/// recorded no end, and no longer holds the lock. `None` if the job was deleted meanwhile.
+/// Finds out whether the latest attempt was interrupted. That is so if the attempt has recorded no end, and no longer holds the lock. The
+/// caller must just have read `state`. The result is `None` if the job was deleted meanwhile.
 pub(super) async fn observe_run(client: &Client, key: &Key, state: State) -> Result<Option<Observed>> {
     let seems_interrupted = match &state.run {
         Some(run) if run.ended.is_none() => !holder::holds_lock(client, key, run).await?,

@@ -59,10 +59,10 @@ impl<T: Clone + Default + PartialEq + Serialize + DeserializeOwned> Kept<T> {
             }
         };
         for _ in 0..MAX_ROUNDS {
-            // We build on our earlier changes if the store still lacks them, and nobody has written the note since.
+            // Our copy may have earlier changes that the store lacks. We start from that copy, unless somebody has written the note since.
             let mut new = self.unwritten_changes_to(stored.version()).unwrap_or_else(|| stored.data.clone());
             change(&mut new);
-            // We keep the change before the write, because the write may fail.
+            // The write may fail, so we first save the change in our copy.
             *self.local.lock() = Local { version: stored.version(), data: new.clone(), is_unwritten: true };
             if new != stored.data {
                 // Afterwards `stored` is the store's latest note with its new version, whether or not our write has won.

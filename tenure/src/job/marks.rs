@@ -96,26 +96,27 @@ impl Marks {
     ///
     /// `alerts` are those of the history.
     ///
-    /// Two machines may claim an alert at the same moment. If they wrote equal notes, each would take the stored note for its own, and
-    /// both would report the alert. So `random_delay` is added to the alert's `next_try_at`, which makes the notes differ.
+    /// Two machines may claim an alert at the same moment. Each writes the note, and believes that it has won if the stored note equals
+    /// the one that it wrote. With equal notes, both would win, and both would report the alert. So `random_delay` is added to the
+    /// alert's `next_try_at`, which makes the notes differ.
     pub(super) fn claim(&mut self, alerts: &[Alert], reporter: &Reporter, now: Micros, random_delay: Micros) -> Claim {
         // An alert stays open while it has tries left, or while its last try may still run. During a try, `next_try_at` is the time at
         // which that try counts as dead.
         self.open.retain(|open| open.tries_begun < MAX_TRIES || open.next_try_at > now);
 
-        let due_at = |entry: &Open| match entry.find_in(alerts) {
-            Some(alert) => reporter.may_try_at(entry, alert),
+        let due_at = |open: &Open| match open.find_in(alerts) {
+            Some(alert) => reporter.may_try_at(open, alert),
             // The history that we have read lacks this alert, so we look again later.
             None => now + LONGEST_TRY,
         };
-        let due_entries = self.open.iter_mut().filter(|entry| due_at(entry) <= now);
-        let least_tried = due_entries.min_by_key(|entry| entry.tries_begun);
-        if let Some(entry) = least_tried
-            && let Some(alert) = entry.find_in(alerts)
+        let due_alerts = self.open.iter_mut().filter(|open| due_at(open) <= now);
+        let least_tried = due_alerts.min_by_key(|open| open.tries_begun);
+        if let Some(open) = least_tried
+            && let Some(alert) = open.find_in(alerts)
         {
-            entry.tries_begun += 1;
+            open.tries_begun += 1;
             // This keeps other machines off the alert while our try runs. `settle` sets the real time if the try fails.
-            entry.next_try_at = now + LONGEST_TRY + random_delay;
+            open.next_try_at = now + LONGEST_TRY + random_delay;
             return Claim::Due(Box::new(alert.clone()));
         }
 
@@ -131,10 +132,10 @@ impl Marks {
     pub(super) fn settle(&mut self, alert: &Alert, end: TryEnd) {
         let Some(index) = self.open.iter().position(|open| open.is_about(alert)) else { return };
         let open = &mut self.open[index];
-        // `RETRIES` has a pause for each try but the last, and the first try has the index 0.
-        let earlier_tries = open.tries_begun.saturating_sub(1);
+        // `RETRIES[0]` is the pause after the first try. The last try has no pause in `RETRIES`, so `get` returns `None` for it.
+        let index_of_try = open.tries_begun.saturating_sub(1);
         if let TryEnd::FailedAt(failed_at) = end
-            && let Some(pause) = RETRIES.get(earlier_tries)
+            && let Some(pause) = RETRIES.get(index_of_try)
         {
             open.next_try_at = failed_at + pause.as_micros() as Micros;
         } else {

@@ -333,7 +333,7 @@ impl Job {
         let mut shutdown = pin!(shutdown.map(drop).fuse());
         let mut scheduler = Scheduler::new(&plan);
         let closing = &self.client.core.closing;
-        // We do not wait here. `Client::close` waits until `_delays_close` is dropped, but for no longer than `op_timeout`.
+        // `wait_for` returns a guard at once. It makes `Client::close` wait until the guard is dropped, for up to `op_timeout`.
         let _delays_close = closing.wait_for(self.client.options.op_timeout);
         // This future never ends. Both `select!`s below poll it, so alerts are logged between runs and during them.
         let mut log_alerts: BoxFuture<'_, Infallible> = Box::pin(async {
@@ -352,7 +352,8 @@ impl Job {
             // During a run, `Client::close` also waits for the run, for up to one ttl.
             let _run_delays_close = closing.wait_for(self.ttl);
 
-            // A shutdown lets the run finish. But the attempt must not wait for long to record its end if the store is down.
+            // A shutdown lets the run finish. The attempt then records its end in the store, and keeps trying while the store is down.
+            // `give_up_recording` ends those tries: it completes a short time after `beside_attempt` has seen the shutdown.
             let shutdown_seen = Notify::new();
             let give_up_recording = async {
                 shutdown_seen.notified().await;
@@ -363,7 +364,7 @@ impl Job {
             // operator may then delete the job or change its schedule.
             let beside_attempt = async {
                 let time_to_next_slot = slot.until_next();
-                // If further slots become due during the run, this future records them as gaps.
+                // The run keeps the lock busy. So slots that become due during the run cannot start, and are recorded as gaps.
                 let record_gaps = scheduler.watch(time_to_next_slot, GapReason::Busy, log);
                 tokio::select! {
                     biased;
@@ -405,15 +406,16 @@ impl Job {
         let now = to_system_time(env.wall());
         let period = plan.schedule.period_at(now)?;
         let longest_wait = self.timeout.unwrap_or(period);
-        // `of_caller` chooses the slot in which its caller was started, and waits if that slot is a few seconds ahead. Here, the
-        // start is this call of `run_once`.
+        // `of_caller` chooses the slot that was due at `started_at`. If the next slot is only a few seconds ahead, it chooses that one
+        // instead, and waits for it.
         let started_at = now;
         let mut slot = Slot::of_caller(&plan, started_at, now, longest_wait).await?;
         let give_up_at = env.now() + longest_wait;
 
         // The check stores our schedule, and returns a reason if the slot is not to be run.
         let skipped = slot.check(longest_wait, |message| tracing::warn!("{message}")).await?;
-        // The check may have recorded missed slots. If that has made an alert due, we log it now, but we do not wait for one.
+        // The check may have recorded missed slots, which may raise an alert. We poll `until_due` only once, so we log an alert that is
+        // due now, and do not wait for a later one.
         let may_have_alerts = plan.alerts.until_due().now_or_never().is_some();
         if may_have_alerts {
             plan.alerts.log().await;
@@ -427,7 +429,8 @@ impl Job {
             Ok(Some(guard)) => guard,
             // The lock is busy, or the store has failed. In both cases we keep asking until the time is up.
             Ok(None) | Err(_) => {
-                // This future takes no lock, and never ends. It records who keeps us waiting, in case slots are missed.
+                // This future only runs beside our wait for the lock, and never ends. It records who holds the lock, so that a slot that
+                // is missed meanwhile has a known cause.
                 let record_holders = slot.wait_for_lock();
                 tokio::select! {
                     biased;
@@ -595,8 +598,8 @@ async fn next_run<'a>(scheduler: &mut Scheduler<'a>, lock: &Lock) -> Result<(Slo
         let asked_at = env.now();
         // The wait is limited, so that the scheduler reads the job again when the slot is over, and at least once a minute.
         let locked = lock.lock().timeout(slot.time_left().min(LONGEST_SLEEP)).await;
-        // If the store keeps denying us access, the scheduler gives up. Such a denial comes within `op_timeout`. So a longer wait
-        // shows that the store has allowed our request, and the series of denials is over.
+        // A denial is an error about our login or our rights. The scheduler gives up after a long series of denials. A denial would have
+        // ended our wait within `op_timeout`. So a longer wait shows that the store has accepted us, which ends the series.
         let had_access = env.now() - asked_at > slot.plan.client.options.op_timeout;
         if had_access {
             scheduler.denials.end_series();

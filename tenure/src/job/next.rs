@@ -91,7 +91,8 @@ impl Next {
 
         let first_attempt = NextAttempt { slot, retries: 0, attempt: 1, attempts: plan.attempts };
         let Some(run) = &state.run else { return Ok(begin_unless_late(first_attempt)) };
-        // A machine with other data of the time zone may have stored this same slot under an earlier time. `has_begun` detects that.
+        // Another machine may have different rules for the time zone, and so may have stored this same slot under an earlier time.
+        // `has_begun` detects that.
         let has_run_this_slot_or_later = run.slot() >= slot || zone_data::has_begun(plan, state, slot);
         if !has_run_this_slot_or_later {
             return Ok(begin_unless_late(first_attempt));

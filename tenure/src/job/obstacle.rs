@@ -48,7 +48,7 @@ impl Obstacle {
         let mut holders = lock_info(&plan.client, &plan.key).await?.holders;
         // A job takes its lock alone, so there is normally at most one holder.
         let Some(holder) = holders.pop() else { return Ok(None) };
-        // A request that was sent several times has an id for each time. `without_attempt` gives the id that they share.
+        // A quorum gives a request a new id whenever it tries the request again. `without_attempt` is the same for all these ids.
         let seen = SeenHolder { request: holder.id.without_attempt(), seen_at: asked_at };
         let detail = match (holder.pid, holder.host) {
             (Some(pid), Some(host)) => Some(format!("the process {pid} on {host:?}")),

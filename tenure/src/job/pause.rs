@@ -165,8 +165,10 @@ pub(super) async fn pause(client: &Client, key: &Key, reason: &str, duration: Op
     Ok(())
 }
 
-/// Records the slots of the last pause as gaps, because a new pause is about to replace it. If no machine has come since the last
-/// pause began, nothing else would say why its slots did not run. This also moves the timetable on to the slot after those gaps.
+/// Records the slots of the last pause as gaps, and moves the timetable on to the slot after those gaps.
+///
+/// Usually a machine that runs the job records the gaps, but perhaps no machine has done so yet. A new pause is about to replace the
+/// last one. After that, nothing would say why the slots of the last pause did not run.
 async fn record_gaps_of_last_pause(client: &Client, key: &Key, now: Micros) -> Result<()> {
     let state = State::read_existing(client, key).await?;
     let last_pause = Companion::<Pause>::read(client, key, Part::Pause, ReadFor::Decision).await?;
@@ -190,7 +192,7 @@ async fn record_gaps_of_last_pause(client: &Client, key: &Key, now: Micros) -> R
     let causes = [Entry::cause_without_detail(pause_span, GapReason::Paused)];
     let add_slots = |gaps: &mut Gaps| {
         let latest_run = state.run.as_ref();
-        // The slot of the latest run may have been recorded in a gap before it ran.
+        // A slot may be recorded in a gap, and then run after all. So we take the slot of the latest run out of its gap.
         gaps.remove_slot_of(latest_run);
         // We do not know why the slots before the pause did not run.
         let reason_before_pause = Fallback::UNKNOWN;
@@ -257,7 +259,7 @@ async fn write_pause(
     let mut stored = Companion::<Pause>::read(client, key, Part::Pause, ReadFor::Decision).await?;
     for _ in 0..MAX_ROUNDS {
         let Some(new_pause) = replacement(&stored) else { return Ok(false) };
-        // If another write comes first, `stored` has that write for the next round.
+        // If another client writes first, our write fails. `stored` then has that client's pause, and the next round starts from it.
         let is_written = stored.write_and_reload(client, &new_pause).await?;
         if is_written {
             return Ok(true);

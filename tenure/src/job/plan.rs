@@ -37,7 +37,7 @@ impl Plan {
             return Err(invalid(format!("{attempts} attempts are out of range: give 1 to {MAX_ATTEMPTS}")));
         }
         if late.is_some_and(|late| late.is_zero()) {
-            // The machines' clocks differ a little, so `late` has to be longer than that difference.
+            // A run always starts a little after its time, if only because the machines' clocks differ. So zero would allow no run.
             return Err(invalid("with `late` of 0s, every run would be too late: give more than the clocks differ"));
         }
         let key = Key::new(name)?;

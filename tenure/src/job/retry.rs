@@ -30,18 +30,19 @@ pub(super) async fn retry(client: &Client, key: &Key, required_fence: Option<Fen
         }
     }
     check_idle(client, key, &stored, "retry").await?;
-    // A triggered run is outside the schedule, so it has no slot of its own that a retry could repeat.
+    // A retry repeats the latest slot, and a triggered run has no slot of its own. So a retry cannot make up for a failed triggered run.
     let is_failed_triggered_run = stored.run.as_ref().is_some_and(|run| run.is_triggered() && !run.has_succeeded());
     if is_failed_triggered_run {
         return Err(invalid(format!(
             "the failed run of the job {key:?} was triggered, and a retry would repeat the slot before it: trigger the job again"
         )));
     }
-    // Our write has no effect if another write comes first. So we repeat it until the state that it returns has the flag.
+    // Our write has no effect if another write comes first. So each round checks `stored`, and writes again if the flag is missing.
     for _ in 0..MAX_ROUNDS {
-        // If the reply to our write was lost, a new attempt may have used up our flag already. We must not set the flag again then.
-        let has_another_begun = stored.run.as_ref().map(Record::id) != latest_id;
-        if stored.retry || has_another_begun {
+        // The flag may also be missing because a new attempt has used it up, as can happen while we repeat a write whose reply was
+        // lost. We must not set the flag again then.
+        let has_new_attempt_begun = stored.run.as_ref().map(Record::id) != latest_id;
+        if stored.retry || has_new_attempt_begun {
             wake::announce(client, key).await;
             return Ok(());
         }

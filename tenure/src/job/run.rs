@@ -18,6 +18,8 @@ use crate::leader::panics::panicked;
 use crate::leader::work::{WorkError, with_causes};
 
 /// Makes the slot's next attempt, records its end unless `give_up_recording` completes first, and releases the lock.
+///
+/// The guard itself enforces `max_hold`. This function only needs that limit for the text that explains a lost lock.
 pub(super) async fn make_attempt<F>(
     slot: &Slot<'_>,
     guard: Guard,

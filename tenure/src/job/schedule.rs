@@ -76,11 +76,12 @@ impl Schedule {
     #[cfg(feature = "calendar")]
     pub fn cron(expression: &str, zone: Option<&str>) -> Result<Self> {
         let dialect::Expression { zone: zone_in_expression, when } = dialect::read(expression)?;
-        if let Some(inner) = zone_in_expression
+        if let Some(in_expression) = zone_in_expression
             && let Some(given) = zone
-            && !canonical_zone_name(inner).eq_ignore_ascii_case(&canonical_zone_name(given))
+            && !canonical_zone_name(in_expression).eq_ignore_ascii_case(&canonical_zone_name(given))
         {
-            return Err(invalid(format!("the schedule has two time zones, {inner:?} and {given:?}: leave one out")));
+            let why = format!("the schedule has two time zones, {in_expression:?} and {given:?}: leave one out");
+            return Err(invalid(why));
         }
         let zone = zone_in_expression.or(zone);
         match when {
@@ -165,7 +166,7 @@ impl Schedule {
         &self.warnings
     }
 
-    /// The latest slot that is not after `time`, and the one after it, in microseconds since 1970.
+    /// The latest slot at or before `time`, and the first slot after `time`, in microseconds since 1970.
     ///
     /// # Errors
     ///

@@ -220,8 +220,8 @@ impl<'a> Scheduler<'a> {
         let since = plan.env().now();
         // If the lock is busy, we read its holder from the store as the obstacle. Any other reason is itself the obstacle.
         let is_lock_busy = reason == GapReason::Busy;
-        // We do not read the store during the delay. An outage could end unnoticed in that time, and we would take a later outage for
-        // the same one. So during an outage we leave out the delay.
+        // We do not read the store during the delay. If an outage ended and a second one began in that time, we would see only
+        // one long outage. So during an outage we leave out the delay.
         let mut pause = if self.is_in_outage { Duration::ZERO } else { delay };
         loop {
             plan.env().sleep(pause.max(SHORTEST_WATCH_PAUSE)).await;
@@ -229,7 +229,7 @@ impl<'a> Scheduler<'a> {
                 let detail = None;
                 self.note_obstacle(Obstacle::new(plan, since, reason, detail), &mut notify);
             }
-            // `due` records the gaps. We have just slept, so it is to read the store at once.
+            // `due` records the gaps, but first sleeps for `next_sleep`. We have just slept, so we skip that sleep.
             self.next_sleep = Duration::ZERO;
             let Ok(slot) = self.due(&mut notify).await else {
                 // We cannot return the error, so we only try again later.
@@ -244,7 +244,8 @@ impl<'a> Scheduler<'a> {
         }
     }
 
-    /// Reads the job once, and returns the present slot if it or a trigger is to be run. Otherwise it sets the next sleep.
+    /// Reads the job once. Returns the present slot if the job should run now, either for that slot or for an operator's trigger.
+    /// Otherwise this sets the next sleep.
     async fn find_due_slot(&mut self, notify: &mut impl FnMut(Notice)) -> Result<Option<Slot<'a>>> {
         let (mut slot, state) = self.read_job(notify).await?;
         let time_to_next_slot = slot.until_next();
@@ -272,8 +273,9 @@ impl<'a> Scheduler<'a> {
             }
         }
 
-        // The job is idle, so nothing is in our way. The next slot has come closer during our requests, so we limit the sleep again.
+        // The requests above took time, so the next slot is closer now. The sleep must not last beyond that slot.
         self.next_sleep = sleep_for.min(slot.until_next());
+        // The job has nothing to run, so there is no obstacle to a run either.
         self.obstacle = None;
         Ok(None)
     }
@@ -339,6 +341,7 @@ impl<'a> Scheduler<'a> {
         let now = self.plan.env().now();
         if let Some(last) = &self.last_alert_check {
             let has_changed = state.version() != last.version;
+            // A run without a recorded end is either still going on, or its process has died.
             let may_have_died = state.run.as_ref().is_some_and(|run| run.ended.is_none());
             let may_have_news = has_changed || may_have_died;
             let is_too_soon = now - last.at < SHORTEST_ALERT_PAUSE;
@@ -393,7 +396,7 @@ impl<'a> Scheduler<'a> {
     /// The new value of `done_up_to`: we start no slot up to that time. `slot` is the present slot, so a result of `slot.at` means
     /// that we wait for the next one.
     fn new_done_up_to(&self, slot: &Slot<'_>, stored: Option<&State>) -> Micros {
-        // We keep our earlier value, unless it is far in the future. We got such a value from a clock that was wrong.
+        // We keep our earlier value. But a value far in the future can only come from a wrong clock, so we drop such a value.
         let remembered = self.done_up_to.filter(|done| slot.clock.until(*done) <= MAX_SKEW);
         match stored {
             Some(state) if self.plan.has_same_schedule(state) => {
@@ -402,8 +405,8 @@ impl<'a> Scheduler<'a> {
                 let stored_start = state.timetable.since.min(slot.at);
                 // A value that we remember wins, because it also covers the slots that we have finished.
                 let done = remembered.unwrap_or(stored_start);
-                // Our data of the time zone may differ from that of the machine which has stored `since`. The schedule may then begin
-                // later for us.
+                // The machine that stored `timetable.since` may have other rules for the time zone than we have. By our rules, the
+                // schedule may then begin later, and the slots up to that later start also count as done.
                 match zone_data::our_start_of_schedule(self.plan, state) {
                     Some(our_start) => done.max(our_start.min(slot.at)),
                     None => done,

@@ -104,6 +104,7 @@ impl<'a> Slot<'a> {
         let read_clock = || Clock::of_store_or(&plan.client, &plan.key, callers_clock.clone());
         let store_clock = repeat_in_outage(&plan.client, retry_for, read_clock).await?;
         check_skew(plan, &callers_clock, &store_clock)?;
+        // A caller may start this much too early, and still gets the coming slot. The allowance is at most a tenth of the period.
         let allowed_early = MAX_EARLY_START.min(plan.schedule.period_at(started)? / 10);
         // This is zero if the caller's clock is ahead.
         let caller_behind = store_clock.lead_over(&callers_clock);
@@ -218,9 +219,10 @@ impl<'a> Slot<'a> {
         {
             warn(message);
         }
-        // If our schedule is new to the store, it begins with the first slot after this one. With a schedule such as `every 1h`, the
-        // caller is expected to come as late for that slot as it has come for this one. For other schedules, `self.lag()` is zero.
+        // If our schedule is new to the store, it begins with the first slot after this one.
         let begins_after = self.at;
+        // With a schedule such as `every 1h`, `self.lag()` is how late the caller has come for this slot. We expect the same delay at
+        // the next slot. For other schedules, the lag is zero.
         let ensure_schedule = || self.ensure_schedule_stored(stored.clone(), begins_after, self.lag());
         let state = repeat_in_outage(client, retry_for, ensure_schedule).await?;
         if plan.alerts.has_hook {
@@ -250,7 +252,7 @@ impl<'a> Slot<'a> {
             if let Ok(holder) = Obstacle::read_holder(self.plan, since).await {
                 let _ = self.record_obstacle(holder).await;
             }
-            // After the first record, one for each slot is enough.
+            // We have recorded the holder early, after the shortest interval. From now on, it is enough to do so once for each slot.
             interval = self.period().clamp(SHORTEST_RECORD_INTERVAL, LONGEST_RECORD_INTERVAL);
         }
     }
@@ -305,18 +307,18 @@ impl<'a> Slot<'a> {
             Some(state) => state,
             None => State::default(),
         };
-        // We record the slots that the old schedule has left out, before we replace that schedule.
-        let expected = state.timetable.next;
-        let is_old_slot_due = expected <= self.clock.now() && expected != NO_SLOT;
+        // If the slot that the old schedule expects is due, that schedule has left out slots. We record them before we replace it.
+        let expected_slot = state.timetable.next;
+        let is_old_slot_due = expected_slot <= self.clock.now() && expected_slot != NO_SLOT;
         if is_old_slot_due {
             let pause = Pause::read(client, key, &state, ReadFor::Decision).await?;
             let skip_reason = None;
             self.record_gaps(&state, &pause, skip_reason).await?;
         }
+        // The first slot of the new schedule has to come after `since`, and also after the slot of the latest run.
         let latest_run_slot = state.run.as_ref().map_or(NO_SLOT, Record::slot);
         // A wrong clock may have put the latest run into the future, so we cap its slot at our own slot.
         let capped_run_slot = latest_run_slot.min(self.at);
-        // The first slot of the new schedule comes after `since`, and also after the slots that have run.
         let slot_before_first = self.moved_to(since.max(capped_run_slot))?;
         // In a timetable, `since` is either a time or a marker. The caller may have copied the marker `SLOT_HAS_BEGUN` from an earlier
         // timetable. But no slot of the new schedule has begun, so we store the marker `START_UNKNOWN` in its place.
@@ -370,7 +372,7 @@ impl<'a> Slot<'a> {
         })
     }
 
-    /// Lets the state expect the next slot, so that this one does not make the job overdue when the pause ends.
+    /// Stores the next slot as the expected one. Otherwise this slot would make the job overdue when the pause ends.
     async fn excuse_paused_slot(&self, state: &State, pause: &PauseInfo) -> Result<()> {
         let expects_later_slot = state.timetable.next > self.at;
         if expects_later_slot {
@@ -390,13 +392,14 @@ impl<'a> Slot<'a> {
     async fn excuse_late_slot(&self, state: &State) {
         // `record_gaps` has just recorded this slot as the latest gap. `alerts` keeps this machine's copy of the gaps.
         let recorded_reason = self.plan.alerts.gaps.local_copy().latest_reason();
-        // With any other reason than `TooLate`, the slot was recorded as missed. A missed slot has to make the job overdue.
+        // A late slot can also be recorded as missed, for example if the slot before it did not run either. It then has another reason
+        // than `TooLate`. We do not excuse a missed slot, because it has to make the job overdue.
         let is_excused = recorded_reason == Some(GapReason::TooLate);
         let is_expected = state.timetable.next == self.at;
         if !(is_excused && is_expected) {
             return;
         }
-        // The lag only matters for a job without the option `late`.
+        // This job has the option `late`, so `overdue_time_of_next_slot` uses that option and ignores the lag.
         let lag = Duration::ZERO;
         let overdue = self.overdue_time_of_next_slot(lag);
         // `overdue` includes `clock_behind`, which differs for each caller. We compare without that part. Otherwise each caller whose clock
@@ -460,9 +463,9 @@ impl<'a> Slot<'a> {
             return Ok(Decision::Run(attempt));
         }
 
-        // An operator may have paused the job while we were writing our attempt. The operator's call waits for that write, but only a
-        // little longer than `SLOW_START`. We were slow, so the operator may now believe that nothing runs. So we read the pause again,
-        // and do not start the work if there is one.
+        // An operator may have paused the job while we were writing our attempt. The call that pauses a job waits until our attempt is
+        // stored, so that the operator sees it. But that call gives up a little after `SLOW_START`. We were slower than `SLOW_START`,
+        // so the operator may now believe that nothing runs. We read the pause again, and do not start the work if there is one.
         let read_pause = || Pause::read(client, key, &attempt.state, ReadFor::Decision);
         let latest_pause = repeat_in_outage(client, retry_for, read_pause).await?;
         let Some(pause) = latest_pause.active_at(self.clock.now()) else { return Ok(Decision::Run(attempt)) };
@@ -499,7 +502,8 @@ impl<'a> Slot<'a> {
             let state = self.state_with(&run, &stored);
             // We hold the lock now. So if the previous attempt has recorded no end, it was interrupted.
             let interrupted_attempt = stored.run.filter(|previous| previous.ended.is_none());
-            // The write returns the state that is stored afterwards. So if a reply is lost, the repeated write shows whose attempt it is.
+            // The write returns the state that is stored afterwards, and we look for our attempt in that state. This also works if a
+            // reply was lost and the write was repeated: the state then has our attempt from the first write.
             stored = repeat_in_outage(client, retry_for, || state.write_if_newer(client, key)).await?;
             let is_ours = stored.run.as_ref().is_some_and(|latest| latest.is_same_attempt_by_same_holder(&run));
             if is_ours {
@@ -577,18 +581,18 @@ impl<'a> Slot<'a> {
 }
 
 /// Refuses to start the job if this machine's clock and the store's are more than [`MAX_SKEW`] apart.
-fn check_skew(plan: &Plan, own: &Clock, of_store: &Clock) -> Result<()> {
-    let ours = Duration::from_micros(own.now()).as_secs();
-    let theirs = Duration::from_micros(of_store.now()).as_secs();
-    let skew = ours.abs_diff(theirs);
+fn check_skew(plan: &Plan, our_clock: &Clock, store_clock: &Clock) -> Result<()> {
+    let our_seconds = Duration::from_micros(our_clock.now()).as_secs();
+    let store_seconds = Duration::from_micros(store_clock.now()).as_secs();
+    let skew = our_seconds.abs_diff(store_seconds);
     if skew <= MAX_SKEW.as_secs() {
         return Ok(());
     }
     let key = &plan.key;
-    let side = if ours > theirs { "ahead of" } else { "behind" };
+    let side = if our_seconds > store_seconds { "ahead of" } else { "behind" };
     let message = format!(
-        "the job {key:?} was not started: this machine's clock (Unix time {ours}) is {skew}s {side} the store's \
-         ({theirs}). Set the wrong one: they may differ by {MAX_SKEW:?}"
+        "the job {key:?} was not started: this machine's clock (Unix time {our_seconds}) is {skew}s {side} the store's \
+         ({store_seconds}). Set the wrong one: they may differ by {MAX_SKEW:?}"
     );
     Err(Error::new(ErrorKind::Mismatch, message))
 }

@@ -201,7 +201,8 @@ impl State {
         (u128::from(run.position) << 64) | (u128::from(run.step()) << 32) | revision
     }
 
-    /// The state as a note. While the state is too long for a note, this takes one character off the end of the cause of a failure.
+    /// The state as a note. If the state is too long for a note, this shortens the text that says why an attempt has failed. It removes
+    /// one character at a time from the end of that text, until the state fits.
     fn encode(mut self) -> Result<Note> {
         loop {
             let value = serde_json::to_vec(&self).expect("text and numbers can be encoded");

@@ -69,7 +69,8 @@ pub(super) async fn trigger(client: &Client, key: &Key) -> Result<RunInfo> {
     if let Some(run) = triggered_run_after(client, key, fence_before).await? {
         return Ok(run);
     }
-    let advice = if !is_lock_free_or_run_recorded {
+    let may_be_held_without_run = !is_lock_free_or_run_recorded;
+    let advice = if may_be_held_without_run {
         "Somebody holds its lock. See `tenure show` and the job's history before you try again".to_owned()
     } else if let Some(error) = announce_error {
         format!("The machines could not be notified: {error}. Try again")

@@ -58,7 +58,7 @@ pub(super) async fn try_announce(client: &Client, key: &Key) -> Result<()> {
         let mut changes = stored.data.clone();
         changes.insert(0, listed_hash(key));
         changes.truncate(MAX_LISTED);
-        // If another write comes first, `stored` has that write for the next round.
+        // If another write comes first, this call loads the newer list into `stored`, and the next round adds our job to that list.
         let is_written = stored.write_and_reload(client, &changes).await?;
         if is_written {
             // The schedulers of this client need not wait for its next read.
@@ -129,19 +129,20 @@ impl Sleeper {
             return false;
         };
         let changes: Changes = data_of(note).unwrap_or_default();
-        let listed = changes.len() as u128;
-        // Each change raises the version by one, so the difference is the number of changes that we have not seen. If the version has
-        // fallen, the difference wraps around to a huge number.
-        let unseen = match self.seen {
+        let listed_count = changes.len() as u128;
+        let unseen_count = match self.seen {
+            // Each change raises the version by one, so the difference is the number of changes that we have not seen. If the version
+            // has fallen, the difference wraps around to a huge number, so we return `true` below.
             Some(seen) => note.version.wrapping_sub(seen),
-            None => listed,
+            // This is the first note that we see, so all its changes are new to us.
+            None => listed_count,
         };
         self.seen = Some(note.version);
-        if unseen > listed {
+        if unseen_count > listed_count {
             // Some of those changes are no longer in the list, and one of them may have been about our job.
             return true;
         }
-        changes[..unseen as usize].contains(&listed_hash(key))
+        changes[..unseen_count as usize].contains(&listed_hash(key))
     }
 }
 

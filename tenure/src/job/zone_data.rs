@@ -62,14 +62,16 @@ pub(super) fn has_begun(plan: &Plan, state: &State, slot: Micros) -> bool {
     if our_slot_for(plan, last_stored_slot) == Some(slot) {
         return true;
     }
-    // `next` is the first slot that has not begun. If it stands for a later slot than `slot`, then `slot` counts as begun too.
-    our_slot_for(plan, state.timetable.next).is_some_and(|expected| expected > slot)
+    // The stored `next` is the first slot that has not begun. If our slot for `next` is after `slot`, then `slot` counts as begun.
+    our_slot_for(plan, state.timetable.next).is_some_and(|our_next| our_next > slot)
 }
 
-/// A new schedule begins with the first slot after the stored time `since`, which is usually a slot itself. This returns what `since`
-/// would be with our data of the time zone, or `None` if that data makes no difference.
+/// The start of a new schedule according to our data of the time zone, or `None` if that data makes no difference.
+///
+/// The state has the start in `timetable.since`. That time is usually a slot itself, but the first slot to run is the one after it.
 pub(super) fn our_start_of_schedule(plan: &Plan, state: &State) -> Option<Micros> {
     let timetable = &state.timetable;
+    // These two values of `since` are markers, and not times.
     let has_no_start_time = matches!(timetable.since, SLOT_HAS_BEGUN | START_UNKNOWN);
     if has_no_start_time || !plan.schedule.has_zone() {
         return None;
@@ -77,8 +79,8 @@ pub(super) fn our_start_of_schedule(plan: &Plan, state: &State) -> Option<Micros
     // The stored times `next` and `since` both show where the schedule starts, and either one may be shifted. `next` is the first slot
     // after the start, so we go back one slot from there.
     let our_first_slot = our_slot_for(plan, timetable.next);
-    let start_by_next = our_first_slot.and_then(|first| plan.schedule.slot_before(first).ok());
-    let start_by_since = our_slot_for(plan, timetable.since);
+    let start_from_next_field = our_first_slot.and_then(|first| plan.schedule.slot_before(first).ok());
+    let start_from_since_field = our_slot_for(plan, timetable.since);
     // We take the later result, so that we run no slot from before the start. `None` is less than any time.
-    start_by_since.max(start_by_next)
+    start_from_since_field.max(start_from_next_field)
 }

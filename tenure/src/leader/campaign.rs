@@ -101,7 +101,7 @@ impl<'a> Campaign<'a> {
 
     /// Counts a term that has `lasted` this long, and returns the pause before the next campaign.
     pub fn end_term(&mut self, end: TermEnd, lasted: Duration) -> Duration {
-        // We take the longest pause between two terms as the measure for a long term, too.
+        // `LONGEST_PAUSE` limits the pause between two terms. We reuse it here: a term counts as long if it has lasted longer than that.
         let was_long_term = lasted > LONGEST_PAUSE;
         self.failures = match end {
             TermEnd::Stopped | TermEnd::Returned => 0,

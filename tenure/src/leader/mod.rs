@@ -224,7 +224,7 @@ impl Election {
         let mut shutdown = pin!(shutdown.map(drop).fuse());
         let op_timeout = self.client.options.op_timeout;
         let closing = &self.client.core.closing;
-        // We do not wait here. `Client::close` waits until `_delays_close` is dropped, but for no longer than `op_timeout`.
+        // `wait_for` returns at once. It makes `Client::close` wait until `_delays_close` is dropped, for `op_timeout` at most.
         let _delays_close = closing.wait_for(op_timeout);
         while !shutdown.is_terminated() {
             let guard = tokio::select! {
@@ -264,7 +264,8 @@ impl Election {
         let term = Term { fence: guard.fence(), guard: Arc::downgrade(guard), ending };
         // The work starts when the `select!` below polls it. `protect` drops the work if the lock is lost.
         let mut protected_work = pin!(guard.protect(async { work(term).await }));
-        // This future completes when only the grace is left of the lock. Each renewal extends the lock, so it checks again after a sleep.
+        // This future completes when the lock expires within `grace`. A renewal may extend the lock during the sleep, so the loop
+        // checks again.
         let expires_soon = async {
             while guard.remaining() > grace {
                 env.sleep(guard.remaining().saturating_sub(grace)).await;
@@ -280,10 +281,10 @@ impl Election {
         };
         drop(ending_sender);
         if let Some(result) = ended_by_itself {
-            return self.end_if_failed_or_lost(result).unwrap_or(TermEnd::Returned);
+            return self.term_end_if_failed_or_lost(result).unwrap_or(TermEnd::Returned);
         }
         match env.timeout(grace, protected_work).await {
-            Some(result) => self.end_if_failed_or_lost(result).unwrap_or(TermEnd::Stopped),
+            Some(result) => self.term_end_if_failed_or_lost(result).unwrap_or(TermEnd::Stopped),
             None => {
                 let name: &str = &self.name;
                 tracing::warn!(lock = name, "the leader's work did not end within {grace:?}, so it was dropped");
@@ -292,9 +293,10 @@ impl Election {
         }
     }
 
-    /// The end of a term whose work has failed or has lost the lock. `None` if the work has succeeded. `protected` is the result of
-    /// [`Guard::protect`] for the work. This logs an error of the work.
-    fn end_if_failed_or_lost(&self, protected: Result<Result<(), WorkError>>) -> Option<TermEnd> {
+    /// Says how the term has ended if its work has failed or has lost the lock. `None` if the work has succeeded. Logs an error of the work.
+    ///
+    /// `protected` comes from [`Guard::protect`]. Its outer error means that the lock was lost, and its inner result is that of the work.
+    fn term_end_if_failed_or_lost(&self, protected: Result<Result<(), WorkError>>) -> Option<TermEnd> {
         let Ok(result_of_work) = protected else {
             // The lock was lost. The client reports that.
             return Some(TermEnd::Stopped);

@@ -48,8 +48,8 @@ impl Started {
         let shutdown = async move { stop.notified().await }.boxed();
         let main_loop = run_until(shutdown);
         let task = async move {
-            // In a runtime without timers, tokio panics when the main loop sleeps. We report that as `Unsupported`. We expect no other
-            // panic here, because the main loop itself catches the panics of the program's work.
+            // The main loop itself catches the panics of the user's work. So we expect only one panic here: tokio panics if the main loop
+            // sleeps in a runtime without timers. That is why we report a panic as `Unsupported`.
             let result = AssertUnwindSafe(main_loop).catch_unwind().await.unwrap_or_else(|panic| {
                 let subject = format!("the {role} {:?}", report.name);
                 Err(Error::new(ErrorKind::Unsupported, panicked(&subject, panic.as_ref())))

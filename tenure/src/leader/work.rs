@@ -80,7 +80,8 @@ pub(super) fn is_from_close(client: &Client, error: &Error) -> bool {
     error.kind() == ErrorKind::Closed && client.core.check_open().is_err()
 }
 
-/// The lock of a job or a leader. It has one holder, and is renewed and handed over in order, whatever the client's defaults are.
+/// The lock of a job or a leader. The client's defaults do not change these rules: the lock has one holder, it is renewed, and its
+/// waiters get it in the order of the store's queue.
 pub(crate) fn exclusive_lock(
     client: &Client,
     name: &Arc<str>,
@@ -150,15 +151,15 @@ impl Denials {
         self.series = None;
     }
 
-    /// Adds the error to the series if it is a denial. The error is only temporary if it is a denial, the store has accepted this client
-    /// before, and the series has lasted for less than [`ROTATION_TIME`].
+    /// Adds the error to the series if it is a denial. Returns `Temporary` if three things are true: the error is a denial, the store has
+    /// accepted this client before, and the series has lasted for less than [`ROTATION_TIME`].
     pub(crate) fn record_error(&mut self, client: &Client, error: &Error) -> Severity {
         let store = &client.core.store;
         let now = store.env.now();
         if !error.is_denial() {
             return Severity::Lasting;
         }
-        // The store has no usual round-trip time until it has answered this client once.
+        // `health` measures how long the store's answers take. It has no such time until the store has served this client once.
         let was_ever_accepted = store.health.longest_usual_answer().is_some();
         if !was_ever_accepted {
             return Severity::Lasting;

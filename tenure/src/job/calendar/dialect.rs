@@ -146,8 +146,9 @@ fn translate_aws_fields(words: &[&str]) -> Result<When, String> {
 fn translate_fields(words: &[&str]) -> Result<When, String> {
     match *words {
         _ if words.len() == 5 => Ok(When::Fields(words.join(" "))),
-        // Six fields either end with a year or begin with seconds. Only the day or the weekday can be a question mark, so the position
-        // of a question mark tells the two forms apart.
+        // Six fields either end with a year or begin with seconds. Only the day or the weekday can be a question mark. The next two
+        // arms have these fields at different positions, so a question mark selects one of the arms.
+        //
         // This form ends with a year, as in `0 9 ? * mon *`.
         [minute, hour, day, month, weekday, year] if day == "?" || weekday == "?" => {
             convert(ON_THE_MINUTE, [minute, hour, day, month, weekday], year, &[Dialect::Aws, Dialect::Cron])
@@ -227,7 +228,8 @@ impl Dialect {
             if from == "*" {
                 return Some(format!("mon-sun/{step}"));
             }
-            // In Spring, 0 is the Sunday before the week, and 7 is the Sunday at its end. In `from` both are "sun", so we look at `item`.
+            // Spring has two numbers for Sunday: 0 comes before Monday, and 7 after Saturday. So steps from 0 have the whole week ahead
+            // of them. `with_names` has turned both numbers into "sun", so only the original `item` shows which one was written.
             let starts_at_zero = item.starts_with("0/");
             // A step of 7 or more reaches no day but Sunday. Then it does not matter which Sunday is meant, and the code below handles it.
             let is_step_within_week = step.parse::<u8>().is_ok_and(|step| (1..7).contains(&step));
@@ -270,7 +272,7 @@ struct Meaning {
 }
 
 /// Translates an expression that may come from any of these dialects. It must mean the same in all dialects in which it is valid.
-/// Our form has no second and no year, so the second must be 0, and the year must be `*`.
+/// Our form has no fields for seconds and years. So `second` must be 0, and `year` must be `*`.
 fn convert(second: &str, five: [&str; 5], year: &str, dialects: &[Dialect]) -> Result<When, String> {
     let mut meanings = Vec::new();
     for &dialect in dialects {

@@ -121,7 +121,8 @@ pub(in crate::job) fn warnings(text: &str) -> Vec<String> {
     warnings
 }
 
-/// A warning if Kubernetes combines the day and the weekday in another way. A scheduler either needs both fields to match, or only one.
+/// A warning if we and Kubernetes combine the day and the weekday differently. A scheduler needs either both fields to match, or only one
+/// of them.
 fn day_and_weekday_warning(day: &str, weekday: &str) -> Option<String> {
     // A plus before the weekday says that both must match.
     let is_explicit = weekday.starts_with('+');
@@ -153,6 +154,7 @@ fn weekday_number_warning(day: &str, weekday: &str) -> Option<String> {
         return None;
     }
     let ours = with_names(weekday, SUNDAY_IN_CRON)?;
+    // `with_names` replaces only numbers, so a field without numbers stays the same.
     let has_numbers = ours != weekday;
     if !has_numbers {
         return None;
@@ -188,7 +190,7 @@ pub(super) fn with_names(weekday: &str, sunday: u16) -> Option<String> {
 /// One weekday with its name instead of its number. A word that is no number stays as it is. So does an `l` after the number, which
 /// stands for the last such day of the month.
 fn day_with_name(day: &str, sunday: u16) -> Option<String> {
-    let (digits, last_suffix) = match day.strip_suffix('l') {
+    let (digits, l_suffix) = match day.strip_suffix('l') {
         Some(digits) => (digits, "l"),
         None => (day, ""),
     };
@@ -198,7 +200,7 @@ fn day_with_name(day: &str, sunday: u16) -> Option<String> {
         return None;
     }
     let days_after_sunday = (number - sunday) % 7;
-    Some(format!("{}{last_suffix}", WEEKDAY.short_name(days_after_sunday)?))
+    Some(format!("{}{l_suffix}", WEEKDAY.short_name(days_after_sunday)?))
 }
 
 /// Splits an item into its range and its suffix, such as `1-5` and `/2`, or `fri` and `#3`. The suffix may be empty.
@@ -325,8 +327,8 @@ impl Field {
         let advice = |unit: char| format!("For equal intervals, write \"@every {step}{unit}\"");
 
         // A step starts again with each hour or day. So `*/45` means the minutes 0 and 45, which are 45 and then 15 minutes apart.
-        // A shorter step such as `*/25` gets no warning, because most of its intervals are as long as the step. Nor does `*/60`,
-        // because all its intervals are.
+        // A shorter step such as `*/25` gets no warning, because most of its intervals are as long as the step. The minute `*/60` gets no
+        // warning either, because each of its intervals is 60 minutes.
         let is_long_and_uneven = step > value_count / 2 && step != value_count;
         if range == "*" && self.is_minute_or_hour() && is_long_and_uneven {
             let cycle = if *self == MINUTE { "hour" } else { "day" };
@@ -357,7 +359,8 @@ impl Field {
         }
         let from = self.value_of_name(first_name)?;
         let mut to = self.value_of_name(last_name)?;
-        // A range that still wraps around here ends with Sunday, because `rewrite` has written out all others. We count Sunday as 7.
+        // `rewrite` has replaced all ranges that wrap around, except those that end with `sun`. So if this range wraps around, its end is
+        // Sunday, and we count that Sunday as 7.
         if to < from {
             to = LATE_SUNDAY;
         }

@@ -69,7 +69,10 @@ pub(in crate::job) fn of_machine() -> Result<String> {
 /// The name of the zone in `/etc/localtime`.
 ///
 /// The file has the zone's rules, but not its name. So we try the names that the system suggests, and take the first whose rules match
-/// the file. The target of the link alone is not enough: a container that mounts its host's file there keeps the link of its image.
+/// the file.
+///
+/// The file is usually a link whose target names the zone, but that name can be wrong. If a container mounts the file of its host there,
+/// the content is that of the host's zone, while the link still names the zone of the container's image.
 pub(in crate::job) fn of_localtime() -> Result<String> {
     let localtime = LOCALTIME
         .ok_or_else(|| invalid("this system has no name for its time zone: give one, such as Europe/Berlin or UTC"))?;
