@@ -55,7 +55,7 @@ fn looks_like_thousands(number: &str) -> bool {
     after_comma.len() >= 3 || after_comma.contains(',')
 }
 
-/// Writes a duration in the largest unit that it is a whole number of, from milliseconds to days: `7d`, `90s`, `10ms`.
+/// Writes a duration as a whole number of the largest possible unit, from milliseconds to days: `7d`, `90s`, `10ms`.
 pub(crate) fn text(duration: Duration) -> String {
     const UNITS: [(&str, Duration); 5] = [
         ("d", Duration::from_secs(86_400)),

@@ -81,7 +81,7 @@ impl Cause {
         let rank = |cause: &Self| match cause {
             Self::HungUp => 0,
             Self::Silent => 1,
-            // `Other` says nothing, so it even comes after the remaining causes, which the last arm ranks.
+            // `Other` tells the caller nothing, so any specific cause is better.
             Self::Other => 3,
             _ => 2,
         };

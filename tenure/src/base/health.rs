@@ -214,7 +214,8 @@ impl Health {
         if kind == FailureKind::NoReply {
             let waited = now - sent;
             if samples.is_too_short_to_count(waited) {
-                // `is_too_short_to_count` reads this sum. Once the sum is large, a further short wait counts as a failure too.
+                // The node had too little time to answer, so we count no failure. But we add up such waits. Once their sum is large,
+                // `is_too_short_to_count` returns false, and the next short wait counts as a failure.
                 samples.short_waits += waited;
                 return None;
             }

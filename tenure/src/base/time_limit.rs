@@ -55,8 +55,10 @@ pub(crate) enum Timed<T> {
     Overdue(BoxFuture<'static, Result<T>>),
 }
 
-/// Waits for `answer` until the time that `compute_due_at` returns. When that time has come, it computes the time again, and waits on if
-/// the time has moved. It records in `health` how long the answer takes, also if the answer is late.
+/// Waits for `answer`, and records in `health` how long the answer takes, even if it is late.
+///
+/// `compute_due_at` returns the moment at which the answer is due. At that moment, `compute_due_at` is called again. If it then returns
+/// a later moment, the wait continues.
 pub(crate) fn wait<'a, T: Send + 'static>(
     env: &'a Env,
     health: Option<&'a Arc<Health>>,

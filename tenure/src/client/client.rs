@@ -277,8 +277,8 @@ impl Client {
             if !target.includes(&holder) {
                 continue;
             }
-            // The holder's renewals may be on their way. So the release leaves a tombstone, which makes the store refuse the holder's
-            // id until the hold would have expired. A hold that has no expiry, or is past it, gets no tombstone.
+            // Requests of the holder may still be on their way, and must not bring the hold back. So the release leaves a *tombstone*:
+            // the store refuses the holder's id until the hold would have expired. A hold that has no expiry, or is past it, gets none.
             let time_left = holder.until.and_then(|until| until.duration_since(read_at).ok());
             let tombstone = time_left.unwrap_or(Duration::ZERO);
             let op = Op::Release(Release { tombstone, ..Release::new(holder.id) });
@@ -539,8 +539,8 @@ impl ClientBuilder {
         options.validate()?;
         let telemetry = Arc::new(Telemetry::new(on_event, metrics_options)?);
         let mut client_store = ClientStore::new(store, env, telemetry);
-        // A `NoteWatch` tells jobs that their stored state has changed. The store above has one of its own. Only `tenure::testing`
-        // replaces it, so that all clients of a test share one.
+        // A `NoteWatch` tells jobs that their stored state has changed. `ClientStore::new` has made a new watch. Only `tenure::testing`
+        // passes in another one, so that all clients of a test share it.
         if let Some(note_watch) = note_watch {
             client_store.note_watch = note_watch;
         }

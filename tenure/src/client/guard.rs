@@ -277,9 +277,8 @@ impl Guard {
             return Err(Error::new(ErrorKind::Unsupported, message));
         }
         // A released hold can go directly to the next task of this process, without the store. But only the store can make that
-        // task wait for the transaction. So this hold must be released in the store.
+        // task wait for the transaction. So we forbid passing this hold on. That only fails if the hold is over already.
         if !self.held.client.holds.try_forbid_passing_on(&self.held.hold) {
-            // The hold is over already.
             return Err(self.lost_error());
         }
         let verified = crate::store::verify_transaction(transaction, self.key(), self.id()).await;

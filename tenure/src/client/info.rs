@@ -78,7 +78,7 @@ impl LockInfo {
             let keys = shared_keys.clone();
             async move { Ok(store.read_many(&keys).await) }
         };
-        // `ask::list` only runs the given function, with the long time limit of a listing.
+        // Despite its name, `ask::list` lists nothing here. It runs `read_snapshots` with the long time limit of a listing.
         let snapshots = ask::list(store, op_timeout, read_snapshots).await?;
         let freshness = Freshness::of_reads_from(store);
         let mut infos = Vec::new();

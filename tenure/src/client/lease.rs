@@ -102,9 +102,10 @@ impl Lease {
         let store = &client.store;
         let terms = &request.terms;
         let key = &terms.key;
-        // `hand_over` tells the store that the hold becomes a lease. This process may end right afterwards. So on a store with
-        // several nodes (a quorum), the call waits until each node was sent the hold. The lease must not expire during that wait, so
-        // we allow only a quarter of its remaining time. The lease is valid also if the wait is cut short.
+        // `hand_over` tells the store that the hold becomes a lease. This process may end right afterwards. A store with several
+        // nodes (a quorum) may still have to copy the hold to some of them, so the call waits until those copies have been sent.
+        // The lease must not expire during that wait, so we allow only a quarter of its remaining time. The lease stays valid if the
+        // wait is cut short.
         let longest_wait = held.hold.remaining(store.env.now()) / 4;
         let hand_over = store.inner.hand_over(key, held.hold.shared.id);
         if longest_wait < Duration::from_millis(1) {

@@ -370,8 +370,8 @@ impl LockBuilder {
             None if options.reentrant.is_some() => Some(random_owner(&client)),
             None => None,
         };
-        // A hold is passed on only in a store that queues its waiters and has rising fences. And only an exclusive lock is passed
-        // on, whose tasks wait in the local queue and have neither an owner nor their own delays between retries.
+        // A hold is only passed on under three conditions. The store queues its waiters and has rising fences. The lock is exclusive.
+        // And its tasks wait in the local queue, with neither an owner nor their own delays between retries.
         let capabilities = client.store.inner.capabilities();
         let store_allows_passing_on = capabilities.queue && capabilities.fence;
         let is_exclusive = permits == Permits::EXCLUSIVE;
@@ -404,8 +404,8 @@ impl LockBuilder {
             retries: options.retries.clone(),
             local_queue: options.local_queue,
             may_pass_on,
-            // This field says that a busy lock might be one that another process keeps without using it. We expect that if we set
-            // `keep_for` ourselves, because the other processes then probably set it too.
+            // If we use `keep_for`, the other processes probably use it too. So when the lock is busy, another process may only be
+            // keeping it, without a task that uses it.
             may_be_kept: !options.keep_for.is_zero(),
         };
         Ok(Lock { client, request: Arc::new(request), fallback: options.fallback.clone() })

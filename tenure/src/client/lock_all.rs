@@ -145,8 +145,8 @@ pub(crate) async fn lock_all(client: &Arc<ClientCore>, locks: &[Lock], timeout: 
         let next = &wanted[acquired.len()];
         let guard = next.lock.acquire(time_left()).await?;
         acquired.push(Acquired { position: next.position, guard });
-        // During that wait, we may have lost a lock that we had already acquired. We must not wait for it while we hold locks with later
-        // names, or two clients could wait for each other for ever. So we try to take it again without waiting.
+        // While we waited for `next`, we may have lost an earlier lock. We must not wait for the lost lock while we hold locks with later
+        // names, or two clients could wait for each other for ever. So we try to take the lost lock again without waiting.
         while let Some(lost_index) = acquired.iter().position(|acquired| !acquired.guard.is_held()) {
             let time_limit = time_left().unwrap_or(Duration::MAX);
             match env.timeout(time_limit, wanted[lost_index].lock.try_once()).await {

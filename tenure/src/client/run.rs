@@ -228,7 +228,8 @@ impl Wait<Guards> {
     {
         let guards = self.await?;
         let views = Arc::new(Guards(guards.iter().map(Guard::view).collect()));
-        // The block delays the call of `work`, so that the call already runs under `protect` and `catch_unwind`.
+        // `work` may run code or panic before it returns its future. So we call it inside this async block. The call then happens under
+        // `protect`, which stops the work when a lock is lost, and under `catch_unwind`.
         let work_future = async {
             // The box keeps a large future from being copied into each future around it, which could overflow the stack.
             Box::pin(work(views)).await
@@ -247,7 +248,8 @@ where
     F: Future<Output = Result<T, E>>,
     E: From<Error>,
 {
-    // The block delays the call of `work`, so that the call already runs under `protect` and `catch_unwind`.
+    // `work` may run code or panic before it returns its future. So we call it inside this async block. The call then happens under
+    // `protect`, which stops the work when a lock is lost, and under `catch_unwind`.
     let work_future = async {
         let view = Arc::new(guard.view());
         // The box keeps a large future from being copied into each future around it, which could overflow the stack.

@@ -27,12 +27,12 @@ const MILLISECOND: Micros = 1_000;
 const SECOND: Micros = 1_000_000;
 const YEAR: Micros = 365 * 86_400 * SECOND;
 
-/// This check fails if a grant has the last fence again.
+/// This check fails if a grant gets the same fence as the grant before it.
 pub(super) async fn fences_rise(subject: Subject) {
     let (here, there) = Lock::two_handles(&subject).await;
     let mut last = 0;
     for round in 0..10 {
-        // The handle changes in another rhythm than the kind of request, so that all four combinations occur.
+        // Every third round uses `there`, and every second round uses readers. So each handle sends both kinds of request.
         let lock = if round % 3 == 0 { &there } else { &here };
         let requests = if round % 2 == 0 { vec![mutex()] } else { vec![reader(), reader(), reader()] };
         for request in &requests {
@@ -48,7 +48,7 @@ pub(super) async fn fences_rise(subject: Subject) {
 
 /// The store deletes the record of a free lock after the request's `retention`, and so forgets its last fence.
 ///
-/// This check fails if a fence is the last one plus one, whatever the store's clock says.
+/// This check fails if the store only counts its fences up by one, and does not derive them from its clock.
 pub(super) async fn fences_rise_after_the_record_was_deleted(subject: Subject) {
     let lock = Lock::new(&subject).await;
     let mut last = 0;
@@ -72,7 +72,7 @@ pub(super) async fn fences_rise_after_the_record_was_deleted(subject: Subject) {
 /// A process may pass a lock from one of its tasks to the next without the store, and then gives out the fences itself. Its next
 /// renewal or release names the last of them, and the store adopts that fence, unless the fence is ahead of the store's clock.
 ///
-/// This check fails if the store ignores each such fence, or none.
+/// This check fails if the store never adopts such a fence, or if it adopts one that is ahead of its clock.
 pub(super) async fn a_fence_that_the_client_gave_out_is_adopted(subject: Subject) {
     let lock = Lock::new(&subject).await;
     let request = mutex();
@@ -83,7 +83,8 @@ pub(super) async fn a_fence_that_the_client_gave_out_is_adopted(subject: Subject
     let far_ahead = first.fence + YEAR;
     let reply = lock.renew(request.id, far_ahead, LONG).await;
     assert_eq!(Held::from_reply(reply).expect("it is held").fence, first.fence);
-    // This fence is as if the process had passed the lock on ten times. The store adopts it once its clock has passed it.
+    // We pretend that the process has passed the lock on ten times. That fence may still be slightly ahead of the store's clock, so
+    // we repeat the renewal until the store adopts the fence.
     let given_out = first.fence + 10;
     let renew_until_adopted = eventually("the clock passes the fence", async || {
         let reply = lock.renew(request.id, given_out, LONG).await;
@@ -186,7 +187,7 @@ pub(super) async fn a_renewal_never_brings_back_a_hold(subject: Subject) {
 
 /// A release says whether the request was a holder or a waiter. A second release says that it was neither.
 ///
-/// This check fails if a release removes the first or the last holder, or empties the queue.
+/// This check releases the middle one of three holders. It fails if the store removes another holder instead, or empties the queue.
 pub(super) async fn a_release_ends_only_its_own_request(subject: Subject) {
     let lock = Lock::new(&subject).await;
     let [reader1, reader2, reader3] = array_of::<3>(reader);

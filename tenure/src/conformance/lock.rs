@@ -155,8 +155,8 @@ impl Lock {
         expiry: Expiry,
         is_over: impl Fn(Micros) -> F,
     ) {
-        // These two are atomics only because the futures of the closure share them.
-        // `overdue` adds up the time for which the store has been running after `expiry.latest`.
+        // `overdue` adds up the time for which the store has been running after `expiry.latest`. It must not exceed `expiry.delay`.
+        // `overdue` and `counted_until` are atomics only because the futures of the closure share them.
         let overdue = AtomicU64::new(0);
         // The store's time up to which `overdue` is counted.
         let counted_until = AtomicU64::new(expiry.latest);
@@ -349,8 +349,8 @@ pub(super) async fn eventually<T, F: Future<Output = Option<T>>>(what: &str, mut
             return answer;
         }
         assert!(env.now() < deadline, "not within {HANG_LIMIT:?}: {what}");
-        // A test may have paused the clock of the tokio runtime. Unlike `env`, `Env::steady` sleeps by that clock, so each sleep lasts
-        // exactly 2 ms on it. The seed is for random numbers, which a sleep does not need.
+        // A test may have paused tokio's clock, and the sleep must last exactly 2 ms by that clock. `Env::steady` follows tokio's clock,
+        // and `env` does not. The seed is for random numbers, which a sleep does not need.
         let unused_seed = 0;
         Env::steady(unused_seed).sleep(Duration::from_millis(2)).await;
     }

@@ -36,6 +36,8 @@ async fn remove(store: &Arc<dyn Store>, key: &Key) {
     notes(store).remove(key).await.expect("the note can be removed");
 }
 
+/// Writes a note with rising versions. After each write, it tries to replace the note with an equal version and with a lower one.
+///
 /// This check fails if an equal version replaces the note.
 pub(super) async fn only_a_higher_version_replaces_a_note(subject: Subject) {
     let here = subject.open().await;

@@ -75,7 +75,7 @@ pub(super) async fn an_owner_has_no_more_requests_than_its_limit(subject: Subjec
     }
 }
 
-/// The waiters wait for the owner that holds the lock. So a further request of that owner must not wait behind them.
+/// An owner holds the lock, and others wait for it. If that owner's next request queued behind them, it would be a deadlock.
 ///
 /// This check fails if the queue has to be empty for the owner's next request.
 pub(super) async fn an_owner_that_holds_the_lock_does_not_queue(subject: Subject) {
@@ -122,9 +122,9 @@ pub(super) async fn an_upgrade_waits_for_the_other_readers_only(subject: Subject
 }
 
 /// Two readers that want to write would wait for each other. The second one is refused, and the first gets the lock when the
-/// second has released its own.
+/// second has released its hold as a reader.
 ///
-/// This check fails if the store does not look for a waiter that holds the lock.
+/// This check fails if the store queues an upgrade although the upgrade of another owner is waiting already.
 pub(super) async fn two_upgrades_are_a_deadlock(subject: Subject) {
     let (here, there) = Lock::two_handles(&subject).await;
     let one = new_owner();

@@ -222,8 +222,8 @@ pub(super) async fn a_holder_is_notified_that_its_lock_was_broken(subject: Subje
 /// This check fails if the store does not notify a holder that somebody else asks.
 pub(super) async fn a_kept_lock_is_released_when_another_client_asks(subject: Subject) {
     until_a_holder_is_notified(subject, |ours, theirs, name| async move {
-        // Without a notification, the client releases a kept lock after two thirds of `keep_for`. Two thirds of `2 * LONG` are more than
-        // `HANG_LIMIT`, after which the check gives up. So only a notification can release the lock in time.
+        // Without a notification, the client releases a kept lock after two thirds of `keep_for`. That is longer than `LONG` here, and
+        // the check gives up before `LONG` has passed. So only a notification can release the lock in time.
         let lock_and_keep = |client: &Client| client.lock(&*name).keep_for(2 * LONG);
         let our_guard = lock_and_keep(&ours).await?;
         // Our client keeps the lock, until a notification says that the other client wants it.
@@ -237,8 +237,8 @@ pub(super) async fn a_kept_lock_is_released_when_another_client_asks(subject: Su
 
 /// Runs `scenario`, which gets two clients and the name of a new lock. The scenario ends only if a holder gets a notification.
 ///
-/// A store loses notifications until it has subscribed, and does not say when that is. So each second the scenario also begins on
-/// a new lock, while the earlier ones go on waiting. It is enough that one of them ends.
+/// A store loses notifications until it has subscribed to them, and does not say when it has. So this starts the scenario again once
+/// a second, each time on a new lock. The earlier runs go on waiting. It is enough that one run ends.
 async fn until_a_holder_is_notified<F>(subject: Subject, scenario: fn(Client, Client, String) -> F)
 where
     F: Future<Output = Result<()>>,

@@ -50,7 +50,8 @@ pub(super) async fn a_dropped_call_does_no_harm(subject: Subject) {
                     tokio::task::yield_now().await;
                 }
             });
-            // `select` polls both futures until one of them ends. Its result owns the other future, which may be the unfinished call.
+            // `select` polls both futures until one of them ends, and its result owns the other future. So if the countdown ends first,
+            // dropping the result drops the unfinished call.
             let result_with_unfinished = select(call, countdown).await;
             drop(result_with_unfinished);
         }
@@ -215,7 +216,7 @@ pub(super) async fn an_unused_lock_is_forgotten(subject: Subject) {
     let (here, there) = Lock::two_handles(&subject).await;
     let retention = SHORT * 2;
     // A *quorum* is a store made of several other stores, its nodes. The check below is stricter for a store that can be such a node.
-    // A store can be one if it knows since when it has lost no data. Otherwise its `kept_since` is `Micros::MAX`.
+    // A node must know the time of its last possible loss of data, which is `kept_since`. `Micros::MAX` means that it does not know.
     let can_be_quorum_node = here.store.capabilities().kept_since != Micros::MAX;
     // In the first round the hold is released. In the second round it expires, and the retention counts from the end of its ttl.
     for is_released in [true, false] {
@@ -233,8 +234,9 @@ pub(super) async fn an_unused_lock_is_forgotten(subject: Subject) {
             let names = there.store.scan().await.expect("it can be scanned");
             // A quorum relies on its nodes to remember the fence for the whole retention. Any other store may forget the fence earlier.
             if can_be_quorum_node {
-                // The retention may have ended during the first read, after that read took its `now`. By that `now`, the fence would seem
-                // to be forgotten too early. So we take the time from a second read.
+                // A read may look at the clock first, and at the record later. If the retention ends in between, the read returns an
+                // empty record with a `now` before that end, and the fence seems to be forgotten too early. So we take the time from a
+                // second read.
                 let now_after_read = there.read().await.now;
                 let may_be_forgotten_by_now = now_after_read >= expiry.earliest;
                 let remembers_fence = record.fence == held.fence;

@@ -247,7 +247,8 @@ impl Histogram {
     /// The result is the upper bound of a bucket, so it is up to twice the true value. It is zero if there are no durations.
     pub fn quantile(&self, q: f64) -> Duration {
         let share = q.clamp(0.0, 1.0);
-        // So many durations have to be below the bound. It is at least one, so a share of zero gives the first bucket.
+        // `needed` is the number of durations that must be below the result. It is at least one, so a share of zero gives the first
+        // bucket.
         let needed = (share * self.count as f64).ceil().max(1.0) as u64;
         let mut below = 0;
         for (bound, count) in &self.buckets {

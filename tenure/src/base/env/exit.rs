@@ -122,12 +122,13 @@ impl Drop for ExitLimit {
 
 /// Returns `granted`, which holds a lock that was just granted.
 ///
-/// If the process has begun to exit, this drops `granted` instead, and waits for the end of the process. It returns no error at once,
-/// because an error could make a thread of the program panic, and so change the exit code.
+/// If the process has begun to exit, this drops `granted` instead, and waits for the end of the process. It waits because an immediate
+/// error could make a thread of the program panic, and so change the exit code.
 ///
 /// # Errors
 ///
-/// [`ErrorKind::Closed`] if the process is still there after that wait. An exit hook of the program may be waiting for the caller.
+/// [`ErrorKind::Closed`] if the process is still there after that wait. The wait has a limit, because an exit hook of the program may be
+/// waiting for the caller, and the process would then never end.
 pub(crate) async fn keep_unless_process_exits<T>(granted: T) -> Result<T> {
     if !EXIT.get().has_begun.load(SeqCst) {
         return Ok(granted);
@@ -159,8 +160,8 @@ impl Exit {
             // After a panic the deadlines may be wrong, so the exit does not wait.
             Err(TryLockError::Poisoned(_)) => false,
         };
-        // The loss is read after the deadlines. The drop of an `ExitLimit` removes its deadline and notes its loss under the mutex, so
-        // in this order we cannot miss both.
+        // We must read the loss after the deadlines. The drop of an `ExitLimit` removes its deadline and notes its loss while it has the
+        // mutex. So if we found that deadline removed, the loss is noted already, and we see it here.
         are_deadlines_later && !self.has_lost_a_hold.load(SeqCst)
     }
 }

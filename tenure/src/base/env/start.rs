@@ -94,7 +94,8 @@ pub(crate) fn start_on<T: Send + 'static>(
     };
     let queue = new_queue_sender(&runtime);
     let work = AssertUnwindSafe(Trace::with_current_span(work)).catch_unwind();
-    // Each operation that is under way owns one sender of the queue, so the number of senders shows how busy the thread is.
+    // `queue` is a sender. It moves into `queue_step` below, and lives as long as this operation. So each operation that is under way
+    // has one sender, and the number of senders shows how busy the thread is.
     let is_thread_busy = queue.strong_count() > FEW_OPERATIONS;
     // `async_task` calls this whenever the work is woken. Tenure's thread then takes the step from the queue.
     let queue_step = move |step| {

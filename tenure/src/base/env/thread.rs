@@ -261,7 +261,8 @@ static LOG_QUEUE: PerProcess<OnceLock<Option<SyncSender<Line>>>> = PerProcess::n
 ///
 /// A log blocks if nobody reads it. So tenure's thread does not call `write` itself, but queues it for the thread that writes the log.
 pub(crate) fn log(level: Level, write: impl FnOnce() + Send + 'static) {
-    // Only tenure's thread must not block. And a line that is filtered out writes nothing, so it cannot block.
+    // Any thread but tenure's own may block, so it writes the line itself. A line that is filtered out writes nothing, so it cannot block
+    // any thread.
     if !IS_OWN_THREAD.get() || is_filtered_out(level) {
         write();
         return;
@@ -330,7 +331,8 @@ fn an_idle_thread_does_not_wait_for_more_work() {
 async fn files_that_hang_keep_no_name_from_being_looked_up() {
     let (start_sender, mut start_receiver) = tokio::sync::mpsc::unbounded_channel();
     let mut hang_senders = Vec::new();
-    // We let as many reads of files hang as lookups may have threads. If both shared one limit, no thread would be left for the lookup.
+    // We start `MOST_LOOKUP_THREADS` file reads that hang. If reads and lookups shared that limit, no thread would be left for the
+    // lookup.
     for _ in 0..MOST_LOOKUP_THREADS {
         // Nothing is sent on this channel. So the read hangs until the sender is dropped, at the end of the test.
         let (hang_sender, hang_receiver) = sync_channel::<()>(0);

@@ -202,8 +202,8 @@ pin_project_lite::pin_project! {
             let trace: &Trace = this.trace;
             let drop_future = || this.future.set(None);
             let dropped = catch_unwind(AssertUnwindSafe(|| within_trace(trace, kind, drop_future)));
-            // A panic in the drop of the program's future is passed on. A panic in the drop of one of tenure's tasks ends here,
-            // because `async_task` would abort the process for it.
+            // A panic in the drop of the program's future is passed on. A panic in the drop of one of tenure's tasks is discarded.
+            // Such a task may be run by the crate `async_task`, which aborts the process if the drop of a task panics.
             if let Err(panic) = dropped && kind == FutureKind::OfProgram {
                 resume_unwind(panic);
             }

@@ -64,7 +64,8 @@ pub(crate) fn fall_back<'a>(
     Box::pin(async move {
         match ask_handler(lock, error).await? {
             Fallback::Unlocked => {
-                // An exiting process gets no further guard. In such a process, this call waits for the end of the process, or fails.
+                // A process that has begun to exit must get no new guard, not even one without a lock. In such a process,
+                // `stop_if_process_exits` never returns `Ok`.
                 stop_if_process_exits().await?;
                 report(lock, EventKind::Degraded { locked: false, error: error.to_string() });
                 let without_lock = HeldLock::unlocked(lock.client.clone(), lock.request.terms.clone());
