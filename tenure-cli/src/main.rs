@@ -46,10 +46,12 @@ fn main() -> std::process::ExitCode {
     // If a shell has asked us to complete an argument, this answers and exits.
     completions::answer(Cli::command);
     let mut arguments = std::env::args_os();
+    // `tenure run` and `tenure lead` start this program again as helpers, which are hidden subcommands.
+    // `nth(1)` takes the subcommand, and leaves the arguments after it in `arguments`.
     match arguments.nth(1) {
-        // `tenure run` and `tenure lead` start this program again as two helpers, which are hidden subcommands. The first one
-        // becomes the user's command, and the second one kills that command if its parent cannot.
+        // This helper becomes the user's command.
         Some(argument) if argument == exec::NAME => return exec::run(arguments),
+        // This helper kills the user's command before the lock expires, if `tenure run` or `tenure lead` cannot do that.
         Some(argument) if argument == watchdog::NAME => return watchdog::run(),
         _ => {}
     }

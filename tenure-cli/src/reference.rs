@@ -36,7 +36,7 @@ fn page() -> String {
 fn describe(command: &Command, blocks: &mut Vec<String>, written: &mut HashSet<String>) {
     let name = full_name(command);
     let usage_of_clap = command.clone().render_usage().to_string();
-    // We keep the command's name and its arguments. For a command that only has options, that leaves just the name.
+    // For example, `Usage: tenure jobs pause [OPTIONS] <NAME>` becomes `tenure jobs pause <NAME>`.
     let usage = usage_of_clap.replace("Usage: ", "").replace(" [OPTIONS]", "");
     let about = command.get_about().map(ToString::to_string).unwrap_or_default();
     // `tenure` and `tenure jobs` get a heading. A name of three words, such as `tenure jobs pause`, gets none.

@@ -168,7 +168,7 @@ impl<'a> Reader<'a> {
                 matching_names <= max_locks
             };
             let listing = client.list_matching(count_and_accept);
-            // `tenure release` briefly holds a lock of its own, a probe, to learn whether a lease was released before. We hide those.
+            // To learn whether a lease was released before, `tenure release` briefly holds an internal lock. We hide such *probes*.
             let locks_of_users = listing.try_filter(|lock| ready(!receipt::is_probe(lock)));
             locks = match locks_of_users.map_ok(L::from).try_collect().await {
                 Ok(listed) => Ok(listed),

@@ -35,9 +35,10 @@ pub(crate) async fn extend(store: &StoreChoice, options: &Extend, out: Output) -
         Ok(lease)
     };
     let lease = run_with_retries(store, extend).await?;
-    // Without --json, a success prints nothing. So the call below always prints the JSON, and needs no text.
+    // Without --json, a success prints nothing.
     if out.json {
         let lease_as_json = describe_as_json(&lease);
+        // With --json, `print_json_or_text` ignores its text.
         let no_text = "";
         out.print_json_or_text(&lease_as_json, no_text)?;
     }

@@ -39,8 +39,8 @@ pub(crate) async fn run_with_retries<T>(
         let message = format!("{} does not exist: give the store that `tenure acquire` used", store.name());
         return Err(Failure::new(STORE, message));
     };
-    // Each try below adds a client to this list, and we close them only at the end. A closed client no longer waits for late answers.
-    // The later tries need those answers, because they show how slow the server is.
+    // All tries share one store. A late answer to an earlier try shows that store how slow a server is, so it gives later tries more
+    // time. But closing a client ends the wait for late answers. So each try adds its client to this list, and we close all at the end.
     let mut clients = vec![first_client.clone()];
     let try_action = async |which_try| {
         let default_limit = match which_try {

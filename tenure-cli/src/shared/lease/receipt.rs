@@ -31,7 +31,7 @@ pub(crate) async fn leave(client: &Client, ticket: &Ticket) -> Result<()> {
 /// It tries to acquire the receipt's key with the request id [`ID`]. The store refuses that id if it has the tombstone. We cannot
 /// simply read the key, because a store of several nodes (a quorum) leaves tombstones out of what it reads.
 pub(crate) async fn exists(client: &Client, ticket: &Ticket) -> Result<bool> {
-    // This request asks for as little as it can: a short hold, no entry in the queue, no owner, and no fence to remember.
+    // This request asks for as little as it can: a short hold, no entry in the queue, and no owner.
     let request = Acquire {
         id: ID,
         permits: Permits::EXCLUSIVE,
@@ -40,8 +40,10 @@ pub(crate) async fn exists(client: &Client, ticket: &Ticket) -> Result<bool> {
         owner: None,
         // The store ignores this limit, because the request has no owner.
         owner_limit: 1,
+        // The store need not remember the fence once the hold has expired.
         retention: Duration::ZERO,
         meta: Default::default(),
+        // Zero lets the store choose the fence.
         fence: 0,
     };
     // If the request is granted, we let it expire. A release could leave a tombstone on a quorum, which would look like a receipt.

@@ -86,8 +86,8 @@ fn read_file(path: &Path) -> Result<String> {
 
 /// Says what is wrong with a text that is no ticket, and does not quote it.
 fn describe_invalid(text: &str) -> &'static str {
-    // A shell may have cut a ticket short. For example, Bash expands `export T={a,b}` to `T=a T=b`, so that only the last field is
-    // left. We recognize a piece of a ticket by its first field, `version`, or by its last field, `tombstone`.
+    // A shell may have left only the start or the end of a ticket. For example, Bash expands `export T={a,b}` to `T=a T=b`, which leaves
+    // the end. We recognize the start by the first field, `version`, and the end by the last field, `tombstone`.
     let has_ticket_field = text.contains("version:") || text.contains("tombstone:");
     let has_quotes = text.contains('"');
     if text.is_empty() {
@@ -103,8 +103,8 @@ fn describe_invalid(text: &str) -> &'static str {
 fn with_quotes_restored(text: &str) -> Option<Ticket> {
     let mut rest = text.strip_prefix("{version:")?.strip_suffix('}')?;
     let mut fields = Map::new();
-    // A ticket has the fields `version`, `store` and `name`, and then those below in reverse order. The name may contain commas and
-    // colons, so we cut the later fields off from the end, until only the first three are left.
+    // A ticket begins with the fields `version`, `store` and `name`. The name may contain commas and colons, so we cannot tell from
+    // the front where it ends. So this loop cuts off all later fields from the back, beginning with the last one.
     for field in ["tombstone", "expires", "term_ms", "limit", "permits", "fence", "owner", "id"] {
         let (before, unquoted) = rest.rsplit_once(&format!(",{field}:"))?;
         // `owner` and `id` are strings. The other fields are numbers or booleans, which are valid JSON without quotes.

@@ -78,8 +78,8 @@ pub(crate) async fn open(store: &StoreChoice, wait: Option<Duration>, reporter: 
     let start = clock::now();
     let mut last_failure = None;
     let mut has_reported_outage = false;
-    // This closure runs after each failed attempt, which has lasted for `took`. It returns whether to try again. If so, it also
-    // saves the failure, and reports a longer outage once.
+    // This closure runs after each failed attempt, and `took` is the duration of that attempt. It returns whether to try again. If so,
+    // it also saves the failure, and reports a longer outage once.
     let after_failure = |failure: &Failure, took| {
         let waited = clock::now() - start;
         let tries_again = match wait {
@@ -111,7 +111,8 @@ pub(crate) async fn open(store: &StoreChoice, wait: Option<Duration>, reporter: 
     if has_reported_outage {
         report_if_back(&client, reporter).await;
     }
-    if last_failure.is_some() {
+    let has_retried = last_failure.is_some();
+    if has_retried {
         // During the outage, jobs on other machines could not store their results, so their runs may look interrupted now. This call
         // tells the client that the store has only just come back. The client then waits for those results before it raises an alert.
         opened_after_outage(&client);
@@ -257,7 +258,7 @@ pub(crate) async fn if_free(
         Ok(guard) => return Ok(guard),
         Err(miss) => miss,
     };
-    // The store may still have our request, so we withdraw it. `--wait` does not apply here, and so does not shorten the time for that.
+    // The store may still have our request, so we withdraw it. The user's `--wait` does not apply to this function, so we pass no limit.
     let no_wait_limit = None;
     let extra_time = time_to_withdraw(client, &miss, no_wait_limit);
     withdraw(client, ttl, extra_time, reporter, signals).await;
@@ -278,7 +279,8 @@ async fn try_patiently(lock: &Lock, ttl: Duration) -> tenure::Result<Option<Guar
         Err(error) if error.is_ambiguous() => {}
         answered => return answered,
     }
-    // The store may only be slow. So we now wait for the lock, because a wait also accepts a reply that comes late.
+    // The store may only be slow. A try without a wait gives up on a late reply, but a request that waits still accepts one. So the
+    // second try waits for the lock, for up to `ttl`.
     match lock_and_renew_if_short(lock, Some(ttl), least_remaining).await {
         Err(error) if error.is_timeout() => Ok(None),
         answered => answered,
@@ -307,7 +309,7 @@ fn time_to_withdraw(client: &Client, miss: &Miss, wait: Option<Duration>) -> Dur
 }
 
 /// Closes the client, which takes back each request that the store may have queued or granted. If we exited without this, a late
-/// grant would leave the lock held for its ttl. Returns whether the store has confirmed that, and prints a warning if not.
+/// grant would leave the lock held for its ttl. Returns whether the client has closed in time, and prints a warning if not.
 ///
 /// It first waits for the short time [`LAST_REQUEST_LIMIT`], and then for `extra_time`. A signal only ends the second wait.
 pub(crate) async fn withdraw(
@@ -318,7 +320,7 @@ pub(crate) async fn withdraw(
     signals: &mut Signals,
 ) -> bool {
     let mut close = pin!(client.close());
-    // We ignore signals during the first wait. timeout(1) sends each signal twice, and the second one must not cut this short.
+    // We ignore signals during the first wait. The program `timeout` sends each signal twice, and the repeat must not end this wait.
     let mut is_confirmed = clock::timeout(LAST_REQUEST_LIMIT, &mut close).await.is_some();
     if !is_confirmed {
         let second_wait = unless_signalled(signals, clock::timeout(extra_time, close)).await;

@@ -288,7 +288,7 @@ impl Event {
                 let reason = if reason.is_empty() { String::new() } else { format!(": {reason}") };
                 format!("skipped the slot {slot} of {name}, which is paused{until}{reason}")
             }
-            // Our own attempt has failed, and the slot has further ones.
+            // Our own attempt has failed, and the slot has attempts left.
             Event::Failed { slot, attempt, attempts, cause, host: None } if attempt < attempts => {
                 format!("attempt {attempt} of {attempts} at the slot {slot} of {name} failed: {cause}")
             }

@@ -65,8 +65,8 @@ impl Child {
             // The helper reads this variable, and stores the mark as the value of a resource limit, which child processes inherit.
             process.env(limit_mark::VARIABLE, mark.to_string());
         }
-        // Our own working directory may be a symbolic link such as `current`. The command starts where that link leads now. We fail
-        // if the link leads nowhere.
+        // We may have been started in a path with a symbolic link, such as `current`, and that link may have changed since. The command
+        // is to start where the link leads now, so it gets that path. `check` fails if the link leads nowhere.
         folder::check().map_err(io::Error::other)?;
         if let Some(folder) = folder::followed_path() {
             process.current_dir(folder);

@@ -58,8 +58,8 @@ pub(crate) fn run(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
         }
     }
 
-    // We mark this process by setting an unused resource limit to an unusual value. All processes of the command inherit that
-    // value, and our parent finds them by it.
+    // Our parent has given us a number in the variable `limit_mark::VARIABLE`. We set an unused resource limit to that number. All
+    // processes of the command inherit the limit, so our parent can recognize them.
     #[cfg(target_os = "linux")]
     limit_mark::apply();
 

@@ -42,7 +42,7 @@ pub(super) fn reap(command: Pid) {
 }
 
 /// Sends TERM to each orphan once, and KILL after `grace`, and waits until all have ended. Call this after the command has ended,
-/// because it takes all our children for orphans.
+/// because this function treats every child of ours as an orphan.
 pub(crate) async fn stop(grace: Duration) {
     let kill_at = clock::now() + grace;
     let give_up_at = kill_at + AFTER_KILL;

@@ -168,7 +168,7 @@ impl Processes {
     /// Whether the process or one of its ancestors is the command, or has one of our two marks.
     fn descends_from_command(&self, mut pid: Pid) -> bool {
         loop {
-            // We read the parent first, because the process may end during the checks.
+            // The process may end during the checks below, and then its parent can no longer be read. So we read the parent first.
             let next_ancestor = parent(pid);
             if pid == self.command || self.has_request_id(pid) || self.has_limit_mark(pid) {
                 return true;

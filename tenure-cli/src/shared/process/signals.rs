@@ -122,7 +122,8 @@ impl Signals {
 
     /// Waits for the next signal, but skips one that the terminal has also sent to the command.
     ///
-    /// It also returns SIGCHLD. Before that, it reaps the adopted orphans that have ended, but not the command's own process.
+    /// The signal may be SIGCHLD, which says that a child has ended. Our children are the command, and any of its descendants that we
+    /// have adopted as orphans. This function reaps the orphans that have ended, but never the command.
     pub(crate) async fn next_to_forward(&mut self, processes: &Processes) -> Signal {
         loop {
             let received = self.next().await;

@@ -67,7 +67,7 @@ impl Table {
 
 /// Compares the schema that the server's URL leads to with the one that our migration creates.
 ///
-/// If an earlier version of tenure has made the last migration, we only compare the tables that exist.
+/// If the database was last migrated by an earlier version of tenure, we only compare the tables that exist.
 pub(crate) async fn differences(server: &PostgresServer) -> Result<Vec<Difference>> {
     // A database may have a table for locks in several schemas. The URL chooses one of them.
     let lock_table = server.lock_tables().await?.chosen;

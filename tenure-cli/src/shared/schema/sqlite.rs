@@ -131,6 +131,7 @@ fn faults(file: &Connection) -> Result<Vec<Fault>> {
 fn fault_of_table(file: &Connection, model: &Connection, table: &Table) -> Result<Option<Fault>> {
     let Table { name: table_name, latest_by } = *table;
     let create_table = statement_to_create(model, table_name)?;
+    // The primary key only matters further down, if the table exists and has the right columns.
     let has_right_key = has_right_primary_key(file, table_name)?;
     let is_missing = columns(file, table_name)?.is_none();
 

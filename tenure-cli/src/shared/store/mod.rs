@@ -373,8 +373,8 @@ impl StoreChoice {
     ///
     /// - The path of a SQLite store loses all links, so that it always names the same file.
     /// - Files with passwords and certificates may change with each release, so their paths begin with `folder`.
-    /// - The path of a node keeps its links, because it is also the name by which all clients know the node. If such a link moves,
-    ///   the open store refuses that node as a replaced file.
+    /// - The path of a SQLite node in a quorum or a ring is not changed, because all clients know the node by that path. If a link in
+    ///   it moves later, the open store notices that the file was replaced, and refuses that node.
     pub(crate) fn with_absolute_paths(&self, folder: Option<&Path>) -> Self {
         let source = self.source.clone();
         if let Some(url) = self.resolved_sqlite() {

@@ -159,8 +159,8 @@ pub(crate) async fn release(
                 // `close` repeats the release until the store confirms it. It gets as much time as the first try, but at most
                 // `RELEASE_LIMIT`, which is enough for a restart of the store.
                 let close_limit = limit.min(RELEASE_LIMIT);
-                let closed = clock::timeout(close_limit, client.close()).await;
-                is_released = closed.is_some();
+                let closed_in_time = clock::timeout(close_limit, client.close()).await;
+                is_released = closed_in_time.is_some();
             }
             if !is_released {
                 reporter.say(&Event::ReleaseFailed { error: Failure::from(error).message });
@@ -171,7 +171,8 @@ pub(crate) async fn release(
     };
     // `was_ours` is the older name of `was_held` in the JSON output.
     let event = Event::Released { held_ms, was_held, was_ours: was_held };
-    // `say` prints the release of a lost lock as an error. We lower the level if the caller has reported that loss already.
+    // `say` prints the release of a lost lock as an error. If the caller has reported that loss already, it passes `ReportIfVerbose`. We
+    // then use `Level::Info`, which is only printed with `--verbose` or `--json`.
     if was_known_lost && known_loss == KnownLoss::ReportIfVerbose {
         reporter.say_at(Level::Info, &event);
     } else {

@@ -99,10 +99,10 @@ impl<'a> Supervisor<'a> {
     /// Supervises the command until it has ended, and returns how it has ended. `events` are those of the guard's client.
     pub(crate) async fn run(mut self, events: Events, signals: &mut Signals) -> Result<Ending> {
         let status = self.wait_for_command(events, signals).await?;
-        // So far, `end_signal` is only set if we have received a signal to end, and have forwarded it to the command.
+        // So far, only `pass_on` can have set `end_signal`. So it is a signal that we have received and forwarded to the command.
         let forwarded_signal = self.end_signal;
         if forwarded_signal.is_none() {
-            // A signal to end may also have reached the command directly, as Ctrl-C does.
+            // The command may also have got a signal directly, as with Ctrl-C. Its exit status then shows that signal.
             self.end_signal = end_signal_of(status);
         }
         // No process of a daemon may outlive it, so we end those that are left. If we have stopped the command ourselves, they all
@@ -111,7 +111,8 @@ impl<'a> Supervisor<'a> {
         if self.options.is_daemon && !has_stopped_command && !self.child.processes.are_gone() {
             let group_has_got_term = forwarded_signal == Some(Signal::SIGTERM);
             if group_has_got_term {
-                // Only the orphans get TERM now, because many programs take a second TERM for an order to quit at once.
+                // The forwarded TERM has reached the process group, but not the orphans. The group must not get TERM again, because
+                // many programs quit without cleaning up when they get a second one.
                 self.child.processes.signal_orphans(Signal::SIGTERM);
             } else {
                 self.send_term_to_all();
@@ -194,6 +195,7 @@ impl<'a> Supervisor<'a> {
                 signal = signals.next_to_forward(&self.child.processes) => match signal {
                     // The command may have ended. This arm is the only way out of the loop.
                     Signal::SIGCHLD => {
+                        // The watchdog may have killed the command because the lock expired while we were suspended.
                         self.handle_unnoticed_expiry();
                         let status_if_ended = self.poll_command()?;
                         if let Some(status) = status_if_ended {
@@ -265,7 +267,7 @@ impl<'a> Supervisor<'a> {
                 // order to wait for a renewal that is under way.
                 let is_out_of_danger = remaining > self.options.grace;
                 if is_out_of_danger {
-                    // If we have carried out `--on-lost` before, a renewal has succeeded since. The next danger must carry it out again.
+                    // An earlier danger is over now. If the lock comes into danger again, we must carry out `--on-lost` again.
                     self.has_carried_out_on_lost = false;
                 }
                 pause
@@ -350,8 +352,8 @@ impl<'a> Supervisor<'a> {
             // have stopped the command, and have killed all its processes already.
             return;
         }
-        // A signal has told the command to end, but a signal to its process group misses the orphans. If a kill is planned, we have
-        // sent them TERM already. Otherwise we pass the signal on to them now.
+        // If a kill is planned, the orphans have got TERM already. If none is planned, `end_signal` may have missed them, because
+        // they have left the command's process group. So we send that signal to the orphans now.
         if !is_kill_planned && let Some(signal) = self.end_signal {
             self.child.processes.signal_orphans(signal);
             // While we hold the lock, only `--max-hold` limits how long the remaining processes may take.
@@ -363,8 +365,8 @@ impl<'a> Supervisor<'a> {
         let report_at = clock::now() + REPORT_AFTER;
         let mut has_reported_wait = false;
         while !self.child.processes.are_gone() {
-            // `pause_and_forward_signal` below has to know whether the command has only just ended. We report the wait after one
-            // second, so until that report we are in the first second.
+            // This is for `pause_and_forward_signal` at the end of the loop. The report comes one second after the command's end
+            // (`REPORT_AFTER`), so we are in the first second as long as we have not reported.
             let is_first_second = !has_reported_wait;
             let is_held = self.guard.is_held();
             if is_held {
@@ -378,8 +380,8 @@ impl<'a> Supervisor<'a> {
             // If we have stopped the command because of the loss, its processes have until `kill_at` to clean up.
             let is_cleaning_up = self.is_stopping_because_of_lock() && self.kill_at.is_some();
             if !is_held && !is_cleaning_up {
-                // The lock is lost, so we stop waiting. A planned kill happens now, even if it is not due yet. If no kill is planned,
-                // only `--on-lost kill` keeps the processes from going on without the lock.
+                // The lock is lost, so we stop waiting. A planned kill happens now, even if it is not due yet. With `--on-lost kill`, we
+                // also kill if no kill is planned. In all other cases, the processes go on without the lock.
                 if self.kill_at.is_some() || self.options.on_lost == OnLost::Kill {
                     self.signal_all_and_report(Signal::SIGKILL);
                 }
@@ -407,6 +409,7 @@ impl<'a> Supervisor<'a> {
         let had_earlier_interrupt = signals.interrupts > 0;
         let Some(signal) = clock::timeout(pause, signals.next_fatal()).await else { return };
         // Ctrl-C goes to both us and the command. On a busy machine, we can see the command's end before we receive that Ctrl-C.
+        // We assume this case if the command has just ended because of the same signal, and this is our first interrupt.
         let is_late_interrupt = is_first_second && !had_earlier_interrupt && self.end_signal == Some(signal);
         match signal {
             // The user has pressed Ctrl-C only once, and the command has got that already.

@@ -237,9 +237,11 @@ async fn release(left: Duration) -> Option<()> {
     let opened = op_timeout::retry_while(|| store.open_existing(), should_retry).await;
     // `Ok(None)` is a SQLite file that does not exist.
     let Ok(Some(client)) = opened else { return None };
+    // A release can tell the store the hold's latest fence. The watchdog does not know that fence.
+    let unknown_fence = 0;
     // With a tombstone, the store refuses this request id for the time `left`. So a late request of the killed process cannot take
-    // the lock again. The fence 0 means that we name no fence.
-    let release = Op::Release(Release { id, tombstone: left, fence: 0 });
+    // the lock again.
+    let release = Op::Release(Release { id, tombstone: left, fence: unknown_fence });
     client.store().apply(&key, &release).await.ok()?;
     Some(())
 }

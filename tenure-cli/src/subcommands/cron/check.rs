@@ -62,7 +62,8 @@ fn warn_of_dispatcher(job: &Job, out: Output) {
         Some(words) => words.join(" "),
         None => job.command.clone(),
     };
-    // An operator may touch the dispatcher, as in `schedule:run>/dev/null`. `shlex` does not split there, so we split once more.
+    // A shell operator may follow the dispatcher without a space, as in `schedule:run>/dev/null`. `shlex` does not split at
+    // operators, so we do that here.
     let mut pieces = command.split(|letter: char| letter.is_whitespace() || SHELL_OPERATORS.contains(letter));
     let Some(dispatcher) = pieces.find(|piece| DISPATCHERS.contains(piece)) else { return };
     let is_in_background = command.ends_with('&');

@@ -59,7 +59,8 @@ pub(super) async fn run(options: &Cron, root: &clap::Command, store_option: Opti
     chosen_store.check()?;
     chosen_store.warn_of_other_settings(out);
     // Our working directory may be a link such as `current`, which each deployment moves to a new folder. From now on, the whole process
-    // follows that link. The exception is a store with a node at a relative path, because each new folder would get its own locks.
+    // follows that link. But a store of several nodes may name a SQLite file by a relative path. Each new folder would then get its
+    // own file, and so its own locks. With such a store, we do not follow the link.
     folder::follow_link_if_safe_for(&chosen_store);
     // The URL must still name the same store when that link has moved.
     let resolved_store = chosen_store.with_absolute_paths(folder::followed_path());
@@ -171,7 +172,8 @@ fn log_warnings(store: &StoreChoice, log: &Log) {
         let message = format!("no store configured{because}: every machine runs these jobs itself. {advice}");
         log.event("machine-only", &message);
     }
-    // There is a warning if the jobs would stay in the old working directory after a deployment has moved the link to it.
+    // Our working directory may be behind a link, which a deployment points at a new folder. We warn if we could not follow such a
+    // link, because the jobs would stay in the old folder.
     if let Some(warning) = folder::warning() {
         log.event("folder-kept", &warning);
     }
@@ -198,7 +200,7 @@ async fn next_order(signals: &mut Signals, socket: &Socket, log: &Log) -> Order 
 ///
 /// From the second attempt on, it sends the message of each failure to `failures`.
 async fn open(store: &StoreChoice, log: &Log, failures: &watch::Sender<String>, out: Output) -> Result<Client> {
-    // A store that is down is no error here, because systemd would take an error for a failed start.
+    // An error from this future would tell systemd that our start has failed. So a store that is only down gives `Ok(None)`.
     let first_attempt = async {
         match store.open().await {
             Ok(client) => Ok(Some(client)),

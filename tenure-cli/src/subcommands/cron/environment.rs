@@ -89,9 +89,9 @@ enum ForCommand<'a> {
 
 /// Sets the variables for a `tenure run`, and returns a shell script that changes them into those for the job's command.
 ///
-/// The two need different values. `tenure run` must use the daemon's store, with its password, so no variable of the crontab may redirect
-/// it. But the command must get the crontab's variables. So we pass such a variable under a temporary name, and the script gives it its
-/// real name back. The script contains no values, because other users can read the arguments of a process.
+/// `tenure run` must use the daemon's store, with its password, so no variable of the crontab may redirect it. But the job's command must
+/// get the crontab's variables. So we pass such a variable under a temporary name, and the script gives it its real name back. The script
+/// contains no values, because other users can read the arguments of a process.
 fn set_variables(run: &mut Command, job: &Job, store: &StoreChoice) -> String {
     // `tenure run` gets this URL of our store, which includes the password.
     let url = store.absolute_url();
@@ -118,7 +118,8 @@ fn set_variables(run: &mut Command, job: &Job, store: &StoreChoice) -> String {
     run.envs(op_timeout::variable());
     for (name, value) in job.variables() {
         if name == "TENURE_STORE" && url.starts_with("sqlite:") {
-            // The command gets our absolute URL, because a relative path in the crontab would mean another file in each release.
+            // The daemon has checked that the crontab names no other store. But the crontab's path may be relative, and would then mean
+            // another file in each release. So the command gets our absolute URL.
             to_restore.insert(name, ForCommand::Value(&url));
         } else if chooses_store(name) || (uses_kubeconfig && may_change_login(name)) {
             // This variable could change the store or the login of `tenure run`, so only the command gets it.

@@ -50,7 +50,7 @@ impl<'a> Jobs<'a> {
         let mut removed = Vec::new();
         // Each existing future gets its job from `jobs_by_name`. Afterwards, that map only has the new jobs.
         for (name, line_sender) in &self.line_senders {
-            // The future gets its `Job`, which is its line of the new crontab. If that line is gone, it gets `None`, which ends it.
+            // This is the job's line in the new crontab, or `None` if the line is gone.
             let new_line = jobs_by_name.remove(name);
             // We report a removal only once. If an earlier reload has removed the job already, the channel has no old line.
             if new_line.is_none()
@@ -59,6 +59,7 @@ impl<'a> Jobs<'a> {
                 self.log_removal(name);
                 removed.push(old_line.clone());
             }
+            // This passes the line on to the job's future. `None` ends that future.
             line_sender.send_replace(new_line);
         }
         // This future asks the store whether an operator had paused one of the removed jobs, and warns that the pause no longer applies.

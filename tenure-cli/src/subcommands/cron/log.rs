@@ -195,7 +195,8 @@ impl Printer {
         let _ = self.messages.send(self.out.line(event, message));
     }
 
-    /// Logs the start or the end of a run. It adds the fields that both have to the JSON `event`, and to the `text`.
+    /// Logs the start or the end of a run. It first adds the common details, such as the slot and the attempt, to the JSON `event` and to
+    /// the `text`.
     ///
     /// The message goes into the limited queue for the lines of jobs, so that such messages do not pile up if nobody reads our output.
     fn report_run(&self, name: &str, began: Began, mut event: Value, text: &str) {
@@ -250,7 +251,7 @@ impl Printer {
     }
 }
 
-/// Writes the queued lines, and notes in `writing` since when each write is under way, so that others can see if it is stuck.
+/// Writes the queued lines. During each write, `writing` has the time at which that write began, so other threads can see if it is stuck.
 ///
 /// One thread writes to both streams, because they often lead to one pipe, where the long lines of two threads would mix.
 fn write_lines(queue: Receiver<Line>, writing: &Mutex<Option<Writing>>) {

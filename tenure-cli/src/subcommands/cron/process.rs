@@ -151,8 +151,9 @@ async fn no_signal_to_forward() -> Signal {
 
 /// Sets the folder and the variables of a hook, and returns the words that start its shell.
 ///
-/// A hook from the comment above the job's line gets the same shell, folder and variables as the job's command, if that shell and that
-/// folder exist. Otherwise, and for the `--on-failure` of `tenure cron` itself, the hook gets the daemon's environment.
+/// The crontab can give a job its own hook, in a comment `# tenure: ...` above the job's line. Such a hook gets the same shell, folder
+/// and variables as the job's command. If that shell or that folder is missing, the hook gets the daemon's environment instead. A hook
+/// from the command line of `tenure cron` always gets the daemon's environment.
 fn set_environment_and_choose_shell(hook: &mut Command, job: &Job, store: &StoreChoice) -> Vec<String> {
     // We can only check a shell that is given by its absolute path.
     let is_shell_missing =

@@ -24,8 +24,8 @@ pub(super) fn store_of(crontab: &Crontab, store_option: Option<&str>, options: &
     let file = options.file().display();
     let configured = StoreChoice::configured(store_option)?;
     let Some(StoreVariable { url, line }) = &crontab.store else {
-        // An empty TENURE_STORE is not in `crontab.store`, but only among the variables of the jobs. The author of such a line has
-        // meant some store, so the default store would be wrong.
+        // An empty TENURE_STORE is not in `crontab.store`, but only among the variables of the jobs. Whoever wrote that line wanted to
+        // name a store, and the URL is missing. So we must not fall back to the default file.
         let has_empty_variable = crontab.jobs.iter().any(|job| job.variable("TENURE_STORE") == Some(""));
         return match configured {
             Some(store) => Ok(store),
@@ -84,7 +84,7 @@ impl Reloader<'_> {
                 Some(problem)
             }
         };
-        // There is a warning if the jobs would stay in the folder of an old release.
+        // If we follow no link, the jobs stay in our present folder, even after a deployment has made a new release. We warn of that.
         if let Some(warning) = folder::warning() {
             self.log.event("folder-kept", &warning);
         }
@@ -101,7 +101,8 @@ impl Reloader<'_> {
         let file = self.options.file().display();
         // This fails if our working directory is a link that leads nowhere.
         folder::check()?;
-        // If the crontab is a pipe, we have emptied it at the start. Reading it again would remove all jobs.
+        // We only read a regular file again. If the crontab is a pipe, the first read has emptied it, so a second read would remove all
+        // jobs.
         if folder::resolve_in_present_release(self.options.file()).metadata().is_ok_and(|found| !found.is_file()) {
             return Err(format!("{file} is no regular file, so it cannot be read again without a restart"));
         }
@@ -135,8 +136,8 @@ impl Reloader<'_> {
         let StoreVariable { url, line } = crontab.store.as_ref()?;
         // `url_in_crontab` is still the URL from before this reload.
         let is_new = self.url_in_crontab.as_ref() != Some(url);
-        // `store_of` has found that the crontab's URL names our store, but it has left the passwords out of that comparison. If the
-        // whole URLs differ, ours comes from the configuration, and so does the password that we use.
+        // `store_of` has found that the crontab's URL names our store, but it has left the passwords out of that comparison. Without a
+        // configured store, `chosen_store` would have exactly the crontab's URL. So a difference means that we use the configured URL.
         let uses_configured_url = url != self.chosen_store.url();
         let is_overruled = is_new && uses_configured_url && has_secrets(url);
         if !is_overruled {

@@ -119,8 +119,8 @@ pub(super) fn request_reload() -> Result<()> {
     let Some(daemon_folder) = answer.folder else {
         return Err(Failure::usage("the service's working directory has been removed, which needs a restart"));
     };
-    // The daemon must be in our folder, or below it. We need not check that if its working directory is a link such as `current`, because it
-    // then follows that link to each new deployment.
+    // A daemon that follows a link such as `current` reaches each new deployment by itself. Any other daemon stays in the folder in which
+    // it has started. That must be our folder or one of its subfolders.
     if !answer.follows_link
         && let Some(our_folder) = working_directory_unless_home()
         && !Path::new(&daemon_folder).starts_with(&our_folder)

@@ -127,7 +127,7 @@ impl<'a> Runner<'a> {
                 run_under_way = schedule_then_pause => run_under_way,
                 never = finish_earlier_run => never,
             };
-            // At most one of the two exists, because the schedule only starts a run after the earlier one has ended.
+            // The schedule only starts a run after `earlier_run` has ended. So at most one run is unfinished here.
             unfinished_run = run_left_by_schedule.or(earlier_run);
         }
     }
@@ -155,7 +155,7 @@ impl<'a> Runner<'a> {
     /// Starts a run for each due slot, one at a time, until the job's line is removed or gets another [`Timing`].
     ///
     /// If a run is under way at that moment, it returns that run, and the caller must drive it to its end. `first_line` is the line with
-    /// which the schedule begins, and `latest_line` gets its edits. Each run clears `reported_error`, so that a later error is logged again.
+    /// which the schedule begins, and `latest_line` gets its edits. `reported_error` is the error that the caller has logged last.
     async fn run_schedule(
         &self,
         first_line: &Rc<Job>,
@@ -177,9 +177,11 @@ impl<'a> Runner<'a> {
         // `follow_history` returns a sender. Until we drop that sender, the job's failures and missed slots raise alerts. We send each
         // edit of the line through it, so that the alerts use the latest hook.
         let alerts_line_sender = self.alerts.follow_history(plan.clone(), first_line.clone());
+        // The sender keeps the latest line that we have sent, and `borrow` reads that line.
         let report = |notice| self.report_notice(&alerts_line_sender.borrow(), notice);
 
         // We wait until the run of an earlier line has ended. Meanwhile, the scheduler records in the store which slots we miss.
+        // The reason `Busy` says that a run of this job was still under way.
         let no_delay = Duration::ZERO;
         let record_missed_slots = scheduler.watch(no_delay, GapReason::Busy, report);
         tokio::select! {
@@ -211,6 +213,7 @@ impl<'a> Runner<'a> {
                 () = forward_edits_until_timing_changes(latest_line, &timing, &alerts_line_sender) => None,
                 never = record_missed_slots => match never {},
             };
+            // The job has got as far as a run, so an earlier error is over. If that error comes back, it has to be logged again.
             *reported_error = None;
             let Some(outcome) = outcome else {
                 // The line was removed or got another timing during the run, so the caller has to finish the run.
@@ -268,7 +271,7 @@ impl<'a> Runner<'a> {
     /// It waits through an outage of the store, and raises an alert if the outage is long.
     async fn stored_zone(&self, job: &Rc<Job>) -> Option<String> {
         let started_at = clock::now();
-        // A short outage raises no alert. The limit depends on the time between the job's latest slot and its next one.
+        // A short outage raises no alert. How long it may last depends on the time between the job's latest slot and its next one.
         let tolerated_outage = longest_outage(&job.schedule, clock::wall());
         let alert_at = started_at + tolerated_outage;
         let alert_if_long = |error: &str| {
@@ -340,6 +343,7 @@ impl<'a> Runner<'a> {
                 return Ok((slot, permit));
             }
             // While we wait for a permit, the scheduler records in the store which slots we miss.
+            // The reason `NoRoom` says that --parallel allowed no more runs.
             let no_delay = Duration::ZERO;
             let record_missed_slots = scheduler.watch(no_delay, GapReason::NoRoom, &report);
             let permit = tokio::select! {

@@ -7,7 +7,8 @@ use tenure::internals::{RedisValue, Server, Session};
 use super::finding::Findings;
 use crate::shared::store::op_timeout;
 
-/// Checks the cluster as the first seed that answers describes it, and returns the masters for further checks.
+/// Finds the first seed that answers, asks it to describe the cluster, and checks that description. Returns the masters for further
+/// checks.
 ///
 /// If that seed does not describe its cluster, it returns only the seed. If no seed answers, it returns nothing.
 pub(super) async fn check(seeds: &[Server], findings: &mut Findings) -> Vec<Server> {
@@ -119,7 +120,8 @@ fn check_nodes(seed: &Server, answer: &str, findings: &mut Findings) -> Vec<Serv
             without_replica.push(master.address());
         }
         if let Ok(port) = port.parse() {
-            // The host is empty only in the seed's own line, if the seed does not know its address. Any other master gets the seed's login.
+            // The host is empty only in the seed's own line, if the seed does not know its address. For any other master, `seed.at`
+            // combines that master's address with the seed's login.
             let server = if host.is_empty() { seed.clone() } else { seed.at(host, port) };
             masters.push(server);
         }

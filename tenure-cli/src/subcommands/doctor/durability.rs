@@ -115,20 +115,21 @@ fn check_persistence(facts: &Facts, role: Role, findings: &mut Findings) {
 
 /// Checks the number of the server's replicas, their lag, and whether the server needs them to accept writes.
 ///
-/// `wanted` is the option `replicas` of the URL, which says how many replicas must acknowledge each grant.
-fn check_replicas(facts: &Facts, role: Role, wanted: u64, findings: &mut Findings) {
+/// `wanted_by_url` is the option `replicas` of the URL, which says how many replicas must acknowledge each grant.
+fn check_replicas(facts: &Facts, role: Role, wanted_by_url: u64, findings: &mut Findings) {
     let count = facts.number("connected_slaves");
-    if wanted > count {
+    if wanted_by_url > count {
         // If too few replicas acknowledge a grant, the client gives the lock back to the server.
         let why = "A grant that too few replicas acknowledge is returned, so no lock can be taken.";
         let fix = format!("replicas={count} in the URL, or start the missing replicas");
-        findings.error("replicas", format!("replicas={wanted} in the URL, but {count} connected"), why, &[&fix]);
+        let found = format!("replicas={wanted_by_url} in the URL, but {count} connected");
+        findings.error("replicas", found, why, &[&fix]);
     }
     for number in 0..count {
         let description = facts.info(&format!("slave{number}")).unwrap_or_default();
         check_replica_lag(description, findings);
     }
-    // This is `None` if the server does not let us read its configuration.
+    // The server refuses writes if it has fewer replicas than this. It is `None` if the server does not let us read its configuration.
     let min_replicas = facts.config("min-replicas-to-write").and_then(|text| text.parse::<u64>().ok());
     if count == 0 {
         check_without_replica(role, min_replicas.unwrap_or(0), findings);

@@ -12,6 +12,7 @@ pub(super) async fn check(url: &str, findings: &mut Findings) -> bool {
     if url.ends_with("#insecure") {
         server::warn_of_insecure_tls(findings);
     }
+    // We want to report each address in the URL that fails. So `EtcdHealth::of` must not stop as soon as it has found a usable cluster.
     let waits_for_all_members = true;
     let health = match op_timeout::retry_if_slow(|| EtcdHealth::of(url, waits_for_all_members)).await {
         Ok(health) => health,

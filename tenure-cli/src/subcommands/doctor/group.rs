@@ -131,7 +131,7 @@ fn check_size(nodes: usize, votes_needed: usize, findings: &mut Findings) {
 ///
 /// `nodes` is the number of all nodes. A server's `run_id` identifies its process, and is `None` if the server has not told us.
 fn check_for_duplicates(level: Level, why: &str, nodes: usize, servers: &[CheckedServer], findings: &mut Findings) {
-    /// The output names this check after its question, whether the nodes run apart from each other.
+    /// The name of this check in the output. It stands for "the nodes run apart from each other".
     const CHECK_NAME: &str = "apart";
 
     let identified: Vec<&CheckedServer> = servers.iter().filter(|server| server.run_id.is_some()).collect();

@@ -30,8 +30,8 @@ pub(super) async fn check(
     // The state of a job is stored as a note, which is a value that never expires. Its key looks like `tenure:note:{name}`.
     let note_prefix = format!("{}:note:{{", server.prefix());
     let mut has_notes = false;
-    // The URL option `names` decides under which key a lock is stored. So two clients with different values can both get the same lock.
-    // `naming_conflicts` searches the scanned keys for traces of a client whose value differs from ours.
+    // The URL option `names` decides under which key a lock is stored. Two clients that set it differently use different keys, so both
+    // can get the same lock. `naming_conflicts` searches the scanned keys for traces of a client whose setting differs from ours.
     let mut naming_conflicts = NamingConflicts::default();
     let mut tally = Tally::default();
     let mut cursor = START_CURSOR.to_owned();

@@ -56,7 +56,7 @@ pub(super) async fn try_lock(url: &str, findings: &mut Findings) {
             return;
         }
     };
-    // `check` has already looked at the account's rights. So we do not expect the store to deny us the lock, and report that as an error.
+    // `check` has already looked at the account's rights. So a denial of the lock is unexpected, and counts as an error.
     let used_keys = trial::take_and_release_locks(&store, trial::TTL, Denial::IsError, findings).await;
     // The list only has several keys for a store that spreads its locks over several servers. For Kubernetes, it has one key.
     for key in used_keys {

@@ -289,12 +289,12 @@ impl<'a> Doctor<'a> {
             return;
         }
         let opened = self.open(node).await;
-        // We look at the tables, unless the file has failed to open for a reason that has nothing to do with them.
-        let may_have_wrong_tables = match &opened {
+        let should_check_tables = match &opened {
             Ok(_) => true,
+            // The file has failed to open. We only check its tables if wrong tables can be the reason for this error.
             Err(error) => schema::sqlite::may_explain(error),
         };
-        if may_have_wrong_tables {
+        if should_check_tables {
             // If the tables cannot be read, the finding `open` below has the error.
             let differences = schema::sqlite::differences(path).unwrap_or_default();
             self.findings.tables(&differences);
@@ -337,10 +337,10 @@ fn needs_trial(layout: &Layout, findings: &[Finding]) -> bool {
     match layout {
         // If the file is missing, its own note says that no lock was tried.
         Layout::File(path) => path.exists(),
-        // At its first lock, a quorum or ring stores the list of its nodes, which are called its members. A new one must get no trial,
-        // because the trial would store the nodes of our URL as its members.
-        // Each node of our URL has had its own trial already. So we only try the whole store if it has stored members, and those differ
-        // from the nodes of our URL.
+        // A quorum or ring stores the list of its nodes when its first lock is taken. The stored nodes are its *members*.
+        // * If it has no members yet, we make no trial, because that would store the nodes of our URL as its members.
+        // * If its members are the nodes of our URL, we need no trial, because each of those nodes has had its own.
+        // * If it has other members, we try a lock in the whole store.
         Layout::Quorum { .. } | Layout::Ring(_) => group::has_other_members(findings),
         _ => true,
     }

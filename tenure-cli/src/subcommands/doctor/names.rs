@@ -39,22 +39,22 @@ impl NamingConflicts {
         if self.found.is_some() {
             return Ok(());
         }
-        // We look for clients that use the opposite of our URL's value of `names`. "Their" refers to those clients.
-        let their_option = if server.has_plain_names() { "prefixed" } else { "plain" };
-        let their_lock = if server.has_plain_names() {
-            // Clients with our URL use no prefix, so each prefixed lock belongs to a client with the other value.
+        // We look for clients whose value of `names` is the opposite of the value in our URL.
+        let opposite_value = if server.has_plain_names() { "prefixed" } else { "plain" };
+        let conflicting_lock = if server.has_plain_names() {
+            // Clients with our URL use no prefix, so each prefixed lock belongs to a client with the opposite value.
             prefixed_keys.first()
         } else {
             self.find_plain_lock(session, other_keys).await?
         };
-        if let Some(key) = their_lock {
-            self.found = Some(format!("a client with names={their_option} uses the key {key}"));
+        if let Some(key) = conflicting_lock {
+            self.found = Some(format!("a client with names={opposite_value} uses the key {key}"));
             return Ok(());
         }
         // Such a client may hold no lock just now, but the clocks remember its grants.
-        let has_taken_lock = has_recent_grant(session, server, other_keys, their_option).await?;
+        let has_taken_lock = has_recent_grant(session, server, other_keys, opposite_value).await?;
         if has_taken_lock {
-            self.found = Some(format!("a client with names={their_option} took a lock within the last day"));
+            self.found = Some(format!("a client with names={opposite_value} took a lock within the last day"));
         }
         Ok(())
     }

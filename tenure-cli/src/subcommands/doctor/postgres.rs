@@ -92,7 +92,7 @@ async fn check_settings(server: &mut PostgresServer, findings: &mut Findings) {
     }
 }
 
-/// Checks the table for locks that the URL leads to, and whether the database has further ones.
+/// Checks the table for locks that the URL leads to, and whether other schemas of the database have such a table too.
 async fn check_lock_tables(server: &PostgresServer, findings: &mut Findings) {
     const GRANT_TABLES: &str =
         "GRANT SELECT, INSERT, UPDATE, DELETE ON tenure_lock, tenure_request, tenure_note TO this user";
@@ -116,7 +116,7 @@ async fn check_lock_tables(server: &PostgresServer, findings: &mut Findings) {
         let why = "With its functions, a restore beside running clients can give a lock several holders, and busy locks may be slow.";
         findings.warning("migration", "an earlier version ran the last migration", why, &["tenure migrate"]);
     } else if table.may_lock && !table.has_all_rights {
-        // The user has the rights to the table of locks, but not to the table of further holders and waiters.
+        // The user may use the table of locks, but not `tenure_request`. That table has a lock's waiters and its additional holders.
         let why = "It cannot share a lock or wait for one, and it loses a hold for which somebody else waits.";
         findings.error("rights", "this user may not use tenure_request", why, &[GRANT_TABLES]);
     }
@@ -130,7 +130,8 @@ async fn check_lock_tables(server: &PostgresServer, findings: &mut Findings) {
     }
 }
 
-/// Checks that only one of the servers in the URL accepts writes. A client uses any host that does, so two could grant the same lock.
+/// Checks that only one of the servers in the URL accepts writes. A client may use any server that accepts them, so two such servers
+/// could grant the same lock.
 async fn check_primaries(server: &PostgresServer, findings: &mut Findings) {
     let hosts = server.hosts();
     if hosts.len() == 1 {
@@ -165,7 +166,7 @@ async fn check_standbys(server: &mut PostgresServer, findings: &mut Findings) {
         // Whether our user may see the states of the standbys.
         "pg_has_role('pg_read_all_stats', 'USAGE')::text",
         "]) FROM pg_stat_replication ",
-        // A server is in recovery if it is a standby itself.
+        // A server that is itself a standby is in recovery. This clause makes it return no rows.
         "HAVING NOT pg_is_in_recovery()",
     );
     let rows = server.query(statement, &[]).await.unwrap_or_default();

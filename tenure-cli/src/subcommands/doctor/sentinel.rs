@@ -97,7 +97,7 @@ fn check_count(in_url: usize, view: &View, findings: &mut Findings) {
     }
 }
 
-/// Checks that the Sentinels give up a dead master within ten seconds, which is well below the default ttl of a lock.
+/// Checks that the Sentinels declare a silent master down within ten seconds. That is well below the default ttl of a lock.
 fn check_down_after(view: &View, findings: &mut Findings) {
     let Some(millis) = view.get("down-after-milliseconds").and_then(|text| text.parse::<u64>().ok()) else { return };
     let found = format!("down-after-milliseconds is {millis}");

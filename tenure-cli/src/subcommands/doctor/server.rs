@@ -50,7 +50,8 @@ impl Facts {
         let round_trips = measure_round_trips(session).await?;
 
         let info_answer = session.ask(&["INFO"]).await?;
-        // Only an active-active database of Redis Enterprise has this section.
+        // The section `crdt` shows whether the server is one of several masters that copy each other. Only Redis Enterprise has it,
+        // and only for such a database.
         let crdt_answer = session.ask(&["INFO", "crdt"]).await?;
         let has_info = matches!(info_answer, RedisValue::Text(_));
         let info = has_info.then(|| info_fields(&format!("{}\n{}", info_answer.text(), crdt_answer.text())));
@@ -282,22 +283,23 @@ fn check_version(product: &Product, text: &str, findings: &mut Findings) {
     let version = Version::parse(text);
     let found = format!("{} {text}", product.name);
     let install = product.install;
-    let why = "Any user who may run scripts can run code in this server (CVE-2025-49844), unless your distribution has patched \
-               it under the same version number.";
+    let danger = "Any user who may run scripts can run code in this server (CVE-2025-49844), unless your distribution has patched \
+                  it under the same version number.";
     if version.major < 6 {
         findings.error("version", found, "Locks need 6.0 or later.", &[install]);
     } else if product.is_patched(version) {
         findings.ok("version", found);
     } else if version.release_line() == (7, 0) {
         // Only distributions patch 7.0, and they keep its version number. Most servers with 7.0 are patched in that way.
-        findings.note("version", found, why, &["ask your distribution whether its 7.0 is patched", install]);
+        findings.note("version", found, danger, &["ask your distribution whether its 7.0 is patched", install]);
     } else {
-        findings.warning("version", found, why, &[install]);
+        findings.warning("version", found, danger, &[install]);
     }
 }
 
 /// Checks that the server is a master, and not one of several masters that accept writes for the same data.
 fn check_is_only_master(facts: &Facts, findings: &mut Findings) {
+    // Redis Enterprise and KeyDB can run several masters that copy each other. Such a setup is called active-active.
     let is_active_redis_enterprise = facts.info("crdt_config_version").is_some();
     let is_active_keydb = facts.info("role") == Some("active-replica");
     if is_active_redis_enterprise || is_active_keydb {
@@ -357,6 +359,7 @@ pub(super) async fn check_permissions(server: &Server, findings: &mut Findings) 
         }
     };
     findings.ok("permissions", "all that locks need");
+    // With GETRANGE and SETRANGE, an operation reads and writes only a part of a lock's record.
     if lacks_ranges {
         let why =
             "Each operation then rewrites the lock's whole queue. Hundreds of waiting processes overload the server.";

@@ -68,8 +68,8 @@ impl Cache {
         let refuses_locks = self.refuses_locks.load(Relaxed);
         let latest = latest.borrow();
         let has_last_read_failed = latest.as_ref().is_some_and(|sample| sample.contents.is_err());
-        // The last read may have failed, while the new read is still running after our wait. If the store were still down, the new read
-        // would have failed by now. So the store is only slow, and we must not report the old failure.
+        // Suppose that the last finished read has failed, and that our wait for the new read has timed out. If the store were still down,
+        // the new read would have failed by now. So the store is only slow, and we must not report the old failure.
         let is_failure_outdated = has_last_read_failed && has_timed_out;
         // Without a sample, the metrics say that the store is up, and have no figures.
         let shown_sample = if is_failure_outdated { None } else { latest.as_ref() };

@@ -64,6 +64,7 @@ async fn refusals_of_nodes(nodes: &[Node], limit: Duration) -> Vec<String> {
 async fn refusal_of_cluster(seeds: &[Server], limit: Duration) -> Option<String> {
     let ranges = within(limit, ask_any(seeds, &["CLUSTER", "SLOTS"])).await?;
     let mut masters = Vec::new();
+    // A range only has the address of its master. We take the login for that master from the first seed.
     for range in ranges.items() {
         if let [_first_slot, _last_slot, address, ..] = range.items()
             && let Some(master) = server_at(&seeds[0], address)
@@ -71,7 +72,7 @@ async fn refusal_of_cluster(seeds: &[Server], limit: Duration) -> Option<String>
             masters.push(master);
         }
     }
-    // A master may have several ranges of slots.
+    // A master with several ranges of slots is in the list several times. We remove the duplicates.
     masters.sort_by(|one, other| one.name().cmp(other.name()));
     masters.dedup_by(|one, other| one.name() == other.name());
     let answers = join_all(masters.iter().map(|master| within(limit, refusal_of_redis(master)))).await;
@@ -111,11 +112,12 @@ fn server_at(template: &Server, address: &RedisValue) -> Option<Server> {
 
 async fn refusal_of_redis(server: &Server) -> Option<String> {
     let session = server.connect().await.ok()?;
-    // We prefer the role in the answer to `HELLO`, which every user may call, while `INFO` needs a right of its own. But `HELLO 3` would
-    // switch the connection to RESP3, so we only send it if the connection uses that protocol already. Only RESP3 has pushes.
+    // Only a connection with the protocol RESP3 has pushes.
     let uses_resp3 = session.has_pushes();
+    // `HELLO 3` would switch the connection to RESP3, so we only send it if the connection uses that protocol already.
     let hello = if uses_resp3 { session.ask(&["HELLO", "3"]).await.ok()? } else { RedisValue::Nil };
     let info = Info(session.ask(&["INFO"]).await.map(|answer| answer.text()).unwrap_or_default());
+    // Both answers name the role. We prefer `HELLO`, because every user may call it, while `INFO` needs a right of its own.
     let role_in_hello = value_in_map(&hello, "role");
     let role = role_in_hello.as_deref().or(info.field("role"));
     let problem = if matches!(role, Some("replica" | "slave")) {
@@ -123,7 +125,7 @@ async fn refusal_of_redis(server: &Server) -> Option<String> {
     } else if info.is_out_of_memory() {
         "is out of memory. Raise its maxmemory, or delete keys"
     } else if info.field("min_slaves_good_slaves") == Some("0") {
-        // The field only exists if min-replicas-to-write is set. It counts the replicas that are up to date.
+        // The field counts the replicas that are up to date. It only exists if min-replicas-to-write is set, so zero is too few.
         "has fewer replicas than min-replicas-to-write. Start them"
     } else if has_disk_error(&session).await {
         "cannot write to its disk. See its log"

@@ -241,8 +241,8 @@ impl<'a> Text<'a> {
         let listed = &locks[..locks.len().min(self.options.max_locks)];
         self.write_value("store_locks", "Locks that are held or waited for.", locks.len() as f64);
         let help = "Locks that could not be read, because their record is invalid. No other metric counts them.";
-        // This metric also counts the locks beyond --max-read. Its help leaves them out, because that option is hidden and off by
-        // default.
+        // This metric also counts the locks beyond --max-read. The help text above does not mention them, because that option is hidden
+        // and off by default.
         self.write_value("store_locks_unread", help, (unreadable + beyond_max_read) as f64);
         let help = "Locks beyond --max-locks, without metrics of their own.";
         self.write_value("store_locks_unlisted", help, (locks.len() - listed.len()) as f64);

@@ -46,7 +46,7 @@ pub(super) async fn retry(client: &Client, name: &str, after: Option<u64>, out: 
         // The job has never run.
         None => job.retry().await?,
     }
-    // The message ends with a sentence that says when the new attempt begins. That sentence calls the attempt "it".
+    // In both texts, "it" is the new attempt.
     let when_attempt_begins = match info.paused {
         Some(_) => "The job is paused, so it begins after `tenure jobs resume`",
         None => "`tenure cron` or a program makes it within 5s; otherwise start the job's `tenure run` line",
@@ -76,14 +76,15 @@ fn describe_slot(slot: Option<SystemTime>, info: &JobInfo) -> String {
     let Ok(time) = Timestamp::try_from(slot) else { return UNKNOWN_SLOT.to_owned() };
     let age_in_seconds = info.read_at.duration_since(slot).unwrap_or_default().as_secs();
     let age = Duration::from_secs(age_in_seconds);
-    let past = match &info.last_run {
+    let state_of_slot = match &info.last_run {
         Some(run) if run.slot == slot && run.result == RunResult::Succeeded => "has succeeded already",
         Some(run) if run.slot == slot => "has failed",
-        // The last run was started by `tenure jobs trigger` after the slot. We do not know whether the slot has run before that.
+        // For a run of `tenure jobs trigger`, `run.slot` is the time of its start. This one began after our slot. We only see the last
+        // run, so we do not know whether our slot has run before it.
         Some(run) if run.triggered && run.slot > slot => "may have run already",
         _ => "has never run",
     };
-    format!("That is the slot {time} ({} ago), which {past}", duration::text(age))
+    format!("That is the slot {time} ({} ago), which {state_of_slot}", duration::text(age))
 }
 
 /// Turns an error of the library into our failure. If the cause is that the job does not exist, the failure suggests similar names.

@@ -143,7 +143,7 @@ fn outcome_text(job: &JobInfo, run: &RunInfo) -> String {
     let attempt = if run.triggered {
         " (triggered)".to_owned()
     } else if run.attempts > 1 {
-        // `attempts` is how many attempts a slot may get.
+        // `run.attempt` is the number of this attempt, and `run.attempts` is the most that a slot may get.
         format!(" (attempt {} of {})", run.attempt, run.attempts)
     } else {
         String::new()

@@ -42,8 +42,9 @@ const LATE_CTRL_C: Duration = Duration::from_millis(500);
 /// Campaigns and runs the program, until a signal ends us.
 pub(crate) async fn lead(store: &StoreChoice, options: &Lead, out: Output) -> Result<End> {
     let supervision = options.supervision()?;
-    // Our working directory may be a link such as `current`. From now on, each term starts the program where that link leads then.
-    // The exception is a store whose nodes have relative paths: each folder would have its own files, and so its own locks.
+    // Our working directory may be a symbolic link such as `current`, which a deployment moves. Each term then starts the program in
+    // the link's latest target. We do not follow the link if the store has nodes with relative paths. Each target folder would have
+    // its own files for those nodes, and so its own locks.
     folder::follow_link_if_safe_for(store);
     // The URL must still name the same store when that link has moved.
     let store = &store.with_absolute_paths(folder::followed_path());
@@ -115,8 +116,7 @@ async fn lead_repeatedly(
     }
     let program = &supervision.command[0];
     let mut campaign = Campaign::new(&election, &identity::details(program))?;
-    // `Campaign::win` itself sleeps for the pause between two terms. We only keep that pause and the fence of our last term for
-    // `report_standby`.
+    // Only `report_standby` needs `pause` and `last_fence`. The sleep between two terms is inside `Campaign::win`.
     let mut pause = Duration::ZERO;
     let mut last_fence = None;
     loop {
@@ -154,7 +154,7 @@ async fn lead_repeatedly(
         let term_end = term_end(&ending);
         // The campaign counts the failed terms in a row, and chooses a longer pause after each.
         pause = campaign.end_term(term_end, guard.held_for());
-        // The report also shows it as a failure if we had to stop the program because the lock was lost.
+        // In the report, a term has failed unless the program has exited with 0. That includes a term that has lost its lock.
         let failed = term_end != TermEnd::Returned;
         report.say(&Change::TermEnded { failed, cause, pause_ms: Some(ms(pause)) });
         unless_told_to_end(signals, release(client, guard, KnownLoss::ReportIfVerbose, supervision, reporter)).await?;
@@ -181,7 +181,8 @@ fn term_end(ending: &Result<Ending>) -> TermEnd {
     }
 }
 
-/// Prints once who leads, as soon as we have campaigned for a second and the store lists another holder. It never returns.
+/// Prints a single message that says who leads, as soon as we have campaigned for a second and the store lists another holder. It
+/// never returns.
 ///
 /// The campaign only begins after `pause`. `last_fence` is the fence of our last term, or `None` before the first one.
 async fn report_standby(client: &Client, pause: Duration, last_fence: Option<Fence>, report: Report<'_>) -> Infallible {

@@ -55,11 +55,12 @@ pub(crate) async fn migrate(
         return Ok(0);
     }
     if !differences.before.is_empty() {
-        // We do not say that we have repaired them, because a restore that has just ended may have done a part of that.
+        // The message does not claim that we have repaired the tables. Somebody may have been restoring the database from a backup
+        // meanwhile, and that restore may have removed some of the differences.
         out.say(&format!("these differences are gone: {}", schema::text(&differences.before)));
     } else if store.is_default() {
-        // No store was chosen, so we have only looked at the user's default SQLite file. A script that has forgotten its --store must
-        // not take that for the migration of its database.
+        // No store was chosen, so we have only looked at the user's default SQLite file. We fail, because a script that has forgotten
+        // its --store would otherwise believe that its database was migrated.
         return Err(Failure::usage(NO_TABLES));
     }
     out.say(&format!("the table {table_name} is up to date in {}", store.name()));
@@ -79,8 +80,8 @@ fn fail_unless_only_slow(store: &StoreChoice, differences: &[Difference], out: O
 
 /// Repairs the tables of a SQLite file.
 async fn repair_file(store: &StoreChoice, path: &Path) -> Result<Differences> {
-    // Somebody may have removed the file's write-ahead log while others use it. Merely reading the tables would then begin a second log,
-    // in which their locks are free. So we first open the file as a store, which refuses such a file.
+    // Somebody may have removed the file's write-ahead log while other processes use it. Merely reading the tables would then begin a
+    // second log, in which the locks of those processes look free. So we first open the file as a store, which refuses such a file.
     if let Err(error) = store.open_existing().await {
         // We go on only if wrong tables may be the cause of this error.
         let may_be_repairable = schema::sqlite::may_explain(&error);

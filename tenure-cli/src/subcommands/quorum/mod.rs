@@ -91,7 +91,7 @@ fn new_members(stored: Members, action: &Action, url: &str) -> Result<Option<Vec
             let index = index_of(&members, &old)?;
             members[index] = new;
         }
-        // Without an interrupted change, this is `None`, and nothing is to do.
+        // If no change was interrupted, `becoming` is `None`, so the members stay as they are.
         Action::Finish => return Ok(becoming),
         // Changing back to the old list undoes the interrupted change.
         Action::Undo if becoming.is_some() => return Ok(Some(members)),
@@ -134,7 +134,8 @@ async fn print_status(quorum: &Quorum, out: Output) -> Result<()> {
         members: Members,
         nodes: Vec<NodeStatus>,
     }
-    // The stored members may differ from the nodes in the URL. Reading them first makes `status` ask the right nodes.
+    // The stored members may differ from the nodes in the URL. `members` reads them, and `quorum` remembers them. So we call it
+    // before `status`, which asks the remembered nodes.
     let members = quorum.members().await?;
     let nodes = quorum.status().await;
     let row = |node: &NodeStatus| {

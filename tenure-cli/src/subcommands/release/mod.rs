@@ -71,10 +71,11 @@ async fn release_if_held(client: &Client, ticket: &Ticket, was_held: &mut bool) 
 /// Clears what is left of a lease that is gone, and finds out why it is gone. `was_held` says whether an earlier try has found it.
 async fn ending_of_missing_lease(client: &Client, ticket: &Ticket, was_held: bool) -> tenure::Result<Ending> {
     // If the store is a quorum of several servers, a minority of them may still have the lease. They cannot grant the lock to the
-    // next holder until we release the lease there too. We ignore the result, because the lease expires there anyway.
+    // next holder until we release the lease there too.
     let key = Key::new(ticket.name())?;
     let release_the_rest = Op::Release(record::Release::new(ticket.id()));
     let time_limit = op_timeout::given_or(op_timeout::DEFAULT);
+    // We ignore the result. If this release fails, the lease still expires on those servers.
     clock::timeout(time_limit, client.store().apply(&key, &release_the_rest)).await;
 
     // If one of our tries has found the lease, we assume that it has also released the lease, and that only the answer was lost.

@@ -163,7 +163,7 @@ impl<'a> Hook<'a> {
             } else {
                 self.do_round(&followed.plan).await
             };
-            // If a further round was requested meanwhile, we leave our own failure to that one.
+            // If another round was requested meanwhile, that round deals with our own failure. Otherwise we deal with it now.
             if !self.is_round_requested.get() {
                 self.run_hook_for_own_failure(round, &followed.job).await;
             }
@@ -247,7 +247,8 @@ impl<'a> Hook<'a> {
         };
         // The hook only gets the signals that come from now on.
         let mut end_signal = self.end_signal.subscribe();
-        // This closure waits until `finish` writes to `end_signal`. It gives TERM if `None` was written, or if the sender is gone.
+        // This closure waits until `finish` writes a signal to `end_signal`, and returns that signal. The two fallbacks to TERM only
+        // satisfy the types: `finish` does not write `None`, and the sender lives as long as `self`.
         let next_signal = async || match end_signal.changed().await {
             Ok(()) => end_signal.borrow().unwrap_or(Signal::SIGTERM),
             Err(_) => Signal::SIGTERM,

@@ -111,7 +111,8 @@ impl Options {
                  `tenure acquire` and `tenure release`",
             ));
         }
-        // The command is stopped when only the grace is left of the ttl. A renewal must have had its chance before that.
+        // The command is stopped when the lock's remaining time falls to the grace. A renewal is sent after a third of the ttl, and needs
+        // time for its reply. So the grace may be half of the ttl at most.
         if self.grace() > self.ttl / 2 {
             return Err(Failure::usage(
                 "--grace is more than half of --ttl, so the command would be stopped between two renewals: give less",

@@ -89,7 +89,7 @@ impl<'a> Due<'a> {
         }
         // A machine that can start no command must not begin an attempt, because it would use up the attempts of the others.
         if let Err(failure) = child::check_can_start() {
-            // This records the cause in the store, in case the slot is missed.
+            // If no other machine runs the slot, it is missed. We store our error, so that the job's history can show it as the cause.
             self.slot.give_up(Some(&failure.message)).await;
             return Err(Stop::Failure(failure));
         }
@@ -116,28 +116,28 @@ impl<'a> Due<'a> {
     /// Reports why the slot is skipped, and returns a [`Stop`] with the exit code 0.
     async fn report_skip(&self, skipped: Skipped, reporter: Reporter<'_>) -> Stop {
         let slot = slot_name(self.slot.time());
-        // Skipping is normal, so it only shows with `--verbose`. But after a warning about the schedule, the user should also learn
-        // that nothing has run. That warning shows even with `--quiet`. To show with `--quiet` too, our message needs the level `Error`.
+        // Skipping is normal, so it usually shows only with `--verbose`. But if we have warned that the store had another schedule, the
+        // user should also learn that nothing has run. So we then use the level of that warning, `Error`, which even `--quiet` shows.
         let level = if self.has_warned_of_schedule { Level::Error } else { Level::Info };
         reporter.say_at(level, &Event::Skipped { slot: slot.clone(), reason: skipped.skip.to_string() });
         if skipped.skip == Skip::TooLate {
             self.warn_if_far_from_slot(reporter);
         }
-        // Under `tenure cron`, we give neither of the warnings below.
+        // `tenure cron` gives all warnings itself.
         if self.chosen_by == ChosenBy::Scheduler {
             return Stop::End(End::Code(0));
         }
+        // We warn if the job is paused, or if the slot has no attempts left and its last attempt has failed.
         if let Some(pause) = skipped.pause {
             reporter.say(&Event::Paused { slot, reason: pause.reason, until: pause.until.map(clock::timestamp) });
-        } else if let Ok(Some(run)) = self.slot.final_failure(skipped).await {
-            // The slot is skipped because it has no attempts left, and `run` is its last attempt, which has failed.
-            let cause = run.cause().unwrap_or_default().to_owned();
+        } else if let Ok(Some(last_attempt)) = self.slot.final_failure(skipped).await {
+            let cause = last_attempt.cause().unwrap_or_default().to_owned();
             reporter.say(&Event::Failed {
                 slot,
-                attempt: run.attempt,
-                attempts: run.attempts,
+                attempt: last_attempt.attempt,
+                attempts: last_attempt.attempts,
                 cause,
-                host: Some(run.host),
+                host: Some(last_attempt.host),
             });
         }
         Stop::End(End::Code(0))

@@ -197,8 +197,8 @@ impl Steps<'_> {
         let client = self.connect().await?;
         let lock = self.build_lock(&client)?;
         let plan = self.build_plan(&client)?;
-        // Only a job has a plan, which is its schedule with its settings. We then look for its due slot before we take the lock.
-        let mut due = None;
+        // Only a job has a plan, which is its schedule with its settings. For a job, we find the due slot before we take the lock.
+        let mut due_slot = None;
         if let Some(plan) = &plan {
             let name = self.options.request.name.as_str();
             // This fails if we run inside another `tenure run` that holds the same lock. The first `?` is for a signal.
@@ -207,13 +207,13 @@ impl Steps<'_> {
                 // From now on, the hook can run for this job's alerts.
                 hook.follow(plan.clone(), client.job(name));
             }
-            due = Some(self.find_slot_or_stop(plan).await?);
+            due_slot = Some(self.find_slot_or_stop(plan).await?);
         }
         // With `--keep-output`, the command writes into pipes. `Tail` copies them to our own output, and keeps the last bytes.
         let tail_and_pipes =
             if self.options.job.keep_output { Some(Tail::start().map_err(cannot_start)?) } else { None };
-        let guard = self.acquire(&client, &lock, due.as_ref()).await?;
-        let ending = match due {
+        let guard = self.acquire(&client, &lock, due_slot.as_ref()).await?;
+        let ending = match due_slot {
             Some(due) => self.run_attempt(&client, &guard, due, tail_and_pipes).await,
             None => self.run_without_job(&client, &guard).await,
         };
@@ -235,7 +235,8 @@ impl Steps<'_> {
             if let Some(failure) = self.cleanup.failed_attempt.take() {
                 hook.report_own_failure(failure);
             }
-            // A signal that comes while we wait, as for the store or the lock, ends `work` with an error.
+            // The hook needs to know whether a signal has told us to end. If a signal has interrupted a wait for the store or the lock,
+            // `work` has returned it as an error.
             let signal_during_wait = match end {
                 Err(Stop::End(End::Signal(number))) => Signal::try_from(number).ok(),
                 _ => None,
@@ -261,7 +262,8 @@ impl Steps<'_> {
 
     /// Opens the store. The time that this takes is deducted from the wait for the lock.
     async fn connect(&mut self) -> Result<Client, Stop> {
-        // `exact_slot` is only set if `tenure cron` has started us, which warns of a doubtful schedule itself.
+        // We warn if the schedule may not mean what its author thinks. If `exact_slot` is set, `tenure cron` has started us, and
+        // prints that warning itself.
         if self.options.job.exact_slot.is_none()
             && let Some(schedule) = &self.timing.schedule
         {
@@ -374,10 +376,10 @@ impl Steps<'_> {
         Ok(ending?)
     }
 
-    /// If the attempt before ours has recorded no end, this reports it as interrupted, and runs the hook for it. Returns a signal
-    /// that has told us to end while we waited for the hook.
+    /// If the attempt before ours has recorded no end, this reports it as interrupted, and runs the hook for it. If a signal tells us to
+    /// end while we wait for the hook, this returns that signal.
     ///
-    /// We do this before our command starts, because the command may bring this process down, as it may have done with the last one.
+    /// We report before our command starts. The command may have killed the process of the last attempt, and could kill ours too.
     async fn report_interrupted(&mut self, attempt: &Attempt<'_>) -> Option<Signal> {
         let interrupted_run = attempt.interrupted()?;
         if self.options.job.from_cron {
@@ -435,8 +437,8 @@ impl Steps<'_> {
             return Verdict::KeepExitCode;
         }
         // The guard may already know that the lock is lost. The release should print that as an error only if the supervisor has not
-        // reported the loss. With `--on-lost kill`, the supervisor stops the command when it reports a loss, if it may signal the
-        // command. So if the command has ended by itself, we assume that no loss was reported.
+        // reported the loss. With `--on-lost kill`, a supervisor that reports a loss also stops the command, provided that it has the
+        // right to signal it. So if the command has ended by itself, we assume that no loss was reported.
         let no_loss_was_reported = self.cleanup.has_ended_by_itself && self.supervision.on_lost == OnLost::Kill;
         let known_loss = if no_loss_was_reported { KnownLoss::ReportAsError } else { KnownLoss::ReportIfVerbose };
         let verdict = release(&client, guard, known_loss, &self.supervision, self.reporter).await;
@@ -477,7 +479,7 @@ async fn acquire_for_slot(
         Err(error) => error.is_timeout(),
     };
     if is_busy {
-        // This machine has had no error, so the store records the lock's holder as the cause.
+        // `give_up` records why the slot was missed. The lock was only busy, so we pass no error, and it records the lock's holder.
         let own_error = None;
         let record_cause = slot.give_up(own_error);
         clock::timeout(RECORD_CAUSE_LIMIT, record_cause).await;

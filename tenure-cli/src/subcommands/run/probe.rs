@@ -15,7 +15,8 @@ use crate::shared::view::lock::describe_holder;
 pub(super) async fn probe(store: &StoreChoice, request: &Request, out: Output) -> Result<u8> {
     let reporter = Reporter::new(request, out);
     reporter.warn_if_local(store);
-    // A file that does not exist yet has no locks, like an empty store in memory.
+    // `open_existing` gives `None` if the store is a SQLite file that does not exist yet. Such a store has no locks, so we ask an
+    // empty store in memory instead.
     let client = store.open_existing().await?.unwrap_or_else(|| tenure::Client::new(tenure::store::Memory::new()));
     let info = client.info(&request.name).await?;
     let is_free = is_free(&info, request)?;

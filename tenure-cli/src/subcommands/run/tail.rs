@@ -22,7 +22,7 @@ const MAX_KEPT_BYTES: usize = 2_048;
 /// How often a thread checks whether the command has ended, in milliseconds.
 const CHECK_MS: u8 = 50;
 /// How long the record of a result waits for a reader of our own output that is slow.
-const SLOW_READER: Duration = Duration::from_secs(2);
+const MAX_WAIT_FOR_SLOW_READER: Duration = Duration::from_secs(2);
 
 /// The threads that copy the command's stdout and stderr to ours.
 pub(super) struct Tail {
@@ -87,6 +87,7 @@ impl Tail {
         self.sources.push(Arc::downgrade(&source));
         let shared = self.shared.clone();
         let thread = thread::Builder::new().spawn(move || {
+            // An error only has to end this thread. That closes the pipe, so the command notices it at its next write.
             let _ = shared.copy(&source, destination);
         })?;
         self.threads.push(thread);
@@ -96,7 +97,7 @@ impl Tail {
     /// Tells the threads that the command has ended, gives them a short time to pass the rest on, and returns the end of the output.
     pub(super) async fn finish_and_get_text(&self) -> String {
         self.shared.has_command_ended.store(true, Ordering::SeqCst);
-        clock::timeout(SLOW_READER, self.until_passed_on()).await;
+        clock::timeout(MAX_WAIT_FOR_SLOW_READER, self.until_passed_on()).await;
         // A thread may still be blocked, because the program that reads our own output is slow. The true end of the command's output
         // is then still in that thread's pipe, so we read it here. `read_rest` saves those bytes, so the thread still passes them on.
         let mut last_bytes = self.shared.last_bytes.lock();
@@ -107,8 +108,8 @@ impl Tail {
                     source.read_rest(&mut last_bytes);
                 }
                 Stream::Stdout => {
-                    // We no longer know the order of the two streams. We only keep the last bytes, so a large rest of stdout could
-                    // push out the latest error message. So we take that message out, and append it again afterwards.
+                    // We only keep the last bytes, so a large rest of stdout could push out the latest error message from stderr.
+                    // So we take that message out, and append it again afterwards. We do not know which of them was written first.
                     let error_message = last_bytes.take_stderr_at_end();
                     source.read_rest(&mut last_bytes);
                     last_bytes.push(&error_message, Stream::Stderr);
@@ -174,7 +175,7 @@ impl Shared {
         while !bytes.is_empty() {
             match destination.write(bytes) {
                 Ok(length) => bytes = &bytes[length..],
-                // Our parent may have made our output non-blocking. We wait for room then.
+                // Our parent may have made our output non-blocking. Then a write fails while the output is full, so we wait and try again.
                 Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {
                     let _ = poll(&mut [PollFd::new(destination.as_fd(), PollFlags::POLLOUT)], CHECK_MS);
                 }

@@ -168,7 +168,7 @@ async fn open_chosen_journal(given: Option<&str>) -> Result<Arc<dyn Journal>> {
         return Err(Failure::usage("no journal is given: use --journal URL or TENURE_JOURNAL; see `tenure tx --help`"));
     }
     if url.to_ascii_lowercase().starts_with("sqlite:") {
-        // The option begins the URL's query, or follows the options that are there.
+        // We append the option `create=false`. The URL may have other options already.
         let separator = if url.contains('?') { '&' } else { '?' };
         url += &format!("{separator}create=false");
     }

@@ -34,8 +34,8 @@ pub(super) async fn recover(journal: Arc<dyn Journal>, options: Recovery<'_>, ou
     let mut coordinator = Coordinator::new(journal).await?;
     let participants = find_participants(&coordinator, options.id, options.participants).await?;
     coordinator = with_participants(coordinator, participants, out).await;
-    // A participant may have moved to a new URL, while a record still has its former URL. The coordinator only tells it the decision of
-    // that record if --moved gives the former URL.
+    // If a record has another URL for a participant, it may mean another service's participant of the same name. So the coordinator
+    // does not send that record's decision, unless --moved says that the participant has moved from that URL.
     for text in options.moved {
         let (name, former_url) = name_and_url(text, "--moved")?;
         coordinator = coordinator.moved(name, former_url);
@@ -69,7 +69,7 @@ type Participants = BTreeMap<String, BTreeSet<String>>;
 /// fails, or if the participant has several URLs.
 async fn with_participants(mut coordinator: Coordinator, participants: Participants, out: Output) -> Coordinator {
     for (name, mut urls) in participants {
-        // Each participant has at least one URL.
+        // Each participant has at least one URL. If there is a second one, we cannot tell which is right.
         let url = urls.pop_first().unwrap_or_default();
         if let Some(other_url) = urls.pop_first() {
             let message = format!(

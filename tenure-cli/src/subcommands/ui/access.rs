@@ -142,16 +142,16 @@ impl Access {
 
     /// Counts the request, or refuses it if the present second has had too many.
     fn count_request(&self, now: Instant) -> Result<(), Refusal> {
-        let mut second = self.second.get();
-        if now - second.began >= Duration::from_secs(1) {
-            second = Second::beginning(now);
+        let mut present_second = self.second.get();
+        if now - present_second.began >= Duration::from_secs(1) {
+            present_second = Second::beginning(now);
         }
-        if second.requests >= REQUESTS_PER_SECOND {
+        if present_second.requests >= REQUESTS_PER_SECOND {
             let message = "tenure ui gets too many requests. Try again in a second.";
             return Err(Refusal::new(StatusCode::TOO_MANY_REQUESTS, message));
         }
-        second.requests += 1;
-        self.second.set(second);
+        present_second.requests += 1;
+        self.second.set(present_second);
         Ok(())
     }
 }

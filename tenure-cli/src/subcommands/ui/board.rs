@@ -65,7 +65,8 @@ impl Board {
     pub(super) fn add(&mut self, sample: Sample<Lock>, histories: Vec<(String, Entry)>, client: Option<Client>) {
         self.down = sample.contents.as_ref().err().map(|failure| failure.message.clone());
         self.client = client;
-        // The reads stop while no browser asks for data. This is false for the first sample after such a break.
+        // While no browser asks for data, the reader takes a break and clears `is_being_updated`. So `follows_previous_read` is false
+        // for the first sample after such a break.
         let follows_previous_read = self.is_being_updated;
         self.is_being_updated = true;
         let Ok(mut contents) = sample.contents else { return };

@@ -136,7 +136,7 @@ async fn read_again_and_again(
             Err(_) => &[],
         };
         // Each request marks on the board which jobs its page shows. `take_due` uses those marks to choose the histories that we read
-        // now. It also clears the marks, which needs no `send_modify`, because they are in a `RefCell`.
+        // now, and then clears the marks. They are in a `RefCell`, so `borrow` is enough to change them.
         let due_jobs = board.borrow().runs.take_due(jobs);
         let histories = match &client {
             Some(client) => runs::read(client, due_jobs, timeout).await,
@@ -180,7 +180,7 @@ fn announce(address: SocketAddr, access: &Access, out: Output) {
     // Browsers refuse to open 0.0.0.0.
     let host =
         if address.ip().is_unspecified() { format!("localhost:{}", address.port()) } else { address.to_string() };
-    // The fragment has the access token, if we have made one up.
+    // If we have generated a random access token, the link ends with the fragment `#token=…`. Otherwise the fragment is empty.
     let url = format!("http://{host}/{}", access.fragment());
     out.report(&serde_json::json!({ "event": "listening", "url": url }), &format!("open {url} (Ctrl-C stops)"));
     if !address.ip().is_loopback() {

@@ -152,7 +152,7 @@ impl Routes<'_> {
         respond("application/json", state.to_string())
     }
 
-    /// Makes the change that the request asks for. After a success, it has the store read again at once.
+    /// Makes the change that the request asks for. After a success, it wakes the reader, which then updates the board at once.
     async fn make_change(&self, path: &str, request: &Request) -> Result<Response, Refusal> {
         const DOWN: Refusal =
             Refusal::new(StatusCode::SERVICE_UNAVAILABLE, "Nothing was changed: the store cannot be read.");

@@ -89,8 +89,8 @@ impl Runs {
             let read_at = self.of(job).map(|entry| entry.read_at);
             (Reverse(is_shown), read_at)
         });
-        // We usually read at most `PER_SAMPLE` histories. In a large store, the sample itself takes many reads, about one for each job.
-        // The histories may then take as many reads again.
+        // We usually read at most `PER_SAMPLE` histories. In a large store, the sample itself takes about one read for each job. We allow
+        // the same number of reads for the histories, and each history takes `READS_PER_HISTORY` of them.
         let limit_in_large_store = jobs.len() / READS_PER_HISTORY;
         due.truncate(PER_SAMPLE.max(limit_in_large_store));
         due

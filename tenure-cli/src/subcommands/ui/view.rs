@@ -53,11 +53,11 @@ impl Filter {
     }
 }
 
-/// The data of the overview, or of the page of one name. Each list has at most `rows` rows.
+/// The data of the overview, or of the page of one name. Each list has at most `max_rows` rows.
 ///
 /// It also records on the board which jobs this page shows, so that their histories are read first. Returns `None` until a read of the
 /// store has succeeded.
-pub(super) fn picture(board: &Board, filter: &Filter, rows: usize) -> Option<Value> {
+pub(super) fn picture(board: &Board, filter: &Filter, max_rows: usize) -> Option<Value> {
     let picture = board.picture.as_ref()?;
     let all_locks = picture.locks();
     let all_jobs = picture.jobs();
@@ -65,17 +65,17 @@ pub(super) fn picture(board: &Board, filter: &Filter, rows: usize) -> Option<Val
 
     // These are the locks that the filter finds. A search also looks through a lock's `words`, which describe its holders and waiters.
     let found: Vec<&Lock> = all_locks.iter().filter(|lock| filter.matches(&lock.info.name, &[&lock.words])).collect();
-    // Only the overview has a list of its own for leaders.
+    // The overview shows the found locks in two lists: those with a leader, and the rest. On the page of one name, `leaders` is empty.
     let (leaders, locks): (Vec<&Lock>, Vec<&Lock>) =
         found.iter().partition(|lock| is_overview && lock.leader.is_some());
-    let entries_per_lock = if is_overview { ENTRIES_IN_OVERVIEW } else { rows };
+    let entries_per_lock = if is_overview { ENTRIES_IN_OVERVIEW } else { max_rows };
     let lock_row = |lock: &&Lock| lock_json(lock, entries_per_lock);
 
     let jobs: Vec<&JobInfo> =
         all_jobs.iter().filter(|job| filter.matches(&job.name, &job_words(job, &board.runs))).collect();
     // On the page of one name, the filter has matched one job at most.
     let opened_job = if is_overview { None } else { jobs.first().copied() };
-    for job in jobs.iter().take(rows) {
+    for job in jobs.iter().take(max_rows) {
         board.runs.mark_as_shown(job);
     }
     if let Some(job) = opened_job {
@@ -97,9 +97,9 @@ pub(super) fn picture(board: &Board, filter: &Filter, rows: usize) -> Option<Val
             "leaders": all_locks.iter().filter(|lock| lock.leader.is_some()).count(),
             "troubled": all_jobs.iter().filter(|job| is_troubled(job)).count(),
         },
-        "locks": list_or_error(&locks, rows, locks_error, lock_row),
-        "leaders": list(&leaders, rows, lock_row),
-        "jobs": list_or_error(&jobs, rows, jobs_error, |job| job_json(job, &board.runs)),
+        "locks": list_or_error(&locks, max_rows, locks_error, lock_row),
+        "leaders": list(&leaders, max_rows, lock_row),
+        "jobs": list_or_error(&jobs, max_rows, jobs_error, |job| job_json(job, &board.runs)),
         "history": opened_job.and_then(|job| history_json(job, &board.runs)),
         // The page of a job lets the user retry the job. This is the scheduled time that such a retry would run.
         "latest_slot": opened_job.and_then(latest_slot).map(timestamp),
@@ -172,8 +172,8 @@ fn history_json(job: &JobInfo, runs: &Runs) -> Option<Value> {
     Some(json!({ "runs": { "total": rows.len(), "rows": rows, "error": error }, "gaps": gaps, "output": output }))
 }
 
-/// A lock with at most so many `entries` in each of its lists of holders and waiters.
-fn lock_json(lock: &Lock, entries: usize) -> Value {
+/// The row of a lock. It lists at most `max_entries` holders, and at most as many waiters.
+fn lock_json(lock: &Lock, max_entries: usize) -> Value {
     let Lock { info, leader, .. } = lock;
     let entry_json = |entry: &Holder| {
         json!({
@@ -194,8 +194,8 @@ fn lock_json(lock: &Lock, entries: usize) -> Value {
         "kind": kind_text(info, unit_of_semaphore),
         "address": leader.as_ref().and_then(|leader| leader.address.as_ref()),
         "unreadable": info.unreadable.as_deref().map(cut_if_long),
-        "holders": list(&info.holders, entries, entry_json),
-        "waiters": list(&info.waiters, entries, entry_json),
+        "holders": list(&info.holders, max_entries, entry_json),
+        "waiters": list(&info.waiters, max_entries, entry_json),
     })
 }
 
@@ -252,10 +252,12 @@ fn names_of_lanes<'a>(picture: &Picture, found: &[&'a Lock], ended: &[&'a Entry<
         }
     }
     for hold in ended {
-        changes.push(HoldChange { waiters: Reverse(0), ago: picture.at - hold.at, lock: &hold.lock });
+        let ended_ago = picture.at - hold.at;
+        changes.push(HoldChange { waiters: Reverse(0), ago: ended_ago, lock: &hold.lock });
     }
     changes.sort_unstable();
 
+    // A lock can have several changes, so we go on until we have enough different names.
     let mut names = HashSet::new();
     for change in changes {
         names.insert(change.lock);

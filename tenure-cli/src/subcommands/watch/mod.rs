@@ -46,8 +46,8 @@ pub(crate) async fn watch(store: &StoreChoice, options: &Watch, out: Output) -> 
     if interval.is_zero() {
         return Err(Failure::usage("--interval must not be zero: give 500ms or so"));
     }
-    // This only checks the store, so that a wrong URL ends the command. We drop the client: if a SQLite file does not exist yet, the
-    // client has only an empty store in memory. The loop opens a client of its own, as soon as the store exists.
+    // This only checks the store, so that a wrong URL ends the command. If a SQLite file does not exist yet, this call returns a client
+    // of an empty store in memory, which would never show a lock. So we drop that client, and the loop opens one once the store exists.
     open_without_creating(store, out).await?;
     let redraws_screen = !out.json && stdout().is_terminal();
     let mut client = None;

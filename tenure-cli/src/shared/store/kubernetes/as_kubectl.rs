@@ -15,7 +15,7 @@ use serde_json::Value;
 /// The longest token, in bytes.
 const MAX_TOKEN: u64 = 64 * 1024;
 
-/// Removes the settings that are empty texts, because kubectl takes them for no setting. `kubectl config` writes such texts itself.
+/// Removes each setting whose value is an empty text, because kubectl ignores such a setting. `kubectl config` itself writes them.
 pub(super) fn without_empty_texts(mut file: Kubeconfig) -> Kubeconfig {
     if file.current_context.as_deref() == Some("") {
         file.current_context = None;

@@ -136,7 +136,7 @@ fn kubeconfig_files() -> Vec<PathBuf> {
     }
     let listed = env::split_paths(&list).filter_map(|file| std::path::absolute(file).ok());
     // Somebody may have put the contents of a kubeconfig into the variable by mistake. Its secrets then look like file names, and our
-    // messages would show them. No files have such names, so we leave out the files that do not exist.
+    // messages would show them. So we leave out the files that do not exist. That removes the secrets, because no file has such a name.
     listed.filter(|file| may_exist(file)).collect()
 }
 
@@ -156,7 +156,7 @@ fn load(files: &[PathBuf], name: Option<String>) -> Result<Loaded> {
     // Unlike kube, kubectl skips the files that do not exist.
     let mut existing_files = files.iter().filter(|file| may_exist(file));
     let Some(first_file) = existing_files.next() else { return Err(unusable(files, "it does not exist")) };
-    // kubectl takes a setting that is an empty text for no setting, so we remove those from each file.
+    // kubectl ignores a setting whose value is an empty text. So we remove such settings from each file.
     let read = |file| Kubeconfig::read_from(file).map(as_kubectl::without_empty_texts).map_err(explain);
     let mut merged = read(first_file)?;
     for file in existing_files {

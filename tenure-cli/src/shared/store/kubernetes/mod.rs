@@ -65,8 +65,9 @@ pub(super) fn describe(url: &str) -> (String, Option<Cluster>) {
         let cluster = Cluster { context: name.unwrap_or_default(), server };
         return (shown_url(namespace), Some(cluster));
     }
-    // No kubeconfig is in use, so its namespace is empty.
-    (shown_url(String::new()), None)
+    // No kubeconfig is in use, so the namespace can only come from the URL or the pod.
+    let no_namespace = String::new();
+    (shown_url(no_namespace), None)
 }
 
 /// Warns if we have inherited a cluster or namespace in [`VARIABLE`], while the kubeconfig now chooses another one. We keep the

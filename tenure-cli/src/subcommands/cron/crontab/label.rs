@@ -84,7 +84,8 @@ impl<'a> Label<'a> {
         let may_be_option_value = has_shown_a_word && self.follows_option;
         let is_harmless_file = (is_task_runner || is_script) && !may_be_option_value;
 
-        // We show a task as it is, and a program or script without its folders. Other words before the first shown one are left out.
+        // We show a task as it is, and a program or script without its folders. Any other word counts as an argument if the label has
+        // begun, and is left out if the label is still empty.
         if is_module_option || is_task {
             self.shown.push(word);
         } else if is_main_program || is_harmless_file {
@@ -96,8 +97,9 @@ impl<'a> Label<'a> {
         // The rest of this function sets the expectations for the next word.
         let ends_command = untrimmed_word.ends_with(';');
         let precedes_program = BEFORE_PROGRAM.iter().any(|start| file.starts_with(start));
-        // A task may start a further program or task, as in `bundle exec rake` and `npm run build`.
+        // A task may be followed by a program, as `exec` is in `bundle exec rake`.
         self.expects_program = ends_command || precedes_program || is_at_task_position;
+        // The tasks `run` and `exec` are followed by another task, as in `npm run build`.
         let starts_further_task = is_at_task_position && ["run", "exec"].contains(&word);
         self.expects_task = (is_task_runner && !may_be_option_value) || is_module_option || starts_further_task;
         // The word after an option such as `-p` may be its value, but the word after `--key=value` is not. So we test `file`, which is

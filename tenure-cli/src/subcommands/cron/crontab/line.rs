@@ -66,7 +66,7 @@ fn variable_name(text: &str) -> Option<&str> {
 
 /// Whether an ordinary comment was probably meant as `# tenure: NAME OPTIONS`, and is misspelt.
 ///
-/// The caller only warns of it. To accept the comment would rename a job that may be in use.
+/// The caller only warns of such a comment. Its job may already run under a default name, and accepting NAME would rename that job.
 pub(super) fn resembles_options(line: &str) -> bool {
     let comment = line.trim_start_matches(BYTE_ORDER_MARK).trim_start();
     let text = comment.trim_start_matches('#').trim_start().to_lowercase();
@@ -122,7 +122,7 @@ fn belongs_to_schedule(first_word: &str, index: usize, word: &str) -> bool {
     }
     if first_word.eq_ignore_ascii_case("@every") {
         // A period may have several words, such as `1h 30m`. The word right after `@every` only has to look like a field, so that
-        // a misspelt period gets the library's error.
+        // a misspelt period stays in the schedule. The parser of schedules then reports it.
         let begins_period = index == 1;
         return is_duration(word) || (begins_period && is_field(word));
     }
@@ -223,7 +223,7 @@ pub(super) fn takes_lock(command: &str, name: &str) -> bool {
 fn names_lock(arguments: &[&str], name: &str) -> bool {
     let mut is_after_subcommand = false;
     for &word in arguments {
-        // After these words come the command that tenure runs, or the next command of the shell.
+        // tenure's own arguments end here. What follows is the command that tenure runs, or the next command of the shell.
         let begins_other_command = ["--", "-c", "&&", "||", "|"].contains(&word);
         if begins_other_command {
             return false;

@@ -51,7 +51,8 @@ pub(super) type Report<'a> = &'a dyn Fn(&Value, &str);
 /// `root` is clap's definition of the whole command, with which the options in a comment `# tenure: NAME OPTIONS` are parsed.
 pub(super) fn read(cron: &Cron, root: &clap::Command, report: Report<'_>) -> Result<Crontab> {
     let file = cron.file().display();
-    // Our working directory may be a link that a deployment has moved to a new release. A relative path would still lead into the old one.
+    // We may have been started in a link such as `current`, which a deployment has since pointed to a new release. Our process is
+    // still in the old release, so a relative path would lead to the old crontab.
     let path = folder::resolve_in_present_release(cron.file());
     let bytes = read_file(&path).map_err(|why| Failure::usage(format!("{file}: {why}")))?;
     let mut parser = Parser::new(cron, given_app(cron)?, root);
@@ -153,7 +154,7 @@ fn read_file(path: &Path) -> Result<Vec<u8>, String> {
     let cannot_read = |error: io::Error| format!("cannot read the crontab: {error}");
     let file = File::open(path).map_err(cannot_read)?;
     let mut bytes = Vec::new();
-    // One further byte shows that the file is too large.
+    // We read one byte more than the limit. If we get that byte, the file is too large.
     file.take(FILE_MAX + 1).read_to_end(&mut bytes).map_err(cannot_read)?;
     if bytes.len() as u64 > FILE_MAX {
         return Err("the file is larger than 1 MiB. Check that it is the crontab, or split it".to_owned());

@@ -144,8 +144,8 @@ fn program_and_arguments(part: &[String]) -> Vec<&str> {
 
 /// If the words begin with one of the [`WRAPPERS`], as in `nice -n 10 backup`, this returns the command that the wrapper starts.
 ///
-/// It returns `None` for any other program. It also gives up at any word that we do not know, because we could otherwise take an argument,
-/// which may be a secret, for the program.
+/// It returns `None` for any other program, and also if we do not know one of the wrapper's arguments. If we guessed where the command
+/// begins, an argument could become the name of the program, and an argument may be a secret.
 fn wrapped_command<'a, 'w>(words: &'a [&'w str]) -> Option<&'a [&'w str]> {
     // Assignments such as `LANG=C` may stand before the program.
     let program_index = words.iter().position(|word| !word.contains('='))?;

@@ -77,7 +77,7 @@ impl Reader {
         check(&matches)?;
         // Each `tenure run` gets the words as its arguments. It must not get --on-failure, because `tenure cron` runs that command itself.
         remove_option(&mut words, "--on-failure");
-        // The value of --tz goes into the field `zone`. `tenure cron` later gives each run a --tz, and must not give it a second one.
+        // The value of --tz goes into the field `zone`. `tenure cron` adds a --tz to each run, so the words must not have one too.
         remove_option(&mut words, "--tz");
         let on_failure = value::<OsString>(&matches, "on_failure").map(|hook| hook.to_string_lossy().into_owned());
         Ok(Options {

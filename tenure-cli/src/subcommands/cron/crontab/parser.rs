@@ -107,11 +107,11 @@ impl Parser {
         let text = String::from_utf8_lossy(bytes);
         let line = line::read(text.trim_start_matches(line::BYTE_ORDER_MARK).trim_end_matches('\r'))?;
         let is_ignored = matches!(line, Line::Ignored);
-        // A `# tenure:` comment must be followed by a job, or by a further line of that comment.
-        let may_follow_comment = matches!(line, Line::Options(_) | Line::Job { .. });
+        // Only two kinds of line make use of a `# tenure:` comment above them: a job, and a further line of that comment.
+        let can_use_comment_above = matches!(line, Line::Options(_) | Line::Job { .. });
 
         // The previous line was an ordinary comment, but it looks like a misspelt `# tenure:` and stands where one would.
-        if self.previous_line_resembles_options && may_follow_comment {
+        if self.previous_line_resembles_options && can_use_comment_above {
             self.warn_of_line_above(
                 "this comment is ignored. If it has a job's name or options, begin it with `# tenure:`",
             );
@@ -120,7 +120,7 @@ impl Parser {
         if !is_ignored {
             check_encoding_and_length(bytes, comment_above.as_ref())?;
         }
-        if comment_above.is_some() && !may_follow_comment {
+        if comment_above.is_some() && !can_use_comment_above {
             self.warn_of_line_above("no job stands directly below this comment, so it is ignored");
         }
 
@@ -173,7 +173,7 @@ impl Parser {
 
     /// Checks a variable whose value is not empty, and warns if it will not work as under cron.
     ///
-    /// TENURE_APP also sets the beginning of further default names, and TENURE_STORE sets `self.store`.
+    /// Two variables also change the parser. TENURE_APP sets how the default names of later jobs begin. TENURE_STORE sets `self.store`.
     fn interpret_variable(&mut self, name: &str, value: &str) -> Result<(), String> {
         match name {
             // The value should be a zone, which is one word. With three words or more, a job's schedule and command probably follow the
@@ -324,7 +324,8 @@ impl Parser {
         if first.starts_with('-') {
             return Err(format!("flags of other crons, such as {}, are not supported. Leave it out", excerpt(first)));
         }
-        // In a system crontab, a user's name stands before the command. So `first` may be a user if the next word can begin a command.
+        // In a system crontab, a user's name stands before the command. So `first` may be a user if a second word follows.
+        // But a second word that begins with `-` is an option, which shows that `first` is the program.
         let may_have_user_column = words.next().is_some_and(|second| !second.starts_with('-'));
         // Some users have the name of a program, such as `mail` and `node`. We take such a word as the program.
         if may_have_user_column && is_user(first) && !self.is_program(first) {

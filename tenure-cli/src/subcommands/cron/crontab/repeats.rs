@@ -62,16 +62,16 @@ fn describe_repeat(jobs: &[&Job]) -> Repeat {
     let proposals = with_default_name.map(|job| proposed_comment(job)).collect::<Vec<_>>().join(", ");
     // Among exact copies, it does not matter which job gets which name, so they only get a warning.
     let is_error = jobs.iter().any(|job| !is_copy(job, jobs[0]));
-    let first = jobs[0].line;
+    let first_line = jobs[0].line;
     let message = if is_error {
         format!(
-            "this line repeats line {first}, and equal lines with different variables or options need names. Otherwise an edit \
+            "this line repeats line {first_line}, and equal lines with different variables or options need names. Otherwise an edit \
              could give one the history and the pause of another. To keep the names that this file has had, write {proposals}. If \
              you have just added or moved such a line, give each old line its name from `tenure jobs` instead"
         )
     } else {
         format!(
-            "this line repeats line {first}. Both run, but if you remove either, the other has the first one's name and pause. To \
+            "this line repeats line {first_line}. Both run, but if you remove either, the other has the first one's name and pause. To \
              keep each name with its line, write {proposals}"
         )
     };
