@@ -82,8 +82,8 @@ impl FenceTable {
             _ if error.to_string().contains("no such table") => {
                 (ErrorKind::Invalid, format!("there is no table {table}: create it with FenceTable::sqlite_migration"))
             }
-            // The statement does not fit the table. rusqlite calls SQLite's general error `Unknown`, and a missing column causes
-            // that error. `None` means that rusqlite itself has failed, without an error code from SQLite.
+            // The statement does not fit the table. `Unknown` is rusqlite's name for SQLite's general error, which a missing column
+            // causes. `None` means that rusqlite itself has failed, without an error code from SQLite.
             Some(ErrorCode::Unknown) | None => {
                 (ErrorKind::Invalid, format!("{table} is not the table of FenceTable::sqlite_migration: {error}"))
             }

@@ -164,8 +164,8 @@ async fn an_older_fence_is_refused(subject: &Subject<'_>) {
     assert_eq!(subject.prepare_expecting_refusal(&old).await, Vote::Stale { newest: new.fence });
     subject.rollback(&new).await;
     let vote = subject.prepare_expecting_refusal(&old).await;
-    let possible_fault = "the rollback has deleted the fence";
-    assert_eq!(vote, Vote::Stale { newest: new.fence }, "{possible_fault}");
+    let message_on_failure = "the rollback has deleted the fence";
+    assert_eq!(vote, Vote::Stale { newest: new.fence }, "{message_on_failure}");
     // A second transaction with the same fence is not stale.
     assert_eq!(subject.prepare_taking(&same_hold, 1).await, Vote::Prepared, "a hold can have several transactions");
     subject.rollback(&same_hold).await;
@@ -179,8 +179,8 @@ async fn an_older_fence_is_refused(subject: &Subject<'_>) {
         subject.participant.learn_fence(&of_new_hold.lock, fence).await.expect("learn_fence is answered");
     }
     let vote = subject.prepare_expecting_refusal(&of_old_hold).await;
-    let possible_fault_of_participant = "it has not learned the fence";
-    assert_eq!(vote, Vote::Stale { newest: of_new_hold.fence }, "{possible_fault_of_participant}");
+    let message_on_failure = "it has not learned the fence";
+    assert_eq!(vote, Vote::Stale { newest: of_new_hold.fence }, "{message_on_failure}");
     assert_eq!(subject.prepare_taking(&of_new_hold, 1).await, Vote::Prepared);
     subject.rollback(&of_new_hold).await;
     assert_eq!(subject.stock().await, stock_before);
@@ -196,8 +196,8 @@ async fn unsettled_work_blocks_later_holders(subject: &Subject<'_>) {
     // Learning the new fence must not drop the staged work.
     subject.participant.learn_fence(&new.lock, new.fence).await.expect("learn_fence is answered");
     let vote = subject.prepare_expecting_refusal(&new).await;
-    let possible_fault_of_participant = "it knows the fence, and forgot the staged work";
-    assert_eq!(vote, Vote::InDoubt { id: old.id }, "{possible_fault_of_participant}");
+    let message_on_failure = "it knows the fence, and forgot the staged work";
+    assert_eq!(vote, Vote::InDoubt { id: old.id }, "{message_on_failure}");
     // A repetition of the old prepare has to succeed, although its fence is stale by now.
     assert_eq!(subject.prepare_taking(&old, 1).await, Vote::Prepared, "the older transaction is still staged");
     // Once the old work is rolled back, the new hold may prepare.

@@ -111,7 +111,7 @@ impl Coordinator {
     /// # Errors
     ///
     /// [`ErrorKind::Unsupported`](tenure::ErrorKind::Unsupported) if the journal may lose a decision in a crash; the
-    /// message says what to change. Otherwise the journal's.
+    /// message says what to change. Any other error comes from the journal.
     ///
     /// # Cancel safety
     ///

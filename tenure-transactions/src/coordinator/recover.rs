@@ -50,7 +50,8 @@ impl<'a> Scope<'a> {
                 // A hold can be handed to another process, and the hold's fence then stays the same. So another process may have left
                 // a transaction with our own fence. Such a transaction is included, unless this process is running it right now.
                 if branch.fence == guard.fence() {
-                    return !Running::is_marked(guard, branch.id.to_string());
+                    let is_running_here = Running::is_marked(guard, branch.id.to_string());
+                    return !is_running_here;
                 }
                 // Transactions of earlier holds are included, and those of later holds are not.
                 branch.fence < guard.fence()
@@ -110,8 +111,8 @@ impl Coordinator {
         // The participants are asked before the journal is read. A coordinator writes a record before it stages any work, so the
         // record of each listed share has been written by the time the journal is read.
         let shares_per_participant = self.announce_fence_and_list_shares(scope.guard()).await;
-        // `unsettled` returns the journal's entries that have no expiry. A record only gets an expiry when it is done, so these entries
-        // include all unfinished records.
+        // `unsettled` returns the journal's entries that have no expiry. An unfinished record never has an expiry, so all unfinished
+        // records are among these entries. The loop below skips the few records among them that are done.
         let entries = retry(&self.env, self.timeout, || self.journal.unsettled()).await?;
         let records = Records::read(&entries);
 
@@ -284,8 +285,9 @@ impl Coordinator {
         self.decide(snapshot, reason_to_roll_back).await
     }
 
-    /// Deletes the record of a finished transaction before its time, for example after somebody has looked at its
-    /// heuristics.
+    /// Deletes the record of a finished transaction now, without waiting for the [retention](Self::retention). Use it, for example, after
+    /// somebody has looked at the record's [heuristics](TransactionRecord::heuristics): the participants that did not follow the
+    /// decision.
     ///
     /// # Errors
     ///

@@ -71,8 +71,8 @@ impl Coordinator {
     ///
     /// Returns the decided record. If another coordinator has decided first, the record has that coordinator's decision.
     ///
-    /// Returns `None` if the record is gone and none of our writes can have reached it. Then another coordinator has rolled the
-    /// transaction back some time ago.
+    /// Returns `None` if the record is gone and none of our writes can have reached it. Another coordinator has then recovered the
+    /// transaction some time ago, and a recovery always rolls an undecided transaction back.
     ///
     /// # Errors
     ///
@@ -138,7 +138,8 @@ impl Coordinator {
             return Ok(Some(found));
         }
         attempts.snapshot = found;
-        // If a write got no reply, its error explains best why there is no decision. An ambiguous error is always transient.
+        // If a write got no reply, its error explains best why there is no decision. Such an error is always transient, so `decide` may
+        // try again.
         if let Some(error) = &attempts.unanswered_write {
             return Err(error.clone());
         }

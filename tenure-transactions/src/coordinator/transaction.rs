@@ -165,8 +165,9 @@ impl<'a> TwoPhase<'a> {
         Ok(())
     }
 
-    /// Prepares one participant, after it has settled what the same hold has left staged there. If the participant refuses, this
-    /// returns an error. If it refuses because of a transaction of an earlier hold, this also settles that transaction.
+    /// Settles the transactions that our own hold has left staged at one participant, and then prepares that participant.
+    ///
+    /// A refusal becomes an error. If its cause is a transaction of an earlier hold, this also settles that transaction.
     async fn prepare_one(&self, name: &str, branch: &Branch, work: &[u8]) -> Result<()> {
         let Coordinator { env, timeout, .. } = self.coordinator;
         let participant = self.coordinator.participant_named(name).expect("`check` has found it");

@@ -188,8 +188,8 @@ impl Head {
 }
 
 impl Entry {
-    /// Decodes the JSON record in this entry. Returns `None` if the record is not of this `kind`, which is that of either
-    /// transactions or sagas.
+    /// Decodes the JSON record in this entry. A record belongs to either a transaction or a saga, and `kind` says which the
+    /// caller wants. Returns `None` for a record of another kind.
     ///
     /// # Errors
     ///

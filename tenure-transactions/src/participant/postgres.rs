@@ -309,8 +309,8 @@ impl Participant for PostgresParticipant {
     }
 
     async fn forget(&self, branch: &Branch) -> Result<()> {
-        // The occasional cleanup at the end of this function. It deletes the rows of locks that were not used for a week and have only
-        // finished shares. After so long, no late message is still on its way.
+        // This statement is a cleanup, which only some calls run, after their step. It deletes the rows of locks that were not used for
+        // a week and have only finished shares. After so long, no late message is still on its way.
         const DELETE_UNUSED_LOCKS: &str = "WITH gone AS (DELETE FROM tenure_share_fence AS f WHERE participant = $1
                 AND used < now() - interval '7 days' AND NOT EXISTS (SELECT FROM tenure_share AS s
                     WHERE s.participant = f.participant AND s.lock = f.lock AND s.finished IS NULL)

@@ -218,12 +218,12 @@ impl Participant for RedisParticipant {
         match (answer.word.as_str(), answer.detail) {
             ("prepared", _) => Ok(Vote::Prepared),
             ("rolled-back", _) => Ok(Vote::RolledBack),
-            // The lock has a newer holder, and the detail is its fence.
+            // The lock has a newer holder, and the detail is that holder's fence.
             ("stale", Some(newest)) => {
                 let newest = newest.parse().map_err(|_| self.server.unreadable("prepare"))?;
                 Ok(Vote::Stale { newest: Fence::new(newest) })
             }
-            // An earlier holder has left a transaction staged, and the detail is its id.
+            // A transaction of an earlier holder is still staged, and the detail is the id of that transaction.
             ("in-doubt", Some(id)) => Ok(Vote::InDoubt { id: id.parse()? }),
             ("unable", Some(why)) => Ok(Vote::Unable(why)),
             _ => Err(self.server.unreadable("prepare")),

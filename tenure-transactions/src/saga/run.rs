@@ -189,8 +189,9 @@ impl<'a, C> Run<'a, C> {
     /// for the delay before the next attempt. Otherwise it gives the step up: a failed action starts the compensations, and a
     /// failed compensation leaves the saga stuck.
     async fn handle_failure(&mut self, failure: Failure) -> Result<()> {
-        // The failure may mean that our own lock is lost. A later holder may then work on this saga already, and this run must not
-        // compensate anything. `refresh` renews the lock in the store, and so shows whether it is lost.
+        // A step may fail with an error about a lost lock. That is either our own lock, or another one that the step uses. If it is
+        // ours, a later holder may be working on this saga already, so this run must not compensate anything. `refresh` renews our lock
+        // in the store, and so shows whether it is lost.
         if failure.reports_lost_lock {
             match self.guard.refresh().await {
                 Err(error) if error.is_lost() => return Err(error),
