@@ -21,12 +21,11 @@ where
     let mut backoff = INITIAL_BACKOFF;
     loop {
         let answer = with_timeout(env, call_limit, call()).await;
-        // This advances the backoff even after a success. That does no harm, because a success ends the loop.
-        let pause_before_retry = backoff.next_jittered_delay(env);
         let error = match answer {
             Err(error) if error.is_transient() => error,
             final_answer => return final_answer,
         };
+        let pause_before_retry = backoff.next_jittered_delay(env);
         if env.now() + pause_before_retry >= deadline {
             return Err(error);
         }

@@ -85,7 +85,8 @@ pub(crate) fn main(args: &[&str]) -> Outcome {
     table.outcome()
 }
 
-/// Runs all steps that have not passed on this commit. One that cannot run on this machine fails, unless it is skipped by name.
+/// Runs all steps that have not passed on this commit, and always `advisories` and [`MAKE_FILES`]. A step that cannot run on this
+/// machine fails, unless it is skipped by name.
 pub(crate) fn release(args: &[&str]) -> Outcome {
     let (named, skipped) = names(args)?;
     if let [name, ..] = named[..] {

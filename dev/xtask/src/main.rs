@@ -57,8 +57,8 @@ cargo xtask: tests, checks and benchmarks of tenure
   cargo xtask release [--skip STEP…]
       Also runs long features systems msrv cfg crates servers compat semver wine simulate bugs deb package, and ends with one
       table. A step that cannot run on this machine fails, unless it is skipped. Another run on the same commit leaves out the
-      checks that have passed, except advisories; delete target/passed to repeat them. Without a git host, ADVISORY_DB=/folder names a clone of
-      RustSec's advisory-db.
+      checks that have passed, except advisories; delete target/passed to repeat them. Without a git host, ADVISORY_DB=/folder
+      names a clone of RustSec's advisory-db.
   cargo xtask compat [api] [fixtures] [fleet] [--record] [network [OPTION…]]
       Checks that an upgrade breaks nothing, or some parts of that: programs of the latest release compile; the data, flags,
       JSON and exit codes of all releases still work; old and new processes share locks on each store. It builds the releases

@@ -285,9 +285,10 @@ impl Coordinator {
         self.decide(snapshot, reason_to_roll_back).await
     }
 
-    /// Deletes the record of a finished transaction now, without waiting for the [retention](Self::retention). Use it, for example, after
-    /// somebody has looked at the record's [heuristics](TransactionRecord::heuristics): the participants that did not follow the
-    /// decision.
+    /// Deletes the record of a finished transaction now, without waiting for the [retention](Self::retention).
+    ///
+    /// A record with [heuristics](TransactionRecord::heuristics), which name the participants that did not follow the decision, never
+    /// expires. Delete it with this function after somebody has looked at it.
     ///
     /// # Errors
     ///

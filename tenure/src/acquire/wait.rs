@@ -130,7 +130,8 @@ impl<'a> Acquisition<'a> {
         if self.request.local_queue {
             self.join_local_queue();
         }
-        // `may_ask_from` is `None` while the task is behind other tasks.
+        // `may_ask_from` is `None` while the task is behind other tasks. It is in the future while this process pauses to let other
+        // libraries take the lock.
         let may_ask_now = self.may_ask_from().is_some_and(|from| from <= self.now);
         if !may_ask_now {
             let held = Box::pin(self.wait_in_process(&mut limits)).await?;
@@ -148,6 +149,7 @@ impl<'a> Acquisition<'a> {
                 match self.ask(IfBusy::Queue, give_up_at).await? {
                     Answer::Granted(granted) => return Ok(self.begin_hold(granted)),
                     Answer::Busy { ahead } => self.report.waiting(ahead),
+                    // `ask` has recorded any failure, and the rest below decides whether the task gives up.
                     Answer::Failed(_) | Answer::TimedOut => {}
                 }
             }
@@ -211,8 +213,8 @@ impl<'a> Acquisition<'a> {
 
     /// Waits until the task may ask the store. Returns the lock if the task gets it before that.
     async fn wait_in_process(&mut self, limits: &mut WaitLimits) -> Result<Option<HeldLock>> {
-        // `may_reenter` says that the user has named an owner. That owner may hold the lock already, and the tasks ahead may be waiting
-        // for it. So such a task also asks the store before it is at the front. Other tasks never ask early.
+        // `may_reenter` says that the lock is reentrant, or that the user has named an owner. The owner may hold the lock already, and the
+        // tasks ahead may be waiting for it. So such a task also asks the store before it is at the front. Other tasks never ask early.
         let mut ask_early_at = if self.request.may_reenter { self.now } else { NEVER };
         while self.may_ask_from().is_none() {
             let NextRetry::At(retry_at) = limits.next_retry(self.now) else {
@@ -242,7 +244,7 @@ impl<'a> Acquisition<'a> {
             self.outage = self.outage_of_the_front();
             self.check_limits(limits)?;
         }
-        // The task is at the front now. But if this process has had the mutex for long, it pauses to let other libraries take the lock.
+        // The task is at the front now. But on a `polled` store, a process that has had the mutex for long pauses for other libraries.
         self.wait_for_end_of_pause(limits.give_up_at).await;
         Ok(None)
     }

@@ -598,8 +598,8 @@ async fn next_run<'a>(scheduler: &mut Scheduler<'a>, lock: &Lock) -> Result<(Slo
         let asked_at = env.now();
         // The wait is limited, so that the scheduler reads the job again when the slot is over, and at least once a minute.
         let locked = lock.lock().timeout(slot.time_left().min(LONGEST_SLEEP)).await;
-        // A denial is an error about our login or our rights. The scheduler gives up after a long series of denials. A denial would have
-        // ended our wait within `op_timeout`. So a longer wait shows that the store has accepted us, which ends the series.
+        // A denial is an error about a login, a right or a certificate. The scheduler gives up after a long series of denials. A denial
+        // would have ended our wait within `op_timeout`. So a longer wait shows that the store has accepted us, which ends the series.
         let had_access = env.now() - asked_at > slot.plan.client.options.op_timeout;
         if had_access {
             scheduler.denials.end_series();

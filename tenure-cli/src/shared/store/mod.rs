@@ -378,11 +378,10 @@ impl StoreChoice {
     pub(crate) fn with_absolute_paths(&self, folder: Option<&Path>) -> Self {
         let source = self.source.clone();
         if let Some(url) = self.resolved_sqlite() {
-            // We pin the URL, which means that our commands get it in TENURE_STORE. A `tenure` in them then uses the same file as we do.
-            // The exception is the default store, if its path had no links to resolve. Such a `tenure` finds that file by itself, and
-            // TENURE_STORE would only silence its warning that no store is configured.
-            let is_unchanged_default = self.is_default() && url == self.url;
-            return Self { url, source, is_pinned: !is_unchanged_default };
+            // Our commands get a pinned URL in TENURE_STORE, so that a `tenure` in them uses the same file as we do. An unchanged default
+            // is not pinned: such a `tenure` finds that file by itself, and should still warn that no store is configured.
+            let is_pinned = !self.is_default() || url != self.url;
+            return Self { url, source, is_pinned };
         }
         let url = with_absolute_files(&self.url, folder.unwrap_or(Path::new(".")));
         Self::new(url, source)

@@ -83,6 +83,7 @@ impl Inner {
         let mut errors = Vec::new();
         let mut first_denial = None;
         while reached < needed {
+            // The nodes cannot run out, because the check at the end of the loop returns first.
             let Some((name, opened)) = pending.next().await else { break };
             match opened {
                 Ok(_) => reached += 1,
@@ -262,12 +263,13 @@ fn place_finder(url_of: UrlOf) -> PlaceOf {
 fn opener(url_of: UrlOf, listed_urls: Vec<String>) -> Opener {
     Arc::new(move |name| {
         let node = NodeUrl::parse(&url_of(&name));
-        let second_url = url_like_listed_nodes(&listed_urls, &name);
+        // This is `None` for a listed node, and if no login can be borrowed.
+        let url_with_borrowed_login = url_like_listed_nodes(&listed_urls, &name);
         Box::pin(async move {
             let node = node?;
             let opened = open(&node.master_url).await;
             let has_lasting_error = opened.as_ref().is_err_and(|error| !error.is_transient());
-            match second_url {
+            match url_with_borrowed_login {
                 Some(url) if has_lasting_error => open(&url).await,
                 _ => opened,
             }

@@ -30,7 +30,7 @@ pub(super) fn apply(
 ) -> (Vec<Result<Reply>>, Vec<Notification>) {
     let mut replies = Vec::with_capacity(ops.len());
     let mut notifications = Vec::new();
-    // Counting the clients is slow, so we count at most once. The count stays right, because a batch only adds entries of our client.
+    // Counting the clients is slow, so we count at most once. Their number cannot rise, because a batch only adds entries of our client.
     let mut counted_clients = None;
     let mut last_outcome = None;
     // If the last operation takes a shortcut, we have to repeat it through the rule after the loop.

@@ -282,9 +282,9 @@ fn join_ticks(ticks: &[&Cmd]) -> Cmd {
 ///   EVALSHA sha key_count locks… clocks… joined lock_count heads… ttls…
 /// ```
 ///
-/// If a lock has only one holder, the lock's value begins with that holder's id and fence. The *head* of an operation is the beginning
-/// that the operation expects: `id fence ` for a renewal, and `id ` for a release. The script tells a renewal from a release by the
-/// length of the head. Only renewals have a ttl.
+/// If an exclusive holder is alone, the lock's value usually begins with that holder's id and fence (see `scripts/lock.lua`). The *head*
+/// of an operation is the beginning that the operation expects: `id fence ` for a renewal, and `id ` for a release. The script tells a
+/// renewal from a release by the length of the head. Only renewals have a ttl.
 pub(crate) fn join_calls(calls: &[&Cmd]) -> Cmd {
     let first_call: Vec<&[u8]> = words(calls[0]).collect();
     let [evalsha, sha, _key_count, _lock, ref clocks @ .., _operation_name, _id, _fence, _ttl] = first_call[..] else {

@@ -143,10 +143,12 @@ impl Sentinels {
 
     /// The replicas that are fit to read from, or else the master. One Sentinel is enough to name a replica, as reads may be stale.
     async fn readers(&self) -> Result<Vec<Address>> {
-        let command = [redis::cmd("SENTINEL").arg("REPLICAS").arg(&self.master_name).take()];
-        let mut pending: FuturesUnordered<_> = self.all.iter().map(|sentinel| self.ask(sentinel, &command)).collect();
+        let list_replicas = redis::cmd("SENTINEL").arg("REPLICAS").arg(&self.master_name).take();
+        let commands = [list_replicas];
+        let mut pending: FuturesUnordered<_> = self.all.iter().map(|sentinel| self.ask(sentinel, &commands)).collect();
         while let Some(answer) = pending.next().await {
             let Ok(mut replies) = answer else { continue };
+            // There is one reply, for our one command.
             let Some(reply) = replies.pop() else { continue };
             let replicas = fit_replicas(reply);
             if !replicas.is_empty() {

@@ -489,6 +489,7 @@ async fn open(connector: Arc<Connector>, settings: String) -> Result<Opened> {
     // A pooler may pass on the notifications of other programs. Nobody reads them here, so we close their queue before they pile up.
     session.notifications.close();
     // The pool takes over the task that reads and writes the socket, so that it can watch the task and abort it.
+    // A session only lacks that task if tenure's thread could not start.
     let task = session.task.take().expect("this runs on tenure's thread, so the task has started");
     let socket = SocketTask { task };
     if !settings.is_empty() {
