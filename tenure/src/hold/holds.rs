@@ -19,6 +19,7 @@
 //! only send the events that never end a hold: `Offered`, `Kept` and `Accepted`.
 
 pub(crate) mod passing;
+pub(crate) mod pending_release;
 mod releases_under_way;
 pub(crate) mod releasing;
 pub(crate) mod renewing;

@@ -9,7 +9,8 @@ use loom::thread;
 use super::schedule::NextStep;
 use crate::base::backoff::Backoff;
 use crate::base::env::Trace;
-use crate::hold::holds::releasing::{self, PendingRelease};
+use crate::hold::holds::pending_release::PendingRelease;
+use crate::hold::holds::releasing;
 use crate::record::{Outcome, Release, Reply, RequestId, Role};
 use crate::world::World;
 

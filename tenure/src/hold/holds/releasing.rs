@@ -11,47 +11,19 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 
 use super::Holds;
-use super::releases_under_way::ReleaseUnderWay;
+use super::pending_release::PendingRelease;
 use super::schedule::Schedule;
 use crate::base::backoff::Backoff;
-use crate::base::env::{self, Moment, Trace};
+use crate::base::env::{self, Trace};
 use crate::base::error::Result;
-use crate::base::key::Key;
-use crate::hold::hold::{Hold, SharedHold};
-use crate::hold::terms::Terms;
-use crate::record::{Op, Outcome, Release, Reply, Role};
+use crate::hold::hold::Hold;
+use crate::record::{Outcome, Reply, Role};
 use crate::store::attempt::{self, Plan, Purpose};
 use crate::telemetry::event::EventKind;
 use crate::telemetry::span;
 
 /// So many releases are begun by their callers. Further ones wait for the renewal task, which sends them in batches.
 const MAX_SENT_BY_CALLERS: usize = 1_000;
-
-/// A release that the store has not answered yet.
-#[derive(Debug)]
-pub(crate) struct PendingRelease {
-    pub(crate) terms: Arc<Terms>,
-    pub(crate) op: Release,
-    /// When the request expires in the store without this release.
-    pub(crate) expires: Moment,
-    /// When the request has expired even if one of its operations arrives late. After this time the release is not repeated.
-    pub(crate) retry_until: Moment,
-    /// For how long the lock was held. `None` if the release is not to be reported.
-    pub(crate) held_for: Option<Duration>,
-    /// The span of the hold or the acquisition, from which the span of the release follows.
-    pub(crate) span: Trace,
-    pub(crate) backoff: Backoff,
-    /// It is set until the first attempt has ended. Meanwhile, the client's requests for the same lock wait for the release.
-    pub(crate) under_way: Option<ReleaseUnderWay>,
-    /// The hold, whose limit on the exit stays until the store has answered. `None` for a request that has not become one.
-    pub(crate) hold: Option<Arc<SharedHold>>,
-}
-
-impl PendingRelease {
-    fn key_and_op(&self) -> (Key, Op) {
-        (self.terms.key.clone(), Op::Release(self.op.clone()))
-    }
-}
 
 /// Releases a hold that has ended. If `held_for` is given, the release is reported in `span`.
 pub(crate) fn release_hold(holds: &Arc<Holds>, hold: &Hold, held_for: Option<Duration>, span: Trace) {

@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
-use super::releasing::PendingRelease;
+use super::pending_release::PendingRelease;
 use crate::base::env::{Executor, Moment, NEVER};
 use crate::base::key::Key;
 use crate::hold::hold::SharedHold;
