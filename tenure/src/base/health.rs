@@ -39,7 +39,8 @@ pub struct NodeHealth {
     pub node: String,
     /// False after three requests in a row failed, until one is answered.
     pub up: bool,
-    /// The smoothed round trip. Zero before the first answer.
+    /// The smoothed round trip. A long wait for an answer that did not come counts as a round trip too. Zero before the first
+    /// measurement.
     pub latency: Duration,
     /// The smoothed deviation of the round trip.
     pub deviation: Duration,

@@ -26,7 +26,8 @@ use crate::telemetry::event::EventKind;
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Fallback {
-    /// Go on without a lock: nobody is excluded. The guard is degraded, has no fence, and is never lost.
+    /// Go on without a lock: nobody is excluded. The guard is degraded, and has no fence. It is only lost when its
+    /// [`max_hold`](crate::LockBuilder::max_hold) has passed, if that option is set.
     Unlocked,
     /// Take this lock instead, within what is left of the timeout. After [`Lock::try_lock`], take it only if it is free.
     ///
