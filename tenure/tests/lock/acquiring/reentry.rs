@@ -162,11 +162,9 @@ fn an_owners_hold_without_a_runtime_ends_with_its_ttl() {
     });
     // The task that would report the loss ends with the runtime.
     drop(first);
-    while guard.is_held() {
-        std::thread::sleep(ms(1));
-    }
-    // The hold expires in the store a little later than for the client.
-    std::thread::sleep(ms(10));
+    // The client counts the ttl from its request, and the store from its grant. Both came before this line.
+    std::thread::sleep(ms(210));
+    assert!(!guard.is_held());
     assert!(!runtime().block_on(lock.is_locked()).unwrap());
 }
 
