@@ -253,12 +253,11 @@ pub(super) async fn an_expired_hold_frees_the_lock(subject: Subject) {
     let short_lived = &mutex().ttl(SHORT * 2);
     let next = &mutex();
     let (grant, expiry) = here.with_expiry_bounds(short_lived.ttl, here.must_get(short_lived)).await;
-    // `grant.until` is the end that the store has promised. By the ttl, the hold ends from `expiry.earliest` to `expiry.latest`, and the
-    // store may be late by up to `expiry.delay`. The promise has to be within those times.
-    let ttl_ends_before_promise = expiry.latest + expiry.delay < grant.until;
-    assert!(!ttl_ends_before_promise, "the ttl ends too soon for {grant:?}: {expiry:?}");
-    let ttl_ends_after_promise = expiry.earliest > grant.until;
-    assert!(!ttl_ends_after_promise, "the ttl ends too late for {grant:?}: {expiry:?}");
+    // A store may notice an expiry up to `delay` late.
+    let latest_end = expiry.latest + expiry.delay;
+    let promised_end = grant.until;
+    assert!(promised_end <= latest_end, "the ttl ends too soon for {grant:?}: {expiry:?}");
+    assert!(promised_end >= expiry.earliest, "the ttl ends too late for {grant:?}: {expiry:?}");
     // Asks for the lock with `next`. While the lock is busy, this also checks `retry_in`.
     let is_granted = |asked_at: Micros| async move {
         let reply = there.acquire(next).await;

@@ -343,13 +343,13 @@ impl<'a> Slot<'a> {
         } else {
             Next::for_slot(self.plan, state, period, &self.clock)?
         };
-        if let Next::Skip(skip) = verdict
-            && skip != Skip::TooLate
-        {
+        let is_late = match verdict {
+            Next::Begin(_) => false,
+            // A late slot is skipped too, but only after its gap has been recorded.
+            Next::Skip(Skip::TooLate) => true,
             // The slot or a later one has run, or the trigger has expired. That leaves no gap to record.
-            return Ok(Decision::Skip(Skipped::new(skip, state)));
-        }
-        let is_late = matches!(verdict, Next::Skip(Skip::TooLate));
+            Next::Skip(skip) => return Ok(Decision::Skip(Skipped::new(skip, state))),
+        };
 
         let latest_pause = Pause::read(&self.plan.client, &self.plan.key, state, ReadFor::Decision).await?;
         let active_pause = latest_pause.active_at(self.clock.now());
@@ -366,7 +366,8 @@ impl<'a> Slot<'a> {
         }
 
         Ok(match (verdict, active_pause) {
-            (Next::Skip(skip), _) => Decision::Skip(Skipped::new(skip, state)),
+            // Only `TooLate` gets here. The caller learns of that even if the job is also paused.
+            (Next::Skip(too_late), _) => Decision::Skip(Skipped::new(too_late, state)),
             (Next::Begin(_), Some(pause)) => Decision::Skip(Skipped::paused(pause, state)),
             (Next::Begin(attempt), None) => Decision::Run(attempt),
         })

@@ -150,8 +150,9 @@ where
     let mut first_send_error = None;
     let timed = loop {
         let due = || sent_at + current_limit();
+        let pending_answer = send(operations_to_send);
         // `wait` records in `health_to_update` how long the answer takes.
-        match time_limit::wait(&store.env, health_to_update, due, send(operations_to_send)).await {
+        match time_limit::wait(&store.env, health_to_update, due, pending_answer).await {
             // After the first hang-up, the loop sends once more, because a new connection may work. The server may only have closed an
             // idle connection, for example while this process was frozen.
             Timed::InTime(Err(error)) if error.is_hang_up() && !has_hung_up => {
@@ -169,12 +170,12 @@ where
             Ok(answer) => Ending::Answered(answer),
             Err(error) => Ending::Failed(error),
         },
-        Timed::Overdue(answer) => {
+        Timed::Overdue(pending_answer) => {
             let error = record_overdue(store, purpose, sent_at, current_limit());
             let store = store.clone();
             // This future only runs if the caller polls it. It then waits for the late answer, and records that too.
             let late = Box::pin(async move {
-                let result = answer.await;
+                let result = pending_answer.await;
                 record_result(&store, purpose, sent_at, result, first_send_error)
             });
             Ending::Overdue { error, late }
@@ -182,8 +183,8 @@ where
     };
     if let Some(room) = room {
         let is_answered = matches!(ending, Ending::Answered(_));
-        // We give our room back even if the answer is overdue. The *window* is the limit on the operations that are under way. This
-        // call widens or narrows it, depending on how long the answer took.
+        // We give our room back even if the answer is overdue. The *window* is how many operations may be under way at once. The room
+        // knows when we were admitted, so this call can widen the window after a quick answer, and narrow it after a slow one.
         room.free_and_adapt_window(is_answered, store.properties.load, store.env.now());
     }
     ending

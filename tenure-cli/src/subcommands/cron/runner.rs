@@ -279,7 +279,7 @@ impl<'a> Runner<'a> {
                 self.alerts.raise_outage(job.clone(), error);
             }
         };
-        let stored = self.read_stored(job, alert_if_long).await?;
+        let stored = self.read_job_after_any_outage(job, alert_if_long).await?;
         let (_fields, zone) = stored.schedule.rsplit_once(" in ")?;
         Some(zone.to_owned())
     }
@@ -291,7 +291,7 @@ impl<'a> Runner<'a> {
         for job in removed {
             let name = &job.name;
             let raise_no_alert = |_error: &str| ();
-            let stored = self.read_stored(&job, raise_no_alert).await;
+            let stored = self.read_job_after_any_outage(&job, raise_no_alert).await;
             if stored.is_some_and(|stored| stored.paused.is_some()) {
                 let message = format!(
                     "{name} is paused, but if you have edited its line, that line is a new job and runs. To keep the pause, \
@@ -305,7 +305,7 @@ impl<'a> Runner<'a> {
     /// Reads the job from the store. It waits through an outage, and calls `while_down` with the error again and again.
     ///
     /// Returns `None` if the store does not have the job, and after a permanent error. The scheduler reports those errors.
-    async fn read_stored(&self, job: &Rc<Job>, while_down: impl Fn(&str)) -> Option<JobInfo> {
+    async fn read_job_after_any_outage(&self, job: &Rc<Job>, while_down: impl Fn(&str)) -> Option<JobInfo> {
         loop {
             let answer = self.client.job(job.name.as_str()).info().await;
             let error = match answer {

@@ -254,8 +254,8 @@ impl LocalQueue {
     /// The holder of a mutex has finished. Returns `true` if the hold stays in this process: the next task gets it, or
     /// the process keeps it. Otherwise the next task asks the store, and the caller has to release the hold there.
     ///
-    /// This locks three mutexes, in the order of `hold/holds.rs`: the local queues, the schedule, and the hold. The queues
-    /// stay locked until the hold is passed on, so that the next task cannot leave in between.
+    /// The queues stay locked until the hold is passed on, so that the next task cannot leave in between. `try_offer` and `try_keep`
+    /// lock further mutexes meanwhile, in the order that `hold/holds.rs` prescribes.
     pub(crate) fn release(&self, holds: &Arc<Holds>, task: u64, hold: &Hold) -> bool {
         let mut queues = self.queues.lock();
         let now = holds.store.env.now();
@@ -264,11 +264,10 @@ impl LocalQueue {
         if !queue.state.is_at_front(task) {
             return false;
         }
-        let stays_in_process = match queue.state.first_waiter_accepts_within() {
-            // A task waits, so it is offered the hold.
-            Some(accept_within) => passing::offer(holds, hold, accept_within),
+        let stays_in_process = match queue.state.first_waiters_time_to_accept() {
+            Some(accept_within) => passing::try_offer(holds, hold, accept_within),
             // No task waits. The process keeps the hold if the lock has the option `keep_for`.
-            None => passing::keep(holds, hold),
+            None => passing::try_keep(holds, hold),
         };
         let has_waiter = queue.state.waiting() > 0;
         let came_from_another_task = hold.passes() > 0;
@@ -276,7 +275,7 @@ impl LocalQueue {
         // The event below may remove the queue, so we read this time first.
         let streak_began = queue.streak_began;
 
-        let event = if stays_in_process { Event::PassedOn(hold.shared.clone()) } else { Event::Left(task) };
+        let event = if stays_in_process { Event::HoldStays(hold.shared.clone()) } else { Event::Left(task) };
         let effects = queue.handle(event, now);
         queues.carry_out(hold.key(), Kind::Mutex, effects);
 

@@ -10,7 +10,7 @@
 //! ```text
 //!               Joined, and the front has room
 //!      ┌───────────────────────────────────────────────┐
-//!      │       ┌─────────┐   the front has room    ┌────▼───┐   Granted    ┌─────────┐   PassedOn    ┌──────┐
+//!      │       ┌─────────┐   the front has room    ┌────▼───┐   Granted    ┌─────────┐   HoldStays   ┌──────┐
 //!   ───┴──────▶│ waiting │────────────────────────▶│ asking │─────────────▶│ holding │──────────────▶│ idle │
 //!    Joined    └────┬────┘      Action::Ask        └────────┘  (a mutex)   └────▲────┘               └──┬───┘
 //!                   │                                                           │     Action::Take      │
@@ -104,7 +104,7 @@ pub(super) enum Event<H> {
         new_width: Option<u32>,
     },
     /// The holder of a mutex has finished, and the next task of this process may have its hold.
-    PassedOn(H),
+    HoldStays(H),
     /// A task gave up, or released the lock in the store.
     Left(Task),
     /// The hold at the front was lost, or no task accepted it in time.
@@ -160,7 +160,7 @@ impl<H: Clone> Queue<H> {
                 }
             },
             // `advance` gives the idle hold to the first task that waits.
-            Event::PassedOn(hold) => self.front = smallvec![Front::Idle(hold)],
+            Event::HoldStays(hold) => self.front = smallvec![Front::Idle(hold)],
             Event::Left(task) => self.remove(task),
             // This removes the holder or the idle hold, and keeps a task that asks.
             Event::HoldEnded => self.front.retain(|front| front.hold().is_none()),
@@ -204,7 +204,7 @@ impl<H: Clone> Queue<H> {
     }
 
     /// The time within which the first waiting task has to accept a hold; `None` if no task waits.
-    pub(super) fn first_waiter_accepts_within(&self) -> Option<Duration> {
+    pub(super) fn first_waiters_time_to_accept(&self) -> Option<Duration> {
         self.waiting.values().next().copied()
     }
 

@@ -22,12 +22,12 @@ pub(super) const LONGEST_UNNOTIFIED_PASSING: Duration = Duration::from_millis(10
 
 /// Offers a hold to the next task, which has to [accept](try_accept) it within that time. False if the store has to
 /// decide who is next.
-pub(crate) fn offer(holds: &Arc<Holds>, hold: &Hold, accept_within: Duration) -> bool {
+pub(crate) fn try_offer(holds: &Arc<Holds>, hold: &Hold, accept_within: Duration) -> bool {
     pass_on(holds, hold, Event::Offered { accept_within })
 }
 
 /// Keeps a hold for a later task, if the lock has the option `keep_for`. False if the hold has to be released.
-pub(crate) fn keep(holds: &Arc<Holds>, hold: &Hold) -> bool {
+pub(crate) fn try_keep(holds: &Arc<Holds>, hold: &Hold) -> bool {
     if hold.shared.terms.keep_for.is_zero() {
         return false;
     }

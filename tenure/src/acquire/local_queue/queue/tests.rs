@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use super::Action::{Ask, Take};
-use super::Event::{HoldEnded, Left, PassedOn, TimePassed};
+use super::Event::{HoldEnded, HoldStays, Left, TimePassed};
 use super::{Action, Event, Front, Kind, Queue, Task};
 use crate::base::env::Moment;
 
@@ -66,7 +66,7 @@ fn the_tasks_of_a_mutex_follow_each_other_in_their_order() {
             (0, joined(3), &[], "1? | 2 3"),
             (0, joined(4), &[], "1? | 2 3 4"),
             (0, granted(1, Some(1)), &[], "1h | 2 3 4"),
-            (0, PassedOn('i'), &[Take(2, 'i')], "2i | 3 4"),
+            (0, HoldStays('i'), &[Take(2, 'i')], "2i | 3 4"),
             (0, Left(3), &[], "2i | 4"),
             (0, Left(2), &[Ask(4)], "4? |"),
             (0, Left(4), &[], "|"),
@@ -80,10 +80,10 @@ fn a_kept_hold_goes_to_the_next_task_that_joins_or_ends() {
         crowd(Kind::Mutex, 1),
         [
             (0, granted(1, None), &[], "1h |"),
-            (0, PassedOn('h'), &[], "h |"),
+            (0, HoldStays('h'), &[], "h |"),
             (9, TimePassed, &[], "h |"),
             (9, joined(2), &[Take(2, 'h')], "2h |"),
-            (9, PassedOn('h'), &[], "h |"),
+            (9, HoldStays('h'), &[], "h |"),
             (9, HoldEnded, &[], "|"),
         ],
     );

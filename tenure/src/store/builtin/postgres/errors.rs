@@ -10,12 +10,14 @@ use crate::base::error::{Cause, Error, ErrorKind};
 use crate::base::key::Key;
 use crate::store::shared::url::shorten_for_message;
 
-/// Explains an error of tokio-postgres after which nothing has changed in the database. `location` names the server in the message.
+/// Explains an error of tokio-postgres. Only call it if the statement cannot have changed the database. `location` names the server in
+/// the message.
 pub(super) fn explain(location: &str, failure: Failure) -> Error {
     if let Some(answer) = failure.as_db_error() {
         let refusal = refused(location, answer.code().code(), answer.message());
         // `refusal` has no source, and only a new error can get one. So we build a copy that has `failure` as its source.
-        return Error::with_source(refusal.kind(), refusal.to_string(), failure).with_cause(refusal.cause());
+        let copy = Error::with_source(refusal.kind(), refusal.to_string(), failure);
+        return copy.with_cause(refusal.cause());
     }
     // The server has not answered. The underlying error, such as that of the socket, says more than the text of tokio-postgres.
     let why = match failure.source() {

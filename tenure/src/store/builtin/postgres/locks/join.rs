@@ -280,7 +280,7 @@ async fn send_and_reply(sending: &Sending, has_renewal: bool) {
         None
     };
     let class = StatementClass { is_renewal: has_renewal, may_wait: may_wait_for_row };
-    // An error is only handled further down, because the statement first has to take the operations that get this error.
+    // If connecting fails, we still take the waiting operations, in order to send each caller the error.
     let connection_or_error = tokio::select! {
         biased;
         result = store.database.reserve(class) => result,
@@ -324,9 +324,8 @@ async fn send_and_reply(sending: &Sending, has_renewal: bool) {
         never = return_permit_when_overdue(permit) => match never {},
     };
 
-    // The caller of a single operation may send its next one as soon as it has the reply. If any line still exists then, `send` may put
-    // that operation into a joined statement. That costs more, because the server plans it each time. So we leave the line before we
-    // reply, which removes the line if nothing else is in it.
+    // After a single operation, probably only one task uses the store. This statement leaves the line before it replies, so that the
+    // task's next operation finds the store idle. An idle store sends a simple statement, which is cheaper than a joined one.
     if operations.len() == 1 {
         sending.leave_line_and_start_next();
     }

@@ -111,8 +111,8 @@ fn add_tombstones(record: &mut Record, from_request_table: &Record) {
     record.tombstones.extend(missing.cloned());
 }
 
-/// Adds each verifier whose hold has ended as a holder, because the transaction still keeps the permits of that hold. `verifiers_text`
-/// has one word for each verifier, which names the hold by its [`short_id`].
+/// If the hold of a verifier has ended, this lists the verifier as a holder, because its transaction still keeps the hold's permits.
+/// `verifiers_text` has one word for each verifier, which names the hold by its [`short_id`].
 fn add_verifiers(record: &mut Record, from_request_table: &Record, verifiers_text: &str) -> Result<()> {
     let short_ids_of_holders: Vec<u32> = record.holders.iter().map(short_id).collect();
     for word in verifiers_text.split_whitespace() {

@@ -134,6 +134,7 @@ impl Inner {
     /// Reads keys that all have the same nodes, with one query for each node.
     async fn read_batch(&self, view: &View, keys: Vec<Key>) -> Vec<Result<Snapshot>> {
         let keys = keys.as_slice();
+        // A lock's voters depend on its number of permits, which we only learn by reading it. So we ask the voters of a mutex.
         let voters = self.mutex_voters(view, &keys[0]);
         let read = |store| read_many_at(store, keys);
         let ask_node = |node: usize| self.query_replica_or_node(node, BATCH_TIMEOUT, read);

@@ -22,7 +22,7 @@ const SECOND: Micros = 1_000_000;
 
 /// One run of a server process, as seen at the beginning of a connection.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Run {
+pub(crate) struct ServerRun {
     /// The server's `run_id`; empty if this user may not ask for it.
     id: String,
     /// The server's clock.
@@ -43,7 +43,7 @@ struct Marker {
     run_id: String,
 }
 
-impl Run {
+impl ServerRun {
     /// The commands whose answers describe the run, for [`of`](Self::of). With `marker_key`, the last one reads the marker.
     pub(crate) fn questions(marker_key: Option<&str>) -> Vec<Cmd> {
         let mut questions = vec![
@@ -216,7 +216,7 @@ mod tests {
 
     const NOW: Micros = 100_000_007;
 
-    fn run(id: &str, uptime: u64, aof: u8, fsync: &str, marker: Option<&str>) -> Run {
+    fn run(id: &str, uptime: u64, aof: u8, fsync: &str, marker: Option<&str>) -> ServerRun {
         let text = |text: String| Value::BulkString(text.into());
         let of_map = |name: &str, value: &str| (text(name.into()), text(value.into()));
         let answers = [
@@ -227,14 +227,14 @@ mod tests {
             Value::Map(vec![of_map("appendfsync", fsync)]),
             marker.map_or(Value::Nil, |marker| text(marker.into())),
         ];
-        Run::of("", &answers).unwrap()
+        ServerRun::of("", &answers).unwrap()
     }
 
     #[test]
     fn data_is_complete_since_the_marker_the_start_or_a_failover() {
         let new = Some("0 a");
-        let none = Run::default();
-        let before = Run { now: NOW - 10_000_000, ..run("a", 30, 1, "always", new) };
+        let none = ServerRun::default();
+        let before = ServerRun { now: NOW - 10_000_000, ..run("a", 30, 1, "always", new) };
         for (what, run, before, since) in [
             ("no marker", run("a", 30, 1, "always", None), &none, NOW),
             ("a marker of this run", run("a", 30, 0, "no", new), &none, 0),
@@ -252,7 +252,7 @@ mod tests {
         let denied = || Value::Nil;
         let time = || Value::Array(vec![Value::BulkString("100".into()), Value::BulkString("7".into())]);
         for marker in [Value::Nil, Value::BulkString("0 ".into())] {
-            let run = Run::of("", &[time(), denied(), denied(), denied(), denied(), marker]).unwrap();
+            let run = ServerRun::of("", &[time(), denied(), denied(), denied(), denied(), marker]).unwrap();
             assert_eq!(run.kept_since(), NOW);
         }
     }

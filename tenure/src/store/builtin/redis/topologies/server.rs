@@ -22,7 +22,7 @@ use crate::base::env::Env;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::sync::Mutex;
 use crate::record::{Micros, RequestId};
-use crate::store::builtin::redis::connection::data_loss::Run;
+use crate::store::builtin::redis::connection::data_loss::ServerRun;
 use crate::store::builtin::redis::connection::join::{Part, Replies};
 use crate::store::builtin::redis::connection::role::{self, Identity, Role};
 use crate::store::builtin::redis::connection::transport::Transport;
@@ -133,17 +133,18 @@ impl ServerConnection {
     /// has never granted a lock.
     pub(crate) async fn mark(&self, is_new: bool) -> Result<()> {
         let Some(key) = &self.0.marker_key else { return Ok(()) };
-        let answers = self.send(&Run::questions(Some(key))).await?;
-        // A `Run` has the facts about the server's present process: its start time, its marker, and the time of a failover to it.
-        let reported_run = Run::of(self.server(), &answers)?;
-        // The server's answers do not show every failover. So the connector also compares this run with the run of its last session.
-        let mut run = self.0.with_failover_since_last_session(reported_run);
+        // A *run* is the life of one server process. Its restart or a failover may have lost data.
+        let answers = self.send(&ServerRun::questions(Some(key))).await?;
+        let reported_run = ServerRun::of(self.server(), &answers)?;
+        // The server does not report every failover. The connector finds the others by a comparison with its last session.
+        let mut run = self.0.with_unreported_failover(reported_run);
         // If the marker is missing or outdated, `run` gets a new marker, and we get the command that stores it on the server.
         let command_to_store_marker = run.prepare_new_marker(key, is_new);
         if let Some(command) = command_to_store_marker {
             let reply = self.write(&[command]).await?.remove(0);
             errors::fail_on_error_reply(self.server(), || "marking the server's data".into(), reply)?;
         }
+        // The connector remembers the marker's time, for `kept_since`.
         self.0.adopt_marker_of(&run);
         Ok(())
     }
@@ -306,6 +307,7 @@ impl Transport for ServerConnection {
         self.unless_replaced(&session, self.send_on(Route::Session(&session), commands)).await
     }
 
+    /// Sends commands that need the master: writes, and reads that a replica must not answer.
     async fn write(&self, commands: &[Cmd]) -> Result<Vec<Value>> {
         // This fails in the child of a fork, where the connection belongs to the parent process.
         self.0.process.check_not_forked()?;
@@ -322,8 +324,7 @@ impl Transport for ServerConnection {
             self.0.write_was_answered(&session);
             replies
         } else {
-            // `write` also carries reads that only the master may answer, and most commands other than scripts are such reads. So we
-            // treat them as reads: they fail as soon as a new session replaces this one.
+            // Any other command fails as soon as a new session replaces this one.
             Box::pin(self.unless_replaced(&session, pending_replies)).await?
         };
         // If the server has denied our user one of the commands (`NOPERM`), the session remembers that.

@@ -16,7 +16,7 @@ use super::session::Session;
 use crate::base::env::{self, Env, Executor};
 use crate::base::error::Result;
 use crate::base::sync::Mutex;
-use crate::store::builtin::redis::connection::data_loss::Run;
+use crate::store::builtin::redis::connection::data_loss::ServerRun;
 use crate::store::builtin::redis::connection::delete::ConditionalDelete;
 use crate::store::builtin::redis::connection::dial;
 use crate::store::builtin::redis::connection::role::{Identity, Role};
@@ -85,13 +85,13 @@ impl Attempt {
         let (socket, identity) = dial::connect(&config, &self.env, on_event).await?;
         identity.check_can_store_locks(&config.server)?;
 
-        // The first question is whether the server would refuse writes as a replica. The others ask about the server's `Run`, which is
+        // The first question is whether the server would refuse writes as a replica. The others ask about the server's `ServerRun`, which is
         // the life of its process since the last start. The run shows whether the server may have lost data.
         let mut questions = vec![Role::read_only_question()];
-        questions.extend(Run::questions(self.marker_key.as_deref()));
+        questions.extend(ServerRun::questions(self.marker_key.as_deref()));
         let answers = socket.send(&questions).await.map_err(|error| errors::unreachable(&config, error))?;
         let read_only_setting = &answers[0];
-        let run = Run::of(&config.server, &answers[1..])?;
+        let run = ServerRun::of(&config.server, &answers[1..])?;
 
         if let Target::Node(cluster) = &*self.target {
             // The node has to belong to our cluster.

@@ -26,7 +26,7 @@ use crate::base::error::{Cause, Error, Result};
 use crate::base::process::Process;
 use crate::base::sync::Mutex;
 use crate::record::{Inbox, Micros, Notification, NotificationKind};
-use crate::store::builtin::redis::connection::data_loss::Run;
+use crate::store::builtin::redis::connection::data_loss::ServerRun;
 use crate::store::builtin::redis::connection::dial;
 use crate::store::builtin::redis::connection::role::{Identity, Role};
 use crate::store::builtin::redis::connection::silence::Standing;
@@ -80,7 +80,7 @@ struct State {
     /// The task that wakes `sessions`.
     timer: Option<JoinHandle<()>>,
     /// The run of the server's process that the last session reached.
-    run: Run,
+    run: ServerRun,
     /// Why there is no session.
     error: Error,
     /// How many attempts to connect have succeeded or failed.
@@ -107,7 +107,7 @@ impl Connector {
             open: BTreeMap::new(),
             connecting: BTreeMap::new(),
             timer: None,
-            run: Run::default(),
+            run: ServerRun::default(),
             error: errors::unavailable(&config, "not connected yet"),
             finished_attempts: 0,
         };
@@ -263,13 +263,13 @@ impl Connector {
     }
 
     /// Returns `run`, with the time of a failover if there was one since the last session.
-    pub(super) fn with_failover_since_last_session(&self, run: Run) -> Run {
+    pub(super) fn with_unreported_failover(&self, run: ServerRun) -> ServerRun {
         run.with_failover_since(&self.state.borrow().run)
     }
 
     /// Sets `kept_since` to the time in the marker of `run`. It does nothing if `run` has not written its marker itself, or if the last
     /// session has reached another run.
-    pub(super) fn adopt_marker_of(&self, run: &Run) {
+    pub(super) fn adopt_marker_of(&self, run: &ServerRun) {
         // The state stays locked until the time is stored. Otherwise a new session could reach another run meanwhile, and the
         // time of the old run would overwrite that of the new one.
         let state = self.state.borrow();

@@ -7,7 +7,7 @@ use redis::Value;
 use tokio::sync::watch;
 
 use crate::base::sync::Mutex;
-use crate::store::builtin::redis::connection::data_loss::Run;
+use crate::store::builtin::redis::connection::data_loss::ServerRun;
 use crate::store::builtin::redis::connection::delete::ConditionalDelete;
 use crate::store::builtin::redis::connection::role::{Identity, Role};
 use crate::store::builtin::redis::connection::socket::Socket;
@@ -19,7 +19,7 @@ pub(crate) struct Session {
     pub(crate) socket: Socket,
     pub(crate) identity: Identity,
     pub(crate) role: Mutex<Role>,
-    pub(super) run: Run,
+    pub(super) run: ServerRun,
     pub(crate) conditional_delete: ConditionalDelete,
     /// The server has answered a write.
     pub(super) has_written: AtomicBool,
