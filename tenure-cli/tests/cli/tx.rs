@@ -252,16 +252,21 @@ async fn an_unreadable_transaction_does_not_block_the_others() {
 }
 
 #[tokio::test]
-async fn a_forced_forget_fails_if_the_record_stays() {
+async fn forget_fails_if_the_record_stays() {
     let scene = Scene::new();
-    let id = scene.leave("prepare").await.to_string();
+    let id = scene.leave("prepare").await;
+    let outcome = scene.coordinator("", Arc::default()).await.resolve(id).await.unwrap();
+    assert!(!outcome.is_committed(), "{outcome:?}");
+    let id = id.to_string();
     // The deletion finds no row, as if a coordinator had written a new version just before.
     let file = rusqlite::Connection::open(scene.store.path("journal.db")).unwrap();
     file.execute_batch("CREATE TRIGGER keep BEFORE DELETE ON entry BEGIN SELECT RAISE(IGNORE); END").unwrap();
-    let forgotten = scene.tx(&["forget", "--force", &id]);
-    assert_eq!(forgotten.status.code(), Some(69), "{forgotten:?}");
-    assert!(text(&forgotten.stderr).contains("was not deleted"), "{forgotten:?}");
-    assert_eq!(scene.list(&[]).len(), 1);
+    for command in [&["forget", "--force", &id][..], &["forget", &id]] {
+        let forgotten = scene.tx(command);
+        assert_eq!(forgotten.status.code(), Some(69), "{command:?}: {forgotten:?}");
+        assert!(text(&forgotten.stderr).contains("was not deleted"), "{forgotten:?}");
+        assert_eq!(scene.list(&["--all"]).len(), 1);
+    }
 }
 
 #[test]

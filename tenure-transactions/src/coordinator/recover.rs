@@ -293,7 +293,7 @@ impl Coordinator {
     /// # Errors
     ///
     /// [`ErrorKind::Invalid`] if the transaction is not finished, [`ErrorKind::Missing`] if there is no record,
-    /// otherwise the journal's.
+    /// [`ErrorKind::Unavailable`] if a coordinator has changed the record meanwhile, otherwise the journal's.
     ///
     /// # Cancel safety
     ///
@@ -309,7 +309,14 @@ impl Coordinator {
         }
         let entry_id = id.to_string();
         // `forget` deletes the entry if it still has this version.
-        with_call_timeout(&self.env, self.journal.forget(&entry_id, snapshot.version)).await?;
+        let is_deleted = with_call_timeout(&self.env, self.journal.forget(&entry_id, snapshot.version)).await?;
+        // Somebody else may have deleted it meanwhile, which is as good.
+        if !is_deleted && with_call_timeout(&self.env, self.journal.load(&entry_id)).await?.is_some() {
+            let message = format!(
+                "the record of {id} was not deleted, because a coordinator has just changed it. Look at it again"
+            );
+            return Err(Error::new(ErrorKind::Unavailable, message));
+        }
         Ok(())
     }
 }
