@@ -337,12 +337,12 @@ struct NodeUrl {
 impl NodeUrl {
     fn parse(text: &str) -> Result<Self> {
         let mut url = parse_url(text)?;
+        let all_options = url.options.not_taken_as_query();
         let uses_replica = take_read_option(&mut url.options)?;
         // The master's URL must have neither `read=replica` nor `read=master`. That option has just been taken out of `url`, so a
         // rebuilt text lacks it. A URL without the option stays exactly as the user has written it.
-        let may_have_read_option = text.contains("read=");
-        let master_url =
-            if may_have_read_option { rebuild(&url, url.hosts, NO_FURTHER_OPTION) } else { text.to_owned() };
+        let had_read_option = url.options.not_taken_as_query() != all_options;
+        let master_url = if had_read_option { rebuild(&url, url.hosts, NO_FURTHER_OPTION) } else { text.to_owned() };
         // The option `names` says how the store turns the name of a lock into its key.
         let key_formats = url.options.take_all("names");
         if key_formats.iter().any(|format| format.eq_ignore_ascii_case("plain")) {
@@ -481,6 +481,14 @@ mod tests {
             nodes("ring:?node=redis%3A%2F%2Fal%3As%2540cret%40a%3A1%2F0%3Fprefix%3Dx&node=memory%3A"),
             [pair("redis://a:1/0", "redis://al:s%40cret@a:1/0?prefix=x"), pair("memory:", "memory:")]
         );
+    }
+
+    #[test]
+    fn the_url_of_a_master_lacks_the_option_read_however_it_is_written() {
+        for option in ["read=replica", "%72ead=replica", "read=master"] {
+            let node = NodeUrl::parse(&format!("redis://a:1?{option}&prefix=x")).unwrap();
+            assert_eq!(node.master_url, "redis://a:1?prefix=x", "{option}");
+        }
     }
 
     #[test]
