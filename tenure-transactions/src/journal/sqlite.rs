@@ -58,7 +58,7 @@ impl SqliteJournal {
     ///
     /// The file may have been created.
     pub async fn connect(url: &str) -> Result<Self> {
-        let SqliteOptions { path, busy_timeout, may_create } = sqlite_options(url)?;
+        let SqliteOptions { path, busy_timeout, may_create, .. } = sqlite_options(url)?;
         let (jobs, job_queue) = mpsc::channel::<Job>();
         let (send_opened, opened) = oneshot::channel();
         let path = Arc::new(path);

@@ -35,8 +35,8 @@ const WRITABLE_BY_ALL: u32 = 0o002;
 
 /// Checks the file and its folder without opening the file as a database.
 ///
-/// `is_default` says that nobody has chosen the path. A missing folder is no fault then, because the first `tenure run` creates it.
-pub(super) fn check(path: &Path, is_default: bool, findings: &mut Findings) {
+/// `is_folder_created` says that the first `tenure run` creates a missing folder, as for the default store and with `create=all`.
+pub(super) fn check(path: &Path, is_folder_created: bool, findings: &mut Findings) {
     let folder = path.parent().unwrap_or(Path::new("/"));
     let shown = folder.display();
     if folder.is_dir() {
@@ -54,8 +54,8 @@ pub(super) fn check(path: &Path, is_default: bool, findings: &mut Findings) {
             &[&command_to_give_rights(forbidden_folder, "x")],
         );
         return;
-    } else if is_default && !folder.exists() {
-        // This is no fault, because the first `tenure run` creates the folder of the default store.
+    } else if is_folder_created && can_be_created(folder) {
+        // This is no fault, because the first `tenure run` creates the folder.
     } else {
         let why = "The file cannot be created.";
         findings.error("folder", format!("{shown} does not exist"), why, &[&format!("mkdir -p {shown}")]);
@@ -67,6 +67,12 @@ pub(super) fn check(path: &Path, is_default: bool, findings: &mut Findings) {
     } else {
         findings.note("file", "it does not exist yet, so no lock was tried", FIRST_RUN, NO_FIX);
     }
+}
+
+/// Whether our user can create a missing folder. That depends on the nearest folder above it that exists.
+fn can_be_created(folder: &Path) -> bool {
+    let Some(nearest) = folder.ancestors().find(|above| above.exists()) else { return false };
+    nearest.is_dir() && access(nearest, Access::WRITE_OK | Access::EXEC_OK).is_ok()
 }
 
 fn check_folder(folder: &Path, findings: &mut Findings) {

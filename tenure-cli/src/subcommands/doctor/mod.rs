@@ -36,7 +36,7 @@ use std::time::Duration;
 
 use futures_util::future::{BoxFuture, FutureExt};
 use tenure::Error;
-use tenure::internals::{Layout, Node, Server, Session};
+use tenure::internals::{Layout, Node, Server, Session, sqlite_options};
 use tenure::store::Store;
 
 use self::finding::{Finding, Findings, Level, NO_FIX};
@@ -284,7 +284,9 @@ impl<'a> Doctor<'a> {
         // A file needs no server, so it always counts as reached.
         self.has_reached_store = true;
         self.findings.set_heading(&path.display().to_string());
-        file::check(path, self.store.is_default(), &mut self.findings);
+        let url_creates_folders = sqlite_options(self.url_of(node)).is_ok_and(|options| options.may_create_folders);
+        let is_folder_created = self.store.is_default() || url_creates_folders;
+        file::check(path, is_folder_created, &mut self.findings);
         if !path.exists() {
             return;
         }

@@ -41,6 +41,22 @@ fn a_missing_default_file_is_no_problem() {
 }
 
 #[test]
+fn a_missing_folder_is_no_problem_if_the_url_creates_it() {
+    let store = Store::sqlite();
+    let path = store.path("new/locks.db");
+    look(&path).has("error", "folder", "does not exist");
+    doctor(&format!("sqlite:{}?create=all", path.display())).has("note", "file", "does not exist yet");
+    assert!(!store.path("new").exists());
+    // A file is in the way of the folder.
+    std::fs::write(store.path("new"), "").unwrap();
+    doctor(&format!("sqlite:{}?create=all", store.path("new/sub/locks.db").display())).has(
+        "error",
+        "folder",
+        "does not exist",
+    );
+}
+
+#[test]
 fn bad_files_are_found() {
     let store = Store::sqlite();
     let path = store.path("locks.db");

@@ -238,6 +238,8 @@ pub struct SqliteOptions {
     pub busy_timeout: std::time::Duration,
     /// Whether the file may be created if it is missing.
     pub may_create: bool,
+    /// Whether the folders on the way to the file may be created too.
+    pub may_create_folders: bool,
 }
 
 /// Parses a `sqlite:` URL.
@@ -249,7 +251,8 @@ pub struct SqliteOptions {
 pub fn sqlite_options(url: &str) -> Result<SqliteOptions> {
     let options = Options::parse(url)?;
     let may_create = options.create != url::Create::Nothing;
-    Ok(SqliteOptions { path: options.path, busy_timeout: options.busy_timeout, may_create })
+    let may_create_folders = options.create == url::Create::Folders;
+    Ok(SqliteOptions { path: options.path, busy_timeout: options.busy_timeout, may_create, may_create_folders })
 }
 
 impl fmt::Debug for Sqlite {
