@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use tenure::internals::{Cause, LockTables, PostgresServer, cause};
-use tenure::store::PostgresClient;
+use tenure::store::{PostgresClient, PostgresError};
 
 use super::finding::{Findings, NO_FIX};
 use super::server::CANNOT_OPEN;
@@ -43,6 +43,22 @@ pub(super) async fn check(url: &str, findings: &mut Findings) -> bool {
     true
 }
 
+/// The rows of a statement. If it fails, this returns none, and warns that `subject` was not checked.
+async fn rows_or_warning(
+    server: &mut PostgresServer,
+    statement: &str,
+    subject: &str,
+    findings: &mut Findings,
+) -> Vec<String> {
+    let found = match server.query(statement, &[]).await {
+        Ok(rows) => return rows,
+        Err(PostgresError::Refused { code, message }) => format!("the server refused a query: {code} {message}"),
+        Err(PostgresError::NotSent(error) | PostgresError::NoReply(error)) => format!("a query has failed: {error}"),
+    };
+    findings.warning("skipped", found, &format!("So {subject} were not checked."), NO_FIX);
+    Vec::new()
+}
+
 /// Checks whether the client gets the NOTIFY messages that wake a waiter. The store has tried that when it was opened.
 fn check_notifications(client: &tenure::Client, findings: &mut Findings) {
     if client.store().capabilities().notifications {
@@ -62,7 +78,7 @@ fn check_notifications(client: &tenure::Client, findings: &mut Findings) {
 async fn check_settings(server: &mut PostgresServer, findings: &mut Findings) {
     let statement = "SELECT name || '=' || setting FROM pg_settings WHERE name IN \
                      ('server_version_num', 'transaction_read_only', 'fsync', 'full_page_writes')";
-    let settings = server.query(statement, &[]).await.unwrap_or_default();
+    let settings = rows_or_warning(server, statement, "the server's settings", findings).await;
     for setting in &settings {
         let Some((name, value)) = setting.split_once('=') else { continue };
         match (name, value) {
@@ -169,7 +185,7 @@ async fn check_standbys(server: &mut PostgresServer, findings: &mut Findings) {
         // A server that is itself a standby is in recovery. This clause makes it return no rows.
         "HAVING NOT pg_is_in_recovery()",
     );
-    let rows = server.query(statement, &[]).await.unwrap_or_default();
+    let rows = rows_or_warning(server, statement, "the standbys", findings).await;
     // There are no rows if the server is a standby itself, or the statement has failed.
     let [standby_names, synchronous_commit, connected_standbys, may_see_states] = rows.as_slice() else { return };
     if standby_names.is_empty() {
@@ -203,7 +219,7 @@ async fn check_exposure(server: &mut PostgresServer, findings: &mut Findings) {
                      WHERE starts_with(relname, 'tenure_') AND relkind = 'r' AND NOT relrowsecurity \
                      AND rolname IN ('anon', 'authenticated') AND to_regrole('supabase_admin') IS NOT NULL \
                      AND has_table_privilege(role.oid, class.oid, 'SELECT, INSERT, UPDATE, DELETE') ORDER BY 1";
-    let tables = server.query(statement, &[]).await.unwrap_or_default().join(", ");
+    let tables = rows_or_warning(server, statement, "the rights of other roles", findings).await.join(", ");
     if !tables.is_empty() {
         let why = "If the API serves their schema, everybody with the project's public key can read or change them.";
         let fix = format!("REVOKE ALL ON {tables} FROM anon, authenticated");

@@ -75,6 +75,18 @@ fn tables_of_postgres_that_work_are_not_called_broken() {
 
 #[test]
 #[ignore = "ci"]
+fn a_check_that_postgres_refuses_is_named() {
+    let server = testkit::Postgres::start_fast();
+    server.psql("CREATE USER app PASSWORD 'app'; GRANT CREATE ON SCHEMA public TO app");
+    let store = Store::at(testkit::patient(&format!("{}?user=app&password=app", server.url())));
+    assert_eq!(store.code(&["migrate"]), 0);
+    server.psql("REVOKE SELECT ON pg_stat_replication FROM PUBLIC");
+    let said = doctor(&store.url);
+    assert_eq!(said.has("warning", "skipped", "pg_stat_replication")["why"], "So the standbys were not checked.");
+}
+
+#[test]
+#[ignore = "ci"]
 fn the_advice_for_a_column_or_an_index_repairs_the_table_and_keeps_it() {
     let server = testkit::Postgres::start_fast();
     let store = Store::at(testkit::patient(&server.url()));
