@@ -93,7 +93,8 @@ impl Client {
     ///
     /// When the future is dropped, everything is released in the background.
     pub fn lock_all(&self, locks: &[Lock]) -> Wait<Guards> {
-        let (client, locks) = (self.core.clone(), locks.to_vec());
+        let client = self.core.clone();
+        let locks = locks.to_vec();
         Wait::new(async move |timeout| lock_all(&client, &locks, timeout).await)
     }
 

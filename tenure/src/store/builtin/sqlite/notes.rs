@@ -22,7 +22,8 @@ impl NoteStore for Sqlite {
     }
 
     async fn raise(&self, key: &Key, note: &Note) -> Result<Note> {
-        let (key, note) = (key.clone(), note.clone());
+        let key = key.clone();
+        let note = note.clone();
         let raise = move |connection: &Connection| {
             connection.execute_batch(TABLE)?;
             connection.execute(RAISE, params![key.as_str(), note.version.to_be_bytes(), &*note.value])?;
