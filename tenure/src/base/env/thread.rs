@@ -16,7 +16,7 @@ use std::sync::OnceLock;
 use std::sync::mpsc::{SyncSender, sync_channel};
 
 use futures_util::FutureExt;
-use tokio::runtime::{Builder, Handle};
+use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::JoinHandle;
 use tracing::Level;
@@ -231,10 +231,7 @@ fn start_own_thread() -> io::Result<Handle> {
     // the runtime. Our caller may be async code, and tokio panics if async code drops a runtime.
     spawn_thread("tenure", move || {
         IS_OWN_THREAD.set(true);
-        let mut builder = Builder::new_current_thread();
-        // Libraries look up host names on the runtime's blocking threads, so those threads get the limit for lookups.
-        builder.max_blocking_threads(MOST_LOOKUP_THREADS);
-        match super::build_runtime(&mut builder, BLOCKING_THREAD_NAME) {
+        match build_own_runtime() {
             Ok(runtime) => {
                 let _ = sender.send(Ok(runtime.handle().clone()));
                 // This runs the spawned tasks until the process ends.
@@ -249,6 +246,17 @@ fn start_own_thread() -> io::Result<Handle> {
         Ok(built) => built,
         Err(thread_has_ended) => Err(io::Error::other(thread_has_ended)),
     }
+}
+
+fn build_own_runtime() -> io::Result<Runtime> {
+    let mut builder = Builder::new_current_thread();
+    // Libraries look up host names on the runtime's blocking threads, so those threads get the limit for lookups.
+    builder.max_blocking_threads(MOST_LOOKUP_THREADS);
+    // tokio has one queue for the tasks that this thread wakes, and another for those that other threads wake or spawn. By default, a
+    // busy thread gives the second queue only every 31st turn. If the program wakes the renewal task after it has dropped a
+    // thousand guards, that task would wait there for so long that holds expire. So the two queues take turns.
+    builder.global_queue_interval(2);
+    super::build_runtime(&mut builder, BLOCKING_THREAD_NAME)
 }
 
 /// A function that writes one line to the log.
@@ -324,6 +332,27 @@ fn an_idle_thread_does_not_wait_for_more_work() {
     let thread = || runtime.block_on(runtime.spawn_blocking(|| std::thread::current().id())).unwrap();
     let first = thread();
     testkit::eventually("another thread does the work", || thread() != first);
+}
+
+#[cfg(test)]
+#[test]
+fn a_busy_thread_gives_every_second_turn_to_the_tasks_from_other_threads() {
+    let runtime = build_own_runtime().unwrap();
+    let busy_turns = std::sync::Arc::new(Mutex::new(0));
+    let counter = busy_turns.clone();
+    // This task wakes itself, so the thread always has work of its own.
+    runtime.spawn(poll_fn(move |context| {
+        *counter.lock() += 1;
+        context.waker().wake_by_ref();
+        std::task::Poll::<()>::Pending
+    }));
+    // The runtime does not run yet, so these tasks enter it as those of another thread do.
+    for _ in 0..1_000 {
+        runtime.spawn(async {});
+    }
+    let last_task = runtime.spawn(async move { *busy_turns.lock() });
+    let busy_turns_before_last_task = runtime.block_on(last_task).unwrap();
+    assert!((900..1_100).contains(&busy_turns_before_last_task), "{busy_turns_before_last_task}");
 }
 
 #[cfg(test)]
