@@ -71,7 +71,8 @@ pub(super) fn check(path: &Path, is_folder_created: bool, findings: &mut Finding
 
 /// Whether our user can create a missing folder. That depends on the nearest folder above it that exists.
 fn can_be_created(folder: &Path) -> bool {
-    let Some(nearest) = folder.ancestors().find(|above| above.exists()) else { return false };
+    // A link is in the way even if its target is missing.
+    let Some(nearest) = folder.ancestors().find(|above| above.exists() || above.is_symlink()) else { return false };
     nearest.is_dir() && access(nearest, Access::WRITE_OK | Access::EXEC_OK).is_ok()
 }
 

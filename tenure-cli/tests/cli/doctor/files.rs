@@ -43,14 +43,14 @@ fn a_missing_default_file_is_no_problem() {
 #[test]
 fn a_default_folder_that_cannot_be_created_is_an_error() {
     let home = tempfile::tempdir().unwrap();
-    // A file is in the way of the folder.
-    std::fs::write(home.path().join(".local"), "").unwrap();
+    // A link to a disk that is not mounted is in the way of the folder.
+    std::os::unix::fs::symlink(home.path().join("disk/local"), home.path().join(".local")).unwrap();
     let mut command = tenure("", &["doctor"]);
     command.env_remove("TENURE_STORE");
     let output =
         command.env("HOME", home.path()).env_remove("XDG_STATE_HOME").env_remove("XDG_CONFIG_HOME").output().unwrap();
     assert_eq!(output.status.code(), Some(78), "{output:?}");
-    assert!(text(&output.stdout).contains("mkdir -p"), "{output:?}");
+    assert!(text(&output.stdout).contains("The file cannot be created"), "{output:?}");
 }
 
 #[test]
