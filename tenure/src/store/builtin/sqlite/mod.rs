@@ -11,6 +11,7 @@
 //!
 //! A store's *inbox* is the name under which other processes send it notifications. Its *hub* passes them on to the waiting tasks.
 
+use std::cell::Cell;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak, mpsc};
@@ -174,7 +175,8 @@ impl Sqlite {
             None => Inbox::from(""),
         };
         let (requests, arrived) = mpsc::channel();
-        let worker = Arc::new(Mutex::new(Worker { file, clock, hub: hub.clone(), inbox, requests: arrived }));
+        let worker = Worker { file, clock, hub: hub.clone(), inbox, requests: arrived, served_early: Cell::new(0) };
+        let worker = Arc::new(Mutex::new(worker));
         // With this, the store can refuse to work in the child of a fork.
         let process = Process::current();
         let thread = FileThread::of(&options.path)?;
@@ -266,7 +268,7 @@ impl Store for Sqlite {
     async fn apply(&self, key: &Key, op: &Op) -> Result<Reply> {
         let (reply_to, answer) = oneshot::channel();
         let _ = self.0.requests.send(Request { key: key.clone(), op: op.clone(), reply_to });
-        // The worker takes all requests that have arrived by then.
+        // This call or an earlier one serves the request, together with others that have arrived by then.
         self.send_to_worker(Worker::apply_pending)?;
         self.receive(answer).await
     }

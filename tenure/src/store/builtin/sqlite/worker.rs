@@ -1,6 +1,7 @@
 //! The operations on the records of a file. Here, a *request* is an operation that a task has sent to the file's thread. A *batch* is
 //! the requests that share one transaction.
 
+use std::cell::Cell;
 use std::sync::mpsc;
 
 use rusqlite::{Connection, OptionalExtension, Transaction};
@@ -24,6 +25,8 @@ pub(super) struct Worker {
     /// The address at which this store receives notifications.
     pub(super) inbox: Inbox,
     pub(super) requests: mpsc::Receiver<Request>,
+    /// How many more requests have been served than [`Worker::apply_pending`] has been called.
+    pub(super) served_early: Cell<usize>,
 }
 
 /// An operation, and where to send the answer.
@@ -40,7 +43,12 @@ impl Worker {
     /// Carries out the requests that have arrived, and sends their replies. They share one transaction, because a transaction costs
     /// much more than an operation in it.
     pub(super) fn apply_pending(&self) {
-        // Each request causes one call of this function. But an earlier call may have taken all requests into its batch.
+        // Each request causes one call of this function, so a batch leaves calls over. Those must not serve later requests, which
+        // would overtake all other work of the thread. A busy store could then starve the others.
+        if self.served_early.get() > 0 {
+            self.served_early.update(|count| count - 1);
+            return;
+        }
         let Ok(first) = self.requests.try_recv() else { return };
         let mut requests = vec![first];
         // `begin_write` calls this closure after each pause while it waits for other processes. Requests that arrive meanwhile join the
@@ -50,6 +58,7 @@ impl Worker {
             urgency_of(&requests)
         });
         self.add_arrived_requests(&mut requests);
+        self.served_early.set(requests.len() - 1);
         // A request is left out if its caller has given up.
         requests.retain(|request| !request.reply_to.is_closed());
         // `carry_out` needs the requests of each lock side by side. The sort is stable, so those requests keep their order.
@@ -202,4 +211,56 @@ fn urgency_of(requests: &[Request]) -> Urgency {
 fn load(connection: &Connection, key: &Key) -> rusqlite::Result<Option<Vec<u8>>> {
     let mut find = connection.prepare_cached("SELECT value FROM record WHERE name = ?1")?;
     find.query_row([key.as_str()], |row| row.get(0)).optional()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use futures_util::FutureExt;
+    use futures_util::future::BoxFuture;
+
+    use super::*;
+    use crate::record::{Acquire, Outcome, Permits, RequestId};
+    use crate::store::{Sqlite, Store};
+
+    /// Queues a job that blocks the file's thread until the returned sender is dropped.
+    fn block_thread(store: &Sqlite) -> mpsc::Sender<()> {
+        let (sender, receiver) = mpsc::channel();
+        store.0.thread.send(move || {
+            let _ = receiver.recv();
+        });
+        sender
+    }
+
+    /// Sends a request to the blocked thread, and returns a future for its outcome.
+    fn ask<'a>(store: &'a Sqlite, lock: &str, id: u128) -> BoxFuture<'a, Outcome> {
+        let key = Key::new(lock).unwrap();
+        let op = Op::Acquire(Acquire::new(RequestId::new(id), Permits::EXCLUSIVE, Duration::from_secs(600)));
+        let mut outcome = async move { store.apply(&key, &op).await.unwrap().outcome }.boxed();
+        assert_eq!((&mut outcome).now_or_never(), None);
+        outcome
+    }
+
+    #[tokio::test]
+    async fn a_busy_store_does_not_overtake_another_one_of_the_same_file() {
+        let folder = tempfile::tempdir().unwrap();
+        let busy = Sqlite::open(folder.path().join("locks.db")).unwrap();
+        let other = Sqlite::open(folder.path().join("locks.db")).unwrap();
+
+        let before_batch = block_thread(&busy);
+        let first = ask(&busy, "first", 1);
+        let after_batch = block_thread(&busy);
+        let second = ask(&busy, "second", 2);
+        let earlier = ask(&other, "wanted", 3);
+        drop(before_batch);
+        // One batch serves both, so the call for the second request is still queued ahead of the other store.
+        first.await;
+        second.await;
+        let later = ask(&busy, "wanted", 4);
+        drop(after_batch);
+
+        assert!(matches!(earlier.await, Outcome::Held { .. }));
+        assert!(matches!(later.await, Outcome::Busy { .. }));
+    }
 }
