@@ -13,6 +13,9 @@
 use crate::run::{cargo, run, watch};
 use crate::{Outcome, kubernetes, servers};
 
+/// With both packages each time, their dependencies have the same features, and are built once.
+pub(crate) const SELECTION: &str = "--package tenure --package tenure-cli --features etcd,metrics,sqlx";
+
 /// Runs all benchmarks, or those named.
 pub(crate) fn main(names: &[&str]) -> Outcome {
     let of_library = benchmarks("tenure/benches").map_err(|error| format!("tenure/benches cannot be read: {error}"))?;
@@ -25,10 +28,7 @@ pub(crate) fn main(names: &[&str]) -> Outcome {
         servers::ensure_valgrind()?;
     }
     let chosen = all.iter().filter(|name| names.is_empty() || names.contains(&name.as_str()));
-    // With both packages each time, their dependencies have the same features, and are built once.
-    let each: Vec<String> = chosen
-        .map(|name| format!("bench --package tenure --package tenure-cli --features etcd,metrics,sqlx --bench {name}"))
-        .collect();
+    let each: Vec<String> = chosen.map(|name| format!("bench {SELECTION} --bench {name}")).collect();
     for bench in &each {
         run(&mut cargo(&format!("{bench} --no-run")))?;
     }

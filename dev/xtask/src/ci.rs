@@ -37,6 +37,7 @@ const OF_A_CHANGE: &[Step] = &[
 
 const OF_A_RELEASE: &[Step] = &[
     ("long", || test::tier(Tier::Long)),
+    ("optimised", test::optimised),
     ("features", lint::features),
     ("systems", systems::check),
     ("msrv", lint::msrv),

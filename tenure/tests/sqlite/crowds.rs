@@ -16,7 +16,7 @@ async fn long_a_full_lock_keeps_its_holders() {
 }
 
 #[tokio::test]
-#[ignore = "long, weight 16"]
+#[ignore = "optimised: the waiters ask 1,000 times a second"]
 async fn long_a_full_lock_keeps_its_waiters() {
     let (_folder, path) = place();
     full_lock::keeps_its_waiters(&format!("sqlite:{}", path.display())).await;

@@ -12,7 +12,7 @@ use self::tier::TIERS;
 pub(crate) use self::tier::Tier;
 use crate::run::{cargo, errors, read, run, run_some_tests, target_folder};
 use crate::workspace::cargo_test;
-use crate::{Outcome, kubernetes, servers};
+use crate::{Outcome, bench, kubernetes, servers};
 
 pub(crate) fn main(args: &[&str]) -> Outcome {
     let at = args.iter().position(|arg| *arg == "--").unwrap_or(args.len());
@@ -25,7 +25,7 @@ pub(crate) fn main(args: &[&str]) -> Outcome {
             "--tier" => tiers.push(match Tier::named(options.next().unwrap_or(&"")) {
                 Ok(tier @ (Tier::Quick | Tier::Ci | Tier::Kubernetes | Tier::Long)) => tier,
                 _ => return Err(
-                    "--tier needs one of quick, ci, kubernetes and long. The others have `cargo xtask ci page compat`"
+                    "--tier needs one of quick, ci, kubernetes and long. The others have `cargo xtask ci page optimised compat`"
                         .to_owned(),
                 ),
             }),
@@ -107,7 +107,7 @@ fn left_out(programs: &[Program], unbuilt: &[String], is_left_out: impl Fn(&Test
         text += &format!("  the test programs {}\n", unbuilt.join(", "));
     }
     text + "  the doctests and examples, the loom models and the kubeconfig: `cargo xtask ci examples loom kubeconfig`\n\
-            `.ci/run` runs all but the tiers long and compat. `cargo xtask release` runs everything."
+            `.ci/run` runs all but the tiers long, optimised and compat. `cargo xtask release` runs everything."
 }
 
 /// Builds all test programs of the workspace.
@@ -129,6 +129,12 @@ pub(crate) fn examples() -> Outcome {
         }
     }
     Ok(String::new())
+}
+
+/// Runs the crowds on SQLite in an optimised build, which the store's limits assume. It shares the build of the benchmarks.
+pub(crate) fn optimised() -> Outcome {
+    let mut crowds = cargo(&format!("test --profile bench {} --test sqlite", bench::SELECTION));
+    run_some_tests(crowds.args(["--", "--ignored", "--test-threads", "1", "crowds::"])).map(|()| String::new())
 }
 
 /// Runs the models that try every order of threads. They need a build of their own, in which the library's other tests do not work.

@@ -11,6 +11,8 @@ pub(crate) enum Tier {
     Kubernetes,
     Page,
     Long,
+    /// It checks a limit that only an optimised build reaches.
+    Optimised,
     Compat,
     /// It writes fixtures.
     Record,
@@ -19,12 +21,13 @@ pub(crate) enum Tier {
 }
 
 /// Each tier's name, and the command that runs it. The last two have no tests to miss.
-pub(super) const TIERS: [(Tier, &str, Option<&str>); 8] = [
+pub(super) const TIERS: [(Tier, &str, Option<&str>); 9] = [
     (Tier::Quick, "quick", Some("cargo xtask test")),
     (Tier::Ci, "ci", Some("cargo xtask ci slow")),
     (Tier::Kubernetes, "kubernetes", Some("cargo xtask ci kubernetes")),
     (Tier::Page, "page", Some("cargo xtask ci page")),
     (Tier::Long, "long", Some("cargo xtask ci long")),
+    (Tier::Optimised, "optimised", Some("cargo xtask ci optimised")),
     (Tier::Compat, "compat", Some("cargo xtask compat")),
     (Tier::Record, "record", None),
     (Tier::Child, "child", None),
