@@ -25,7 +25,7 @@ pub(super) struct Worker {
     /// The address at which this store receives notifications.
     pub(super) inbox: Inbox,
     pub(super) requests: mpsc::Receiver<Request>,
-    /// How many more requests have been served than [`Worker::apply_pending`] has been called.
+    /// How many of the next calls of [`Worker::apply_pending`] do nothing, because a batch has served their requests already.
     pub(super) served_early: Cell<usize>,
 }
 
@@ -43,8 +43,8 @@ impl Worker {
     /// Carries out the requests that have arrived, and sends their replies. They share one transaction, because a transaction costs
     /// much more than an operation in it.
     pub(super) fn apply_pending(&self) {
-        // Each request causes one call of this function, so a batch leaves calls over. Those must not serve later requests, which
-        // would overtake all other work of the thread. A busy store could then starve the others.
+        // Each request causes one call of this function, but a batch serves many requests in one call. The spare calls must not serve
+        // later requests, which would overtake all other work of the thread. A busy store could then starve the others.
         if self.served_early.get() > 0 {
             self.served_early.update(|count| count - 1);
             return;
