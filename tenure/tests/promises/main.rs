@@ -86,7 +86,10 @@ fn survival_trial(kind: Kind, incident: Incident) -> Trial {
     };
     let prefix = if is_usual { "" } else { "long_" };
     let name = format!("{prefix}{}::everything_survives_{}", kind.name(), incident.name());
-    declare(trial(name, move || run(survival::check(kind, incident))), kind, !is_usual, if is_usual { 2 } else { 4 })
+    // On a quorum, the contenders of one check use a fifth of a processor on tenure's thread. With this weight, no second check
+    // shares that thread.
+    let weight = 4;
+    declare(trial(name, move || run(survival::check(kind, incident))), kind, !is_usual, weight)
 }
 
 /// All promises on one set of servers, which starts with the first check and ends with the last.
