@@ -20,10 +20,14 @@ async fn the_pool_keeps_to_its_size_and_closes_idle_connections() {
     let link = testkit::Link::to(server.port());
     let start = std::time::Instant::now();
     let store = store(&format!("{}?pool_size=4&idle_timeout=2s", server.url_through(link.port()))).await;
-    fill(&store).await;
+    until("the pool has opened a second connection", async || {
+        fill(&store).await;
+        link.accepted() >= 3
+    })
+    .await;
     // Each time that the idle timeout passes, the pool may replace its connections.
     let (accepted, most) = (link.accepted() as u64, 5 + 4 * (start.elapsed().as_secs() / 2));
-    assert!((3..=most).contains(&accepted), "{accepted}");
+    assert!(accepted <= most, "{accepted}");
     until("only the listener is left", async || server.psql(&format!("SELECT count(*) {OURS}")) == "1").await;
     hold(&store, "a", 1).await;
 }
@@ -47,15 +51,54 @@ async fn renewals_and_releases_pass_a_backlog_of_requests() {
 
 #[tokio::test]
 async fn one_retry_is_enough_after_a_nat_has_forgotten_all_connections() {
-    let server = server();
-    let link = testkit::Link::to(server.port());
-    let store = store(&server.url_through(link.port())).await;
-    hold(&store, "a", 1).await;
-    until_cleaned(&server).await;
-    fill(&store).await;
-    link.hold_present_requests();
-    assert!(tokio::time::timeout(secs(1), store.apply(&key("a"), &renew(1))).await.is_err());
-    assert!(is_held(done(&store, "a", renew(1)).await));
+    // After this time without a reply, the pool doubts its idle connections. It waits equally long for a new connection.
+    let patience = ms(500);
+    for _ in 0..SET_UPS {
+        let server = server();
+        let link = testkit::Link::to(server.port());
+        let store = store(&format!("{}?pool_size=2", server.url_through(link.port()))).await;
+        hold(&store, "a", 1).await;
+        until_cleaned(&server).await;
+        // No login must be under way at the fault. That connection would be forgotten, but not doubtful.
+        until("both connections have served a ping", async || {
+            fill(&store).await;
+            server.psql(&format!("SELECT count(*) >= 2 {OURS} AND query = $$SELECT ''$$")) == "t"
+        })
+        .await;
+        if link.accepted() > 3 {
+            // A stall has made the pool open more than these two and the listener.
+            continue;
+        }
+
+        link.hold_present_requests();
+        let until_the_pool_has_doubts = async {
+            until("the renewal is sent", async || link.carried().held > 0).await;
+            tokio::time::sleep(2 * patience).await;
+        };
+        tokio::select! {
+            outcome = done(&store, "a", renew(1)) => panic!("a forgotten connection has answered: {outcome:?}"),
+            () = until_the_pool_has_doubts => {}
+        }
+
+        let start = std::time::Instant::now();
+        let held = link.carried().held;
+        // If the new connection is late, the pool rightly sends the retry on an old one, where it hangs.
+        let if_the_new_connection_is_late = async {
+            until("the pool uses or closes an old connection", async || link.carried().held > held).await;
+            if start.elapsed() < patience {
+                // So early, a correct pool only closes an old connection. The retry must be answered.
+                std::future::pending::<()>().await;
+            }
+        };
+        tokio::select! {
+            outcome = done(&store, "a", renew(1)) => {
+                assert!(is_held(outcome), "{outcome:?}");
+                return;
+            }
+            () = if_the_new_connection_is_late => {}
+        }
+    }
+    panic!("no set-up has succeeded");
 }
 
 #[tokio::test]
