@@ -33,6 +33,26 @@ async fn the_pool_keeps_to_its_size_and_closes_idle_connections() {
 }
 
 #[tokio::test]
+async fn blocked_statements_take_at_most_twice_the_size_of_the_pool() {
+    let server = server();
+    let (store, admin) = (store(&format!("{}?pool_size=4", server.url())).await, database(&server).await);
+    admin.batch_execute("BEGIN; LOCK TABLE tenure_lock").await.unwrap();
+    let backlog = join_all((0..30).map(|_| store.scan()));
+    let query = format!("SELECT count(*) {OURS} AND wait_event_type = 'Lock'");
+    let count_blocked = || server.psql(&query).parse::<u32>().unwrap();
+    let count_at_limit = async {
+        until("the pool has replaced its silent connections", async || count_blocked() >= 8).await;
+        // Without a limit, it would replace them again after 3.5 s.
+        tokio::time::sleep(secs(5)).await;
+        count_blocked()
+    };
+    tokio::select! {
+        replies = backlog => panic!("no reply can come: {replies:?}"),
+        blocked = count_at_limit => assert!(blocked <= 8, "{blocked}"),
+    }
+}
+
+#[tokio::test]
 async fn renewals_and_releases_pass_a_backlog_of_requests() {
     let server = server();
     let (store, admin) = (store(&format!("{}?pool_size=2", server.url())).await, database(&server).await);
