@@ -7,6 +7,7 @@ use tenure::record::{Acquire, Op, Outcome, Owner, Permits, Record, Refusal, Rele
 use tenure::store::{Etcd, Store};
 
 use crate::common::requests::*;
+use crate::proxy::Proxy;
 
 /// Real ids are random, so their order is not that of the queue.
 fn id(n: u128) -> u128 {
@@ -205,4 +206,35 @@ async fn a_grant_that_is_under_way_does_not_revive_a_cancelled_waiter() {
     };
     tokio::join!(done(&far, "a", release(id(1))), cancel);
     assert!(is_held(done(&near, "a", wait(3)).await));
+}
+
+#[tokio::test]
+async fn readers_that_keep_arriving_do_not_stop_the_grants_to_a_long_queue() {
+    let server = testkit::Etcd::start();
+    let (proxy, theirs) = (Proxy::to(&server).await, connect(server.port()).await);
+    let read = |n| Op::Acquire(Acquire { permits: Permits::SHARED, queue_ttl: secs(600), ..request(id(n)) });
+    done(&theirs, "a", wait(0)).await;
+    for n in 1..=60 {
+        done(&theirs, "a", read(n)).await;
+    }
+    // One more reader joins the queue before each write of the writer's store.
+    let mut next_write = proxy.catch_write();
+    let arrivals = async {
+        for n in 61.. {
+            let write = next_write.await;
+            done(&theirs, "a", read(n)).await;
+            next_write = proxy.catch_write();
+            write.pass();
+        }
+    };
+    let hand_over = async {
+        done(&proxy.store, "a", release(id(0))).await;
+        holders(&theirs, "a").await
+    };
+    let granted = tokio::select! {
+        () = arrivals => unreachable!("the readers never end"),
+        granted = hand_over => granted,
+    };
+    let first_readers: Vec<_> = (1..=50).map(|n| read(n).id()).collect();
+    assert!(granted.starts_with(&first_readers), "{granted:?}");
 }
