@@ -6,20 +6,31 @@ use std::sync::OnceLock;
 use super::error::{Error, ErrorKind, Result};
 use super::system::ForkDetector;
 
-/// The process that has created this value.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Process(ForkDetector);
+/// The process to which a value belongs. `None` is the [parent](Self::parent).
+#[derive(Clone, Debug)]
+pub(crate) struct Process(Option<ForkDetector>);
+
+impl Default for Process {
+    fn default() -> Self {
+        Self::current()
+    }
+}
 
 impl Process {
     /// The process of the caller.
     pub(crate) fn current() -> Self {
-        Self::default()
+        Self(Some(ForkDetector::default()))
+    }
+
+    /// The process from which that of the caller was forked.
+    pub(crate) fn parent() -> Self {
+        Self(None)
     }
 
     /// Whether the caller is in a child of that process. This only reads an atomic.
     #[inline]
     pub(crate) fn has_forked(&self) -> bool {
-        self.0.has_forked()
+        self.0.as_ref().is_none_or(ForkDetector::has_forked)
     }
 
     /// Checks that the caller is in that process, and not in the child of a fork.

@@ -138,7 +138,10 @@ fn use_inherited(client: Client, guard: Guard, name: &str) {
     fails(block_on(client.leader(name).run(async |_| Ok(()))));
     // The memory store has nothing of the parent's.
     if client.store().capabilities().kind != "memory" {
-        fails(block_on(client_of(client.store().clone()).unwrap().lock(name).timeout(PATIENCE)).map(drop));
+        let over_inherited_store = client_of(client.store().clone()).unwrap();
+        // It must not use the store at all, whose mutexes a thread of the parent may have held at the fork.
+        assert!(over_inherited_store.health().is_empty());
+        fails(block_on(over_inherited_store.lock(name).timeout(PATIENCE)).map(drop));
     }
     drop(guard);
     block_on(client.close());

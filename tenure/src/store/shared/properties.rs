@@ -39,6 +39,8 @@ pub struct Properties {
     pub(crate) waiting: Waiting,
     /// Where the client renews and releases in the background.
     pub(crate) executor: Executor,
+    /// The store was opened before a fork, and this process is the child.
+    pub(crate) is_inherited: bool,
 }
 
 impl Properties {
@@ -53,6 +55,7 @@ impl Properties {
             load: Load::USUAL,
             waiting: Waiting::USUAL,
             executor: Executor::Caller,
+            is_inherited: false,
         }
     }
 

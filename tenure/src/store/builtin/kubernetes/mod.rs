@@ -363,7 +363,8 @@ impl Store for Kubernetes {
     }
 
     fn properties(&self) -> Option<Properties> {
-        Some(Properties { executor: self.inner.executor, ..driver::DRIVER.properties })
+        let is_inherited = self.inner.process.has_forked();
+        Some(Properties { executor: self.inner.executor, is_inherited, ..driver::DRIVER.properties })
     }
 
     fn capabilities(&self) -> Capabilities {

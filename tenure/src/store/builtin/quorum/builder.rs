@@ -19,6 +19,7 @@ use super::{Inner, Quorum};
 use crate::base::duration::check_range;
 use crate::base::env::{Env, Executor, run_user_callback};
 use crate::base::error::{Result, invalid};
+use crate::base::process::Process;
 use crate::base::sync::Mutex;
 use crate::store::shared::{Hub, Store};
 
@@ -200,6 +201,7 @@ impl QuorumBuilder {
             rounds: AtomicU64::new(0),
             env: self.env,
             executor,
+            process: Process::current(),
         })))
     }
 

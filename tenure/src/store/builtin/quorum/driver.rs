@@ -29,6 +29,7 @@ pub(in crate::store::builtin) const REDLOCK: Driver = Driver {
         load: LOAD,
         waiting: Waiting::USUAL,
         executor: Executor::OwnThread,
+        is_inherited: false,
     },
     code: CODE,
 };
@@ -51,6 +52,7 @@ pub(in crate::store::builtin) const RING: Driver = Driver {
         load: LOAD,
         waiting: Waiting::USUAL,
         executor: Executor::OwnThread,
+        is_inherited: false,
     },
     code: CODE,
 };

@@ -26,6 +26,7 @@ use crate::base::env::Executor;
 use crate::base::error::ErrorKind;
 use crate::base::error::Result;
 use crate::base::key::Key;
+use crate::base::process::Process;
 use crate::record::{Notification, Op, Reply, RequestId};
 use crate::store::shared::commit::CommitStore;
 use crate::store::shared::{Capabilities, HoldListener, Hub, NoteStore, Properties, Snapshot, Store, Watch};
@@ -191,6 +192,7 @@ struct Inner {
     has_never_been_master: AtomicBool,
     stale_reads: bool,
     executor: Executor,
+    process: Process,
 }
 
 /// The option `replicas=k`.
@@ -373,7 +375,8 @@ impl Store for Redis {
     }
 
     fn properties(&self) -> Option<Properties> {
-        Some(Properties { executor: self.0.executor, ..properties::PROPERTIES })
+        let is_inherited = self.0.process.has_forked();
+        Some(Properties { executor: self.0.executor, is_inherited, ..properties::PROPERTIES })
     }
 
     fn capabilities(&self) -> Capabilities {

@@ -12,4 +12,5 @@ pub(super) const PROPERTIES: Properties = Properties {
     load: Load::USUAL,
     waiting: Waiting::USUAL,
     executor: Executor::OwnThread,
+    is_inherited: false,
 };
