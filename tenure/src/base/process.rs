@@ -22,7 +22,7 @@ impl Process {
         Self(Some(ForkDetector::default()))
     }
 
-    /// The process from which that of the caller was forked.
+    /// A process from which that of the caller descends by a fork.
     pub(crate) fn parent() -> Self {
         Self(None)
     }

@@ -91,7 +91,7 @@ impl Holds {
             releases_under_way: Arc::default(),
             on_end,
         });
-        // An inherited store must not lock its mutexes: a thread of the parent may have held one at the fork.
+        // `listen` locks mutexes of the store. If the store is inherited, a thread of the parent may have held one at the fork.
         if holds.store.process.has_forked() {
             return holds;
         }

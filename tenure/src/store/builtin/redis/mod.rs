@@ -27,7 +27,7 @@ use crate::base::error::ErrorKind;
 use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::base::process::Process;
-use crate::record::{Notification, Op, Reply, RequestId};
+use crate::record::{Micros, Notification, Op, Reply, RequestId};
 use crate::store::shared::commit::CommitStore;
 use crate::store::shared::{Capabilities, HoldListener, Hub, NoteStore, Properties, Snapshot, Store, Watch};
 
@@ -380,11 +380,13 @@ impl Store for Redis {
     }
 
     fn capabilities(&self) -> Capabilities {
+        // A cluster's servers are behind a mutex, which a thread of the parent may have held at a fork. `MAX` stands for "unknown".
+        let kept_since = if self.0.process.has_forked() { Micros::MAX } else { self.0.servers.kept_since() };
         Capabilities {
             polled: true,
             notifications: self.has_notifications(),
             stale_reads: self.0.stale_reads,
-            kept_since: self.0.servers.kept_since(),
+            kept_since,
             ..Capabilities::new("redis")
         }
     }

@@ -339,8 +339,8 @@ impl<'a> Plan<'a> {
     /// Whether a waiter that has joined since the read could make the plan wrong. Such a waiter does not write the clock.
     fn depends_on_new_waiters(&self) -> bool {
         // The plan would overtake or overlook a waiter at the head of the queue. Behind other waiters, it makes no difference.
-        // After a full transaction, the caller reads again and finds the new waiter. A conflict there would let a steady stream of new
-        // readers stop all grants.
+        // If the transaction has as many grants as it can take, the caller reads again and finds the new waiter. So it need not fail.
+        // Otherwise a steady stream of new readers could stop all grants.
         let would_be_first = self.record.queue.is_empty() && !self.may_leave_out_grants();
         // The rule's answer to a new request of an owner depends on all other requests of that owner.
         let is_new_request = self.entry_before().is_none();
