@@ -44,8 +44,9 @@ impl Process {
     }
 }
 
+/// The error for a client or a store of the parent process.
 #[cold]
-fn inherited() -> Error {
+pub(crate) fn inherited() -> Error {
     let message = "this client or its store was opened before a fork, so its connections and locks belong to the parent \
                    process. Open the store and a client again in this process";
     Error::new(ErrorKind::Unsupported, message)

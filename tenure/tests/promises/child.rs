@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::thread;
 
 use fork::{Fork, fork};
-use tenure::store::Store;
+use tenure::store::{Quorum, Store};
 use tenure::{Client, ErrorKind, Guard, Result, block_on};
 use testkit::child::{self, Role};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
@@ -142,6 +142,7 @@ fn use_inherited(client: Client, guard: Guard, name: &str) {
         // It must not use the store at all, whose mutexes a thread of the parent may have held at the fork.
         assert!(over_inherited_store.health().is_empty());
         fails(block_on(over_inherited_store.lock(name).timeout(PATIENCE)).map(drop));
+        fails(Quorum::builder().node("inherited", client.store().clone()).build().map(drop));
     }
     drop(guard);
     block_on(client.close());

@@ -157,7 +157,7 @@ impl QuorumBuilder {
     /// # Errors
     ///
     /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) without a node, with two nodes of one name, or for an option out of its
-    /// range.
+    /// range. [`ErrorKind::Unsupported`](crate::ErrorKind::Unsupported) for a node's store that was opened before a fork.
     pub fn build(self) -> Result<Quorum> {
         self.check_nodes()?;
         self.check_votes()?;
@@ -214,7 +214,7 @@ impl QuorumBuilder {
         if all_use_thread && !self.env.is_simulated() { Executor::OwnThread } else { Executor::Caller }
     }
 
-    /// Fails without nodes, if two nodes have the same name, or if a store does not notice when its server lost data.
+    /// Fails without nodes, if two nodes have the same name, or if a store cannot be a node.
     fn check_nodes(&self) -> Result<()> {
         if self.nodes.is_empty() {
             return Err(invalid("a quorum needs nodes. Give three or five"));
