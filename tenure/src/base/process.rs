@@ -6,31 +6,20 @@ use std::sync::OnceLock;
 use super::error::{Error, ErrorKind, Result};
 use super::system::ForkDetector;
 
-/// The process to which a value belongs. `None` is the [parent](Self::parent).
-#[derive(Clone, Debug)]
-pub(crate) struct Process(Option<ForkDetector>);
-
-impl Default for Process {
-    fn default() -> Self {
-        Self::current()
-    }
-}
+/// The process that has created this value.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Process(ForkDetector);
 
 impl Process {
     /// The process of the caller.
     pub(crate) fn current() -> Self {
-        Self(Some(ForkDetector::default()))
-    }
-
-    /// A process from which that of the caller descends by a fork.
-    pub(crate) fn parent() -> Self {
-        Self(None)
+        Self::default()
     }
 
     /// Whether the caller is in a child of that process. This only reads an atomic.
     #[inline]
     pub(crate) fn has_forked(&self) -> bool {
-        self.0.as_ref().is_none_or(ForkDetector::has_forked)
+        self.0.has_forked()
     }
 
     /// Checks that the caller is in that process, and not in the child of a fork.
@@ -44,9 +33,8 @@ impl Process {
     }
 }
 
-/// The error for a client or a store of the parent process.
 #[cold]
-pub(crate) fn inherited() -> Error {
+fn inherited() -> Error {
     let message = "this client or its store was opened before a fork, so its connections and locks belong to the parent \
                    process. Open the store and a client again in this process";
     Error::new(ErrorKind::Unsupported, message)

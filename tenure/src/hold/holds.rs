@@ -91,10 +91,6 @@ impl Holds {
             releases_under_way: Arc::default(),
             on_end,
         });
-        // `listen` locks mutexes of the store. If the store is inherited, a thread of the parent may have held one at the fork.
-        if holds.store.process.has_forked() {
-            return holds;
-        }
         // `Holds` is the listener for the store's notifications. It registers only now that its `Arc` exists, because a store
         // forgets a listener whose `Weak` cannot be upgraded. `listen` returns whether the store has such notifications.
         let listener: Weak<Self> = Arc::downgrade(&holds);

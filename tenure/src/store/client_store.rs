@@ -29,7 +29,7 @@ pub(crate) struct ClientStore {
     /// The store's kind, which also names its node where it has only one.
     pub(crate) kind: &'static str,
     pub(crate) properties: Properties,
-    /// The process that has built the client. If the store is inherited from a parent process, the client counts as inherited too.
+    /// The process that has built the client.
     pub(crate) process: Process,
     pub(crate) env: Env,
     pub(crate) telemetry: Arc<Telemetry>,
@@ -58,12 +58,11 @@ impl ClientStore {
     /// Wraps the store `inner` for a new client. This sends nothing.
     pub(crate) fn new(inner: Arc<dyn Store>, env: Env, telemetry: Arc<Telemetry>) -> Self {
         let kind = inner.capabilities().kind;
-        let properties = properties(&*inner);
         Self {
             kind,
-            properties,
+            properties: properties(&*inner),
             // With this, the client notices a fork.
-            process: if properties.is_inherited { Process::parent() } else { Process::current() },
+            process: Process::current(),
             inner,
             env,
             telemetry,

@@ -411,7 +411,7 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
             [Once] program::a_log_that_nobody_reads_costs_no_hold:
                 "Unless its level is `DEBUG` or `TRACE`, a log that blocks because nobody reads it costs no hold.", except NO_THREAD;
             [Once] program::after_a_fork_a_new_client_works_and_an_inherited_one_fails:
-                "After `fork`, a new store and client work in the child. An inherited client fails at once, and leaves the parent's locks alone.", except REFUSED_AFTER_FORK;
+                "After `fork`, a new store and client work in the child. An inherited client leaves the parent's locks alone. It fails at once, but [can hang if its store was busy](locks.md#frozen-and-forked-processes).", except REFUSED_AFTER_FORK;
             [Once] program::clients_share_their_threads_which_let_the_process_end:
                 "All clients of a process share their threads, which do not keep the process from ending.";
             [Once] load::a_crowd_of_releases_starves_no_renewal (weight 8):

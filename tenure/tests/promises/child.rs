@@ -5,9 +5,11 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::thread;
 
+use async_trait::async_trait;
 use fork::{Fork, fork};
-use tenure::store::{Quorum, Store};
-use tenure::{Client, ErrorKind, Guard, Result, block_on};
+use tenure::record::{Op, Reply, RequestId};
+use tenure::store::{Capabilities, Properties, Snapshot, Store, Watch};
+use tenure::{Client, ErrorKind, Guard, Key, Result, block_on};
 use testkit::child::{self, Role};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 
@@ -90,11 +92,15 @@ fn drop_at_exit(url: &str, [name, ..]: [&str; 3]) -> Result<()> {
 }
 
 fn forking(url: &str, [held, wanted, own]: [&str; 3]) -> Result<()> {
+    // The store of `client` may be busy at the fork, and a new client over a busy store can hang. `docs/locks.md` states that limit.
+    let idle_store = block_on(tenure::store::open(url))?;
+    // A ring opens as soon as one member has connected. This waits for the others.
+    block_on(idle_store.ping())?;
     let client = open(url)?;
     let guard = block_on(client.lock(held))?;
     let (mut from_child, mut to_parent) = pipe().unwrap();
     if let Fork::Child = fork().unwrap() {
-        use_inherited(client, guard, wanted);
+        use_inherited(client, guard, idle_store.clone(), wanted);
         if url.starts_with("sqlite:") {
             let error = open(url).expect_err("the parent has the file open");
             assert!(
@@ -107,6 +113,8 @@ fn forking(url: &str, [held, wanted, own]: [&str; 3]) -> Result<()> {
         wait_for_renewals(&guard);
         let id = guard.id();
         block_on(guard.release())?;
+        let wrapped = client_of(Arc::new(Reopened { inherited: idle_store, own: client.store().clone() }))?;
+        block_on(block_on(wrapped.lock(own))?.release())?;
         write!(to_parent, "{id}").unwrap();
         std::process::exit(0);
     }
@@ -124,7 +132,7 @@ fn forking(url: &str, [held, wanted, own]: [&str; 3]) -> Result<()> {
     block_on(guard.release())
 }
 
-fn use_inherited(client: Client, guard: Guard, name: &str) {
+fn use_inherited(client: Client, guard: Guard, idle_store: Arc<dyn Store>, name: &str) {
     let fails = |result: Result<()>| {
         let error = result.expect_err("it is the parent's");
         assert!(error.kind() == ErrorKind::Unsupported && error.to_string().contains("before a fork"), "{error}");
@@ -137,15 +145,45 @@ fn use_inherited(client: Client, guard: Guard, name: &str) {
     fails(block_on(client.job(name).info()).map(drop));
     fails(block_on(client.leader(name).run(async |_| Ok(()))));
     // The memory store has nothing of the parent's.
-    if client.store().capabilities().kind != "memory" {
-        let over_inherited_store = client_of(client.store().clone()).unwrap();
-        // It must not use the store at all, whose mutexes a thread of the parent may have held at the fork.
-        assert!(over_inherited_store.health().is_empty());
-        fails(block_on(over_inherited_store.lock(name).timeout(PATIENCE)).map(drop));
-        fails(Quorum::builder().node("inherited", client.store().clone()).build().map(drop));
+    if idle_store.capabilities().kind != "memory" {
+        fails(block_on(client_of(idle_store).unwrap().lock(name).timeout(PATIENCE)).map(drop));
     }
     drop(guard);
     block_on(client.close());
+}
+
+/// A program's own wrapper that opens its store again in the child. It still takes its description from the inherited store.
+#[derive(Debug)]
+struct Reopened {
+    inherited: Arc<dyn Store>,
+    own: Arc<dyn Store>,
+}
+
+#[async_trait]
+impl Store for Reopened {
+    async fn apply(&self, key: &Key, op: &Op) -> Result<Reply> {
+        self.own.apply(key, op).await
+    }
+
+    async fn read(&self, key: &Key) -> Result<Snapshot> {
+        self.own.read(key).await
+    }
+
+    async fn scan(&self) -> Result<Vec<Key>> {
+        self.own.scan().await
+    }
+
+    fn watch(&self, key: &Key, id: RequestId) -> Watch {
+        self.own.watch(key, id)
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        self.inherited.capabilities()
+    }
+
+    fn properties(&self) -> Option<Properties> {
+        self.inherited.properties()
+    }
 }
 
 fn many_clients(url: &str, [name, ..]: [&str; 3]) -> Result<()> {

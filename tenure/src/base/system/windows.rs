@@ -26,7 +26,7 @@ pub(in crate::base) fn now() -> u64 {
 
 /// Windows has no `fork`.
 #[derive(Clone, Debug, Default)]
-pub(in crate::base) struct ForkDetector(());
+pub(in crate::base) struct ForkDetector;
 
 impl ForkDetector {
     pub(in crate::base) fn has_forked(&self) -> bool {

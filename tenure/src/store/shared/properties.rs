@@ -39,8 +39,6 @@ pub struct Properties {
     pub(crate) waiting: Waiting,
     /// Where the client renews and releases in the background.
     pub(crate) executor: Executor,
-    /// The store was opened before a fork, and this process is the child.
-    pub(crate) is_inherited: bool,
 }
 
 impl Properties {
@@ -55,7 +53,6 @@ impl Properties {
             load: Load::USUAL,
             waiting: Waiting::USUAL,
             executor: Executor::Caller,
-            is_inherited: false,
         }
     }
 

@@ -40,7 +40,6 @@ pub(in crate::store::builtin) const DRIVER: Driver = Driver {
         load: Load { operations: 64, reads: 32, renewals: 128, answer_within: Duration::from_secs(1) },
         waiting: Waiting::USUAL,
         executor: Executor::OwnThread,
-        is_inherited: false,
     },
     code: CODE,
 };

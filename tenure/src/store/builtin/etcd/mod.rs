@@ -268,8 +268,7 @@ impl Store for Etcd {
     }
 
     fn properties(&self) -> Option<Properties> {
-        let is_inherited = self.0.connection.process.has_forked();
-        Some(Properties { executor: self.0.connection.executor, is_inherited, ..driver::DRIVER.properties })
+        Some(Properties { executor: self.0.connection.executor, ..driver::DRIVER.properties })
     }
 
     fn capabilities(&self) -> Capabilities {

@@ -42,7 +42,6 @@ pub(in crate::store::builtin) const DRIVER: Driver = Driver {
             queue_ttl: Duration::from_secs(15),
         },
         executor: Executor::OwnThread,
-        is_inherited: false,
     },
     code: CODE,
 };

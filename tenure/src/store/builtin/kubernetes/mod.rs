@@ -363,8 +363,7 @@ impl Store for Kubernetes {
     }
 
     fn properties(&self) -> Option<Properties> {
-        let is_inherited = self.inner.process.has_forked();
-        Some(Properties { executor: self.inner.executor, is_inherited, ..driver::DRIVER.properties })
+        Some(Properties { executor: self.inner.executor, ..driver::DRIVER.properties })
     }
 
     fn capabilities(&self) -> Capabilities {

@@ -35,7 +35,6 @@ pub(in crate::store::builtin) const DRIVER: Driver = Driver {
         load: Load::USUAL,
         waiting: Waiting::USUAL,
         executor: Executor::Caller,
-        is_inherited: false,
     },
     code: Ok(Code {
         open: |url| Box::pin(async { check(url).map(|()| std::sync::Arc::new(super::Memory::new()) as _) }),

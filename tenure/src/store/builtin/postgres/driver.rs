@@ -34,7 +34,6 @@ pub(in crate::store::builtin) const DRIVER: Driver = Driver {
         load: Load::USUAL,
         waiting: Waiting::USUAL,
         executor: Executor::OwnThread,
-        is_inherited: false,
     },
     code: CODE,
 };

@@ -315,8 +315,7 @@ impl Store for Postgres {
     }
 
     fn properties(&self) -> Option<Properties> {
-        let is_inherited = self.0.database.process.has_forked();
-        Some(Properties { executor: self.0.database.executor(), is_inherited, ..driver::DRIVER.properties })
+        Some(Properties { executor: self.0.database.executor(), ..driver::DRIVER.properties })
     }
 
     fn capabilities(&self) -> Capabilities {

@@ -19,7 +19,6 @@ use super::{Inner, Quorum};
 use crate::base::duration::check_range;
 use crate::base::env::{Env, Executor, run_user_callback};
 use crate::base::error::{Result, invalid};
-use crate::base::process::Process;
 use crate::base::sync::Mutex;
 use crate::store::shared::{Hub, Store};
 
@@ -157,7 +156,7 @@ impl QuorumBuilder {
     /// # Errors
     ///
     /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) without a node, with two nodes of one name, or for an option out of its
-    /// range. [`ErrorKind::Unsupported`](crate::ErrorKind::Unsupported) for a node's store that was opened before a fork.
+    /// range.
     pub fn build(self) -> Result<Quorum> {
         self.check_nodes()?;
         self.check_votes()?;
@@ -201,7 +200,6 @@ impl QuorumBuilder {
             rounds: AtomicU64::new(0),
             env: self.env,
             executor,
-            process: Process::current(),
         })))
     }
 
@@ -214,7 +212,7 @@ impl QuorumBuilder {
         if all_use_thread && !self.env.is_simulated() { Executor::OwnThread } else { Executor::Caller }
     }
 
-    /// Fails without nodes, if two nodes have the same name, or if a store cannot be a node.
+    /// Fails without nodes, if two nodes have the same name, or if a store does not notice when its server lost data.
     fn check_nodes(&self) -> Result<()> {
         if self.nodes.is_empty() {
             return Err(invalid("a quorum needs nodes. Give three or five"));

@@ -29,7 +29,6 @@ pub(in crate::store::builtin) const REDLOCK: Driver = Driver {
         load: LOAD,
         waiting: Waiting::USUAL,
         executor: Executor::OwnThread,
-        is_inherited: false,
     },
     code: CODE,
 };
@@ -52,7 +51,6 @@ pub(in crate::store::builtin) const RING: Driver = Driver {
         load: LOAD,
         waiting: Waiting::USUAL,
         executor: Executor::OwnThread,
-        is_inherited: false,
     },
     code: CODE,
 };

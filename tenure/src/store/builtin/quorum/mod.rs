@@ -52,7 +52,6 @@ use crate::base::env::{Env, Executor};
 use crate::base::error::{Cause, Error, ErrorKind, Result};
 use crate::base::health::NodeHealth;
 use crate::base::key::Key;
-use crate::base::process::Process;
 use crate::base::sync::Mutex;
 use crate::record::{Micros, Notification, Op, Reply, RequestId};
 use crate::store::shared::notifications::Watches;
@@ -164,7 +163,6 @@ struct Inner {
     env: Env,
     /// Runs the background tasks: on tenure's thread, if the stores of all nodes can run there.
     executor: Executor,
-    process: Process,
 }
 
 impl Quorum {
@@ -378,13 +376,6 @@ impl Inner {
     fn opened_stores(&self, nodes: Vec<usize>) -> Vec<Arc<dyn Store>> {
         nodes.into_iter().filter_map(|node| self.node(node).store().cloned()).collect()
     }
-
-    /// Whether the quorum and one of its members were opened before a fork, and this process is the child. A quorum whose members
-    /// only connect in the child works there.
-    fn is_inherited(&self) -> bool {
-        let is_inherited = |store: &Arc<dyn Store>| store.properties().is_some_and(|of_node| of_node.is_inherited);
-        self.process.has_forked() && self.opened_stores(self.view().nodes()).iter().any(is_inherited)
-    }
 }
 
 impl fmt::Debug for Quorum {
@@ -523,7 +514,7 @@ impl Store for Quorum {
     fn properties(&self) -> Option<Properties> {
         let driver = if self.0.is_ring { driver::RING } else { driver::REDLOCK };
         let load = Load { answer_within: self.0.node_timeout, ..driver.properties.load };
-        Some(Properties { load, executor: self.0.executor, is_inherited: self.0.is_inherited(), ..driver.properties })
+        Some(Properties { load, executor: self.0.executor, ..driver.properties })
     }
 
     fn capabilities(&self) -> Capabilities {

@@ -19,7 +19,6 @@ use crate::base::backoff::Backoff;
 use crate::base::env::{Env, Executor, Moment};
 use crate::base::error::{Cause, Error, ErrorKind, Result, invalid};
 use crate::base::health::{FailureKind, Health, NodeHealth};
-use crate::base::process;
 use crate::base::sync::Mutex;
 use crate::base::time_limit::{self, LateAnswerWaiter, Timed};
 use crate::record::{Micros, micros};
@@ -349,11 +348,8 @@ impl fmt::Debug for Node {
     }
 }
 
-/// Checks that a store belongs to this process, and notices when its server lost data. Otherwise it would never have a vote.
+/// Checks that a store notices when its server lost data. Otherwise it would never have a vote.
 pub(super) fn check_node(name: &str, store: &Arc<dyn Store>) -> Result<()> {
-    if store.properties().is_some_and(|properties| properties.is_inherited) {
-        return Err(process::inherited());
-    }
     // `kept_since` is the time after which the store has lost no data. A store that does not know this time reports `u64::MAX`.
     let notices_lost_data = store.capabilities().kept_since < u64::MAX;
     if notices_lost_data {

@@ -26,8 +26,7 @@ use crate::base::env::Executor;
 use crate::base::error::ErrorKind;
 use crate::base::error::Result;
 use crate::base::key::Key;
-use crate::base::process::Process;
-use crate::record::{Micros, Notification, Op, Reply, RequestId};
+use crate::record::{Notification, Op, Reply, RequestId};
 use crate::store::shared::commit::CommitStore;
 use crate::store::shared::{Capabilities, HoldListener, Hub, NoteStore, Properties, Snapshot, Store, Watch};
 
@@ -192,7 +191,6 @@ struct Inner {
     has_never_been_master: AtomicBool,
     stale_reads: bool,
     executor: Executor,
-    process: Process,
 }
 
 /// The option `replicas=k`.
@@ -375,18 +373,15 @@ impl Store for Redis {
     }
 
     fn properties(&self) -> Option<Properties> {
-        let is_inherited = self.0.process.has_forked();
-        Some(Properties { executor: self.0.executor, is_inherited, ..properties::PROPERTIES })
+        Some(Properties { executor: self.0.executor, ..properties::PROPERTIES })
     }
 
     fn capabilities(&self) -> Capabilities {
-        // A cluster's servers are behind a mutex, which a thread of the parent may have held at a fork. `MAX` stands for "unknown".
-        let kept_since = if self.0.process.has_forked() { Micros::MAX } else { self.0.servers.kept_since() };
         Capabilities {
             polled: true,
             notifications: self.has_notifications(),
             stale_reads: self.0.stale_reads,
-            kept_since,
+            kept_since: self.0.servers.kept_since(),
             ..Capabilities::new("redis")
         }
     }

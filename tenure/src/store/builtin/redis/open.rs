@@ -20,7 +20,6 @@ use super::url::{Address, Config, Topology};
 use super::{Inner, Redis, RedisConnection, Replicas, errors};
 use crate::base::env::{self, Env, Executor};
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::process::Process;
 use crate::store::shared::Hub;
 
 /// The longest wait for replicas. Slower replicas count as gone, because the connection's other commands wait for them too.
@@ -115,7 +114,6 @@ impl Redis {
                 // With `read=replica`, reads go to a replica, which may lag behind its master.
                 stale_reads: config.read_replica,
                 executor,
-                process: Process::current(),
             })))
         })
     }

@@ -12,5 +12,4 @@ pub(super) const PROPERTIES: Properties = Properties {
     load: Load::USUAL,
     waiting: Waiting::USUAL,
     executor: Executor::OwnThread,
-    is_inherited: false,
 };

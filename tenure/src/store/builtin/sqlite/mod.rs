@@ -310,7 +310,7 @@ impl Store for Sqlite {
     }
 
     fn properties(&self) -> Option<Properties> {
-        Some(Properties { is_inherited: self.0.process.has_forked(), ..driver::DRIVER.properties })
+        Some(driver::DRIVER.properties)
     }
 
     fn capabilities(&self) -> Capabilities {
