@@ -1,8 +1,11 @@
 //! A lock with as many holders or waiters as it can have, with the default options.
+//!
+//! Each check waits for its releases while the store is still there. Otherwise their retries would keep tenure's thread busy for a
+//! minute, and the next test of the process needs that thread.
 
 use std::time::Duration;
 
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use tenure::record::{Record, RequestId};
 use tenure::{Client, ErrorKind};
@@ -22,7 +25,10 @@ pub(crate) async fn keeps_its_holders(url: &str, clients: usize, most: usize) ->
     let guards = timeout(TO_FILL, try_join_all((0..most).map(take))).await.expect("all are granted").unwrap();
     sleep(WATCHED).await;
     assert_eq!((guards.iter().filter(|guard| guard.is_held()).count(), other.is_held()), (most, true));
-    take(0).await.err().map(|error| error.kind())
+    let refusal = take(0).await.err().map(|error| error.kind());
+    drop((guards, other));
+    join_all(clients.iter().map(Client::close)).await;
+    refusal
 }
 
 pub(crate) async fn keeps_its_waiters(url: &str) {
@@ -42,6 +48,8 @@ pub(crate) async fn keeps_its_waiters(url: &str) {
     assert_eq!(wait().await.unwrap_err().kind(), ErrorKind::Overloaded);
     holder.release().await.unwrap();
     assert!(waiters.join_next().await.unwrap().unwrap().unwrap().is_held());
+    waiters.shutdown().await;
+    client.close().await;
 }
 
 async fn queue(client: &Client) -> Vec<RequestId> {
