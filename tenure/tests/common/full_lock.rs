@@ -1,7 +1,7 @@
 //! A lock with as many holders or waiters as it can have, with the default options.
 //!
-//! Each check waits for its releases while the store is still there. Otherwise their retries would keep tenure's thread busy for a
-//! minute, and the next test of the process needs that thread.
+//! Each check releases the lock and closes its clients while the store is still there. Releases that find their server gone are
+//! retried for a minute on tenure's thread, which the next test of the process needs.
 
 use std::time::Duration;
 
