@@ -41,6 +41,9 @@ use crate::version::Version;
 const CASES_FOR_EACH_PROCESSOR: usize = 3;
 /// The pause between the starts of the first cases, because a server needs a processor while it starts.
 const BETWEEN_STARTS: Duration = Duration::from_secs(4);
+/// The pause between the starts of the versions in one case. When a fault ends, each of them has much to catch up on. If they did that
+/// at the same moment, their race for the processors would decide which of them renews its holds before the next fault.
+const BETWEEN_VERSIONS: Duration = Duration::from_millis(2_500);
 
 /// Compares the versions, and prints a table. It fails for each finding that is not listed, and that repeats.
 pub fn main(args: &[String]) -> ExitCode {
@@ -100,10 +103,14 @@ fn compare_side_by_side(cases: &[Case], versions: &[Version]) -> Vec<Comparison>
     })
 }
 
-/// Runs all versions at the same time, and prints their row of the table.
+/// Runs all versions side by side, and prints their row of the table.
 fn compare(case: &Case, versions: &[Version]) -> Comparison {
     let figures = scope(|scope| {
-        let runs: Vec<_> = versions.iter().map(|version| scope.spawn(|| run::measure(case, *version))).collect();
+        let mut runs = Vec::new();
+        for version in versions {
+            runs.push(scope.spawn(|| run::measure(case, *version)));
+            sleep(BETWEEN_VERSIONS);
+        }
         // A run that has panicked has printed why, and has no figures.
         runs.into_iter().map(|run| run.join().ok()).collect()
     });
