@@ -71,7 +71,7 @@ impl Cluster {
     }
 
     /// Lets each node tell all others its role now. With a long timeout, gossip would take many seconds for that.
-    fn meet(&self) {
+    pub fn meet(&self) {
         for (to, port) in self.ports().into_iter().enumerate() {
             let (port, bus) = (port.to_string(), bus_of(&self.nodes[to]));
             for from in (0..6).filter(|from| *from != to) {

@@ -76,7 +76,7 @@ fn serve(mut client: &TcpStream, answer: &dyn Fn(&[String]) -> String) {
     }
 }
 
-fn request(from: &mut impl BufRead) -> Option<Vec<String>> {
+pub(crate) fn request(from: &mut impl BufRead) -> Option<Vec<String>> {
     let number = |from: &mut dyn BufRead| {
         let mut line = String::new();
         from.read_line(&mut line).ok()?;

@@ -41,7 +41,7 @@ impl Gateway {
         })
     }
 
-    fn start(serve: impl Fn(TcpStream) -> io::Result<()> + Send + Sync + 'static) -> Self {
+    pub(crate) fn start(serve: impl Fn(TcpStream) -> io::Result<()> + Send + Sync + 'static) -> Self {
         let listener = crate::ports::listen();
         let this = Self { port: listener.local_addr().expect("it is bound").port(), is_over: Arc::default() };
         let (serve, is_over) = (Arc::new(serve), this.is_over.clone());

@@ -1,0 +1,115 @@
+//! A proxy that reads Redis commands and can answer them with an error of its own, as hosted services do.
+
+use std::io::{self, Read, Write};
+use std::net::TcpStream;
+use std::sync::{Arc, Mutex};
+
+use crate::{Gateway, fake, resp};
+
+/// What a [`RedisProxy`] does with one command. An error's text has no leading `-`.
+#[derive(Clone, Copy, Debug)]
+pub enum Handling {
+    /// The client gets the server's reply.
+    Forward,
+    /// The client gets this error, and the server never sees the command.
+    FailBefore(&'static str),
+    /// The server runs the command, and the client gets this error instead of its reply.
+    FailAfter(&'static str),
+}
+
+type Rule = Box<dyn FnMut(&[String]) -> Handling + Send>;
+
+/// A proxy on a free loopback port. It only speaks RESP2, so its clients get no notifications.
+pub struct RedisProxy {
+    gateway: Gateway,
+    rule: Arc<Mutex<Rule>>,
+}
+
+impl RedisProxy {
+    /// Forwards all commands to that port on 127.0.0.1.
+    pub fn to(server: u16) -> Self {
+        let rule: Arc<Mutex<Rule>> = Arc::new(Mutex::new(Box::new(|_| Handling::Forward)));
+        let shared_rule = rule.clone();
+        Self { gateway: Gateway::start(move |client| serve(client, server, &shared_rule)), rule }
+    }
+
+    /// From now on, `rule` gets the words of each command, and decides about it.
+    pub fn handle(&self, rule: impl FnMut(&[String]) -> Handling + Send + 'static) {
+        *self.rule.lock().expect("no poison") = Box::new(rule);
+    }
+
+    /// Forwards all commands again.
+    pub fn heal(&self) {
+        self.handle(|_| Handling::Forward);
+    }
+
+    /// The port on 127.0.0.1.
+    pub fn port(&self) -> u16 {
+        self.gateway.port()
+    }
+
+    /// `redis://127.0.0.1:port`.
+    pub fn url(&self) -> String {
+        format!("redis://127.0.0.1:{}", self.port())
+    }
+}
+
+impl std::fmt::Debug for RedisProxy {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("RedisProxy").field("port", &self.port()).finish_non_exhaustive()
+    }
+}
+
+fn serve(client: TcpStream, server: u16, rule: &Mutex<Rule>) -> io::Result<()> {
+    let mut client = Peer::new(client)?;
+    let mut server = Peer::new(TcpStream::connect(("127.0.0.1", server))?)?;
+    loop {
+        let command = client.next_value()?;
+        let words = fake::request(&mut &command[..]).ok_or(io::ErrorKind::InvalidData)?;
+        let handling = if words[0] == "HELLO" {
+            Handling::FailBefore("ERR unknown command 'HELLO'")
+        } else {
+            rule.lock().expect("no poison")(&words)
+        };
+
+        let reply = match handling {
+            Handling::Forward => server.ask(&command)?,
+            Handling::FailBefore(error) => format!("-{error}\r\n").into_bytes(),
+            Handling::FailAfter(error) => {
+                server.ask(&command)?;
+                format!("-{error}\r\n").into_bytes()
+            }
+        };
+        client.stream.write_all(&reply)?;
+    }
+}
+
+struct Peer {
+    stream: TcpStream,
+    received: Vec<u8>,
+}
+
+impl Peer {
+    fn new(stream: TcpStream) -> io::Result<Self> {
+        stream.set_nodelay(true)?;
+        Ok(Self { stream, received: Vec::new() })
+    }
+
+    fn ask(&mut self, command: &[u8]) -> io::Result<Vec<u8>> {
+        self.stream.write_all(command)?;
+        self.next_value()
+    }
+
+    fn next_value(&mut self) -> io::Result<Vec<u8>> {
+        let mut buffer = [0; 16 * 1024];
+        loop {
+            if let Some(length) = resp::value_length(&self.received) {
+                return Ok(self.received.drain(..length).collect());
+            }
+            match self.stream.read(&mut buffer)? {
+                0 => return Err(io::ErrorKind::UnexpectedEof.into()),
+                count => self.received.extend(&buffer[..count]),
+            }
+        }
+    }
+}
