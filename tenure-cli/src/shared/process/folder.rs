@@ -59,15 +59,32 @@ pub(crate) fn follows_link() -> bool {
     GIVEN.get().is_some_and(|given| given.has_link)
 }
 
-/// Fails if the link leads nowhere. Our own folder cannot stand in for it, because that may be an old release.
+/// Fails if no command can start in the followed path. Our own folder cannot stand in for it, because that may be an
+/// old release.
 pub(crate) fn check() -> Result<(), String> {
-    match GIVEN.get() {
-        Some(Given { path, has_link: true }) if !path.is_dir() => Err(format!(
-            "the working directory {} leads to no folder. Let its link lead to a release that this user can enter",
-            path.display()
-        )),
-        _ => Ok(()),
+    let Some(path) = followed_path() else { return Ok(()) };
+    check_permission(path)?;
+    if path.is_dir() {
+        return Ok(());
     }
+    Err(format!(
+        "the working directory {} leads to no folder. Let its link lead to a release that this user can enter, or \
+         restart tenure in a directory that exists",
+        path.display()
+    ))
+}
+
+/// Fails if the directory exists, but this user may not enter it.
+pub(crate) fn check_permission(path: &Path) -> Result<(), String> {
+    if path.is_dir() && !can_enter(path) {
+        return Err(format!("this user cannot enter the directory {}. Change its permissions", path.display()));
+    }
+    Ok(())
+}
+
+pub(crate) fn can_enter(path: &Path) -> bool {
+    // Looking up `.` needs the same permission as `chdir`.
+    path.join(".").is_dir()
 }
 
 /// Resolves a relative path of the user in the present release.
@@ -84,16 +101,21 @@ pub(crate) fn current() -> Option<PathBuf> {
 }
 
 /// A warning for the user if we follow no path, so that commands would stay in an old release. `None` if all is well.
-pub(crate) fn warning() -> Option<String> {
+pub(crate) fn warning(store: &StoreChoice) -> Option<String> {
     if followed_path().is_some() {
         return None;
     }
     let Some(folder) = current() else {
         return Some("the working directory has been removed, so tenure needs a restart".to_owned());
     };
+    let advice = if store.has_relative_nodes() {
+        "To follow a link, give the store's SQLite files absolute paths outside the releases"
+    } else {
+        "To follow a link, start tenure with its path in PWD. If there is no link, set PWD to this directory to end \
+         this warning"
+    };
     Some(format!(
-        "the working directory stays {}, so tenure needs a restart when a link to it moves. To follow a link, start tenure with \
-         its path in PWD",
+        "the working directory stays {}, so tenure needs a restart when a link to it moves. {advice}",
         folder.display()
     ))
 }

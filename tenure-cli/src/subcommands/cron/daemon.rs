@@ -174,7 +174,7 @@ fn log_warnings(store: &StoreChoice, log: &Log) {
     }
     // Our working directory may be behind a link, which a deployment points at a new folder. We warn if we could not follow such a
     // link, because the jobs would stay in the old folder.
-    if let Some(warning) = folder::warning() {
+    if let Some(warning) = folder::warning(store) {
         log.event("folder-kept", &warning);
     }
 }

@@ -29,13 +29,15 @@ pub(super) fn remove_service_variables(command: &mut Command) {
 /// Gives a hook the daemon's own folder and variables, and the variables that name our store. Of the crontab's variables, it only adds
 /// those that the daemon lacks.
 ///
-/// So the hook runs even if the crontab's HOME or SHELL, or the folder of the release, is missing.
+/// So the hook runs even if the crontab's HOME or SHELL, or the folder of the release, is missing or inaccessible.
 pub(super) fn set_from_daemon(hook: &mut Command, job: &Job, store: &StoreChoice) {
     let login_variables = missing_login_variables();
     if let Some(folder) = default_folder(&login_variables)
-        && folder.is_dir()
+        && folder::can_enter(&folder)
     {
         hook.current_dir(folder);
+    } else if env::current_dir().is_err() || !folder::can_enter(Path::new(".")) {
+        hook.current_dir("/");
     }
     hook.envs(login_variables);
     for (name, value) in job.variables() {
@@ -55,6 +57,7 @@ pub(super) fn set_from_daemon(hook: &mut Command, job: &Job, store: &StoreChoice
 pub(super) fn set_from_line(run: &mut Command, job: &Job, store: &StoreChoice) -> io::Result<Vec<String>> {
     let login_variables = missing_login_variables();
     if let Some(folder) = folder_of(job, &login_variables)? {
+        folder::check_permission(&folder).map_err(io::Error::other)?;
         run.current_dir(folder);
     }
     run.envs(login_variables);

@@ -85,7 +85,7 @@ impl Reloader<'_> {
             }
         };
         // If we follow no link, the jobs stay in our present folder, even after a deployment has made a new release. We warn of that.
-        if let Some(warning) = folder::warning() {
+        if let Some(warning) = folder::warning(self.resolved_store) {
             self.log.event("folder-kept", &warning);
         }
         if let Some(request) = request {

@@ -56,7 +56,7 @@ pub(crate) async fn lead(store: &StoreChoice, options: &Lead, out: Output) -> Re
     let reporter = Reporter::named(&options.name, options.quiet, options.verbose, out).with_writer(&writer);
     // `reporter` prints the events that we share with `tenure run`, and `report` those about our terms.
     let report = Report { reporter, options };
-    if let Some(message) = folder::warning() {
+    if let Some(message) = folder::warning(store) {
         report.say(&Change::FolderKept { message });
     }
     let end = campaign_and_withdraw(store, &supervision, report, &mut signals).await;

@@ -6,6 +6,7 @@ mod commands;
 mod daemon;
 mod debian;
 mod deployments;
+mod directories;
 mod files;
 mod recipes;
 
