@@ -76,7 +76,7 @@ pub(super) async fn run(options: &Cron, root: &clap::Command, store_option: Opti
         resolved_store: &resolved_store,
         url_in_crontab: crontab.store_url(),
     };
-    let end = serve(options, crontab, reloader, &log, &socket, &mut signals, out).await;
+    let end = serve(options, crontab, reloader, &log, socket, &mut signals, out).await;
     // This waits a short time for the last lines to be written.
     log.finish().await;
     end
@@ -88,7 +88,7 @@ async fn serve(
     crontab: Crontab,
     mut reloader: Reloader<'_>,
     log: &Log,
-    socket: &Socket,
+    socket: Socket,
     signals: &mut Signals,
     out: Output,
 ) -> Result<()> {
@@ -121,7 +121,7 @@ async fn serve(
                 startup_hooks.extend(startup_alerts.take_futures());
             }
             Some(()) = startup_hooks.next() => {}
-            order = next_order(signals, socket, log) => match order {
+            order = next_order(signals, &socket, log) => match order {
                 Order::Reload(request) => {
                     if let Some(reloaded_jobs) = reloader.reload(request) {
                         crontab_jobs = reloaded_jobs;
@@ -144,7 +144,7 @@ async fn serve(
     loop {
         tokio::select! {
             biased;
-            order = next_order(signals, socket, log) => match order {
+            order = next_order(signals, &socket, log) => match order {
                 Order::Reload(request) => {
                     if let Some(reloaded_jobs) = reloader.reload(request) {
                         scheduled_jobs.replace(reloaded_jobs);
@@ -158,6 +158,8 @@ async fn serve(
             Some(()) = startup_hooks.next() => {}
         }
     }
+    // Our successor may start during the grace, and needs the socket.
+    drop(socket);
     stop(scheduled_jobs, options.grace, log, signals).await;
     // Closing the client takes back any request that is still under way, so that no lock stays behind. We only wait briefly for that.
     clock::timeout(LAST_REQUEST_LIMIT, client.close()).await;

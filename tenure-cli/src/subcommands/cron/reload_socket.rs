@@ -6,11 +6,12 @@
 use std::future::pending;
 use std::io::{self, Write};
 use std::os::unix::fs::FileTypeExt;
-use std::os::unix::net::UnixStream;
+use std::os::unix::net::{UnixDatagram, UnixStream};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{env, fs};
 
+use nix::errno::Errno;
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 use tokio::net::UnixListener;
@@ -69,11 +70,22 @@ impl Socket {
 }
 
 fn bind(path: &Path) -> io::Result<UnixListener> {
+    if is_in_use(path) {
+        return Err(io::Error::other("another process listens there, and each `tenure cron` needs its own path"));
+    }
+
     // An earlier daemon has left its socket.
     if path.symlink_metadata().is_ok_and(|found| found.file_type().is_socket()) {
         fs::remove_file(path)?;
     }
     UnixListener::bind(path)
+}
+
+/// A stream connection would make the other daemon reload. A datagram socket never connects, but its error tells a live
+/// socket (wrong type) from a stale one (refused).
+fn is_in_use(path: &Path) -> bool {
+    let connected = UnixDatagram::unbound().and_then(|probe| probe.connect(path));
+    connected.is_err_and(|error| error.raw_os_error() == Some(Errno::EPROTOTYPE as i32))
 }
 
 /// A `tenure cron --reload` that waits for its answer.

@@ -9,6 +9,7 @@ mod deployments;
 mod directories;
 mod files;
 mod recipes;
+mod reload_socket;
 
 use std::fs::{self, File};
 use std::process::Command;
