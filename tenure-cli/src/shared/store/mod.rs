@@ -6,6 +6,7 @@
 mod config;
 pub(crate) mod kubernetes;
 pub(crate) mod op_timeout;
+pub(crate) mod pin;
 
 use std::env::VarError;
 use std::ffi::OsString;
@@ -24,6 +25,7 @@ use tenure::{Client, ErrorKind};
 
 use self::config::Configured;
 use self::kubernetes::Cluster;
+use self::pin::Pin;
 use crate::shared::exit::{Failure, Result, STORE};
 use crate::shared::output::{self, Output};
 
@@ -33,9 +35,8 @@ pub(crate) struct StoreChoice {
     /// May contain a password.
     url: String,
     source: Source,
-    /// Whether the commands that we start must get this URL in TENURE_STORE. If a `tenure` in them looked for the store by itself,
-    /// it could find another SQLite file.
-    is_pinned: bool,
+    /// Our own pin as a daemon, or the one that we have inherited and use.
+    pin: Option<Pin>,
 }
 
 /// Where the URL of a store comes from.
@@ -88,7 +89,22 @@ impl fmt::Display for StoreName {
 
 impl StoreChoice {
     fn new(url: String, source: Source) -> Self {
-        Self { url, source, is_pinned: false }
+        Self { url, source, pin: None }
+    }
+
+    fn from_file(Configured { url, path, is_public, skipped }: Configured) -> Self {
+        Self::new(url, Source::File { path, is_public, skipped })
+    }
+
+    /// The store in TENURE_STORE, unless that is only a daemon's pin and our configuration names a different one.
+    fn from_variable(url: String) -> Result<Self> {
+        let pin = Pin::inherited(&url);
+        if let Some(pin) = &pin
+            && let Some(configured) = pin.overriding_store()?
+        {
+            return Ok(Self::from_file(configured));
+        }
+        Ok(Self { url, source: Source::Variable, pin })
     }
 
     /// The first of: `given`, `TENURE_STORE`, the user's configuration file, the machine's, a SQLite file of this user.
@@ -116,11 +132,10 @@ impl StoreChoice {
         let choice = if let Some(url) = given {
             Self::new(url.to_owned(), Source::Option)
         } else if let Some(url) = variable {
-            Self::new(url, Source::Variable)
+            Self::from_variable(url)?
         } else {
-            let in_file = config::first_store_in(config_files().into_iter())?;
-            let Some(Configured { url, path, is_public, skipped }) = in_file else { return Ok(None) };
-            Self::new(url, Source::File { path, is_public, skipped })
+            let Some(configured) = config::first_store_in(config_files().into_iter())? else { return Ok(None) };
+            Self::from_file(configured)
         };
         if scheme(&choice.url) == "memory" {
             let message = "a memory: store excludes nobody, because each process has its own: give sqlite:PATH for the \
@@ -335,8 +350,8 @@ impl StoreChoice {
     /// We remove a password that came from --store, because child processes inherit the environment, and logs often show it. We
     /// still pass the rest of that URL. A `tenure` in the command then fails with an error, instead of silently using another store.
     pub(crate) fn url_for_command(&self) -> Option<String> {
-        if self.is_pinned {
-            return Some(self.url.clone());
+        if let Some(pin) = &self.pin {
+            return Some(pin.url.clone());
         }
         match self.source {
             Source::Default { .. } | Source::File { .. } => None,
@@ -346,11 +361,19 @@ impl StoreChoice {
         }
     }
 
+    /// The value of [`pin::VARIABLE`] that goes with [`url_for_command`](Self::url_for_command).
+    pub(crate) fn pin_for_command(&self) -> Option<String> {
+        self.pin.as_ref().map(output::json)
+    }
+
     /// The variables with which a `tenure` in a command or a hook uses our store.
     pub(crate) fn variables<'a>(&self) -> impl Iterator<Item = (&'a str, String)> {
         let store = self.url_for_command().map(|url| ("TENURE_STORE", url));
         let kube_context = kubernetes::context_variable().map(|(name, value)| (name, value.to_owned()));
-        [store, kube_context, op_timeout::variable()].into_iter().flatten()
+        // An inherited pin must not describe a TENURE_STORE that we have replaced.
+        let replaces_pin = store.is_some() && std::env::var_os(pin::VARIABLE).is_some();
+        let pin = self.pin_for_command().or(replaces_pin.then(String::new)).map(|pin| (pin::VARIABLE, pin));
+        [store, pin, kube_context, op_timeout::variable()].into_iter().flatten()
     }
 
     /// The URL with its password, and with all paths in it made absolute, so that it works in every working directory.
@@ -378,10 +401,14 @@ impl StoreChoice {
     pub(crate) fn with_absolute_paths(&self, folder: Option<&Path>) -> Self {
         let source = self.source.clone();
         if let Some(url) = self.resolved_sqlite() {
-            // Our commands get a pinned URL in TENURE_STORE, so that a `tenure` in them uses the same file as we do. An unchanged default
-            // is not pinned: such a `tenure` finds that file by itself, and should still warn that no store is configured.
-            let is_pinned = !self.is_default() || url != self.url;
-            return Self { url, source, is_pinned };
+            let pin = match &source {
+                Source::Option | Source::Variable => self.pin.clone(),
+                Source::File { path, .. } => Some(Pin::new(&url, &self.url, Some(path.display().to_string()))),
+                // An inner `tenure` finds this file by itself, and should still warn that no store is configured.
+                Source::Default { .. } if url == self.url => None,
+                Source::Default { .. } => Some(Pin::new(&url, &self.url, None)),
+            };
+            return Self { url, source, pin };
         }
         let url = with_absolute_files(&self.url, folder.unwrap_or(Path::new(".")));
         Self::new(url, source)
@@ -389,8 +416,7 @@ impl StoreChoice {
 
     /// The URL of a SQLite file with an absolute path that has no links. `None` for other stores, and if that path is not UTF-8.
     fn resolved_sqlite(&self) -> Option<String> {
-        let Ok(Layout::File(path)) = Layout::of(&self.url) else { return None };
-        let resolved_path = without_links(&path);
+        let resolved_path = without_links(&sqlite_path(&self.url)?);
         let path_text = resolved_path.to_str()?;
         // `encoded` keeps spaces, but the library refuses a URL that ends with one. So we encode the spaces too.
         let encoded_path = encoded(path_text).replace(' ', "%20");
@@ -422,6 +448,11 @@ impl<'a> SqliteUrl<'a> {
         let (path, options) = rest.split_once('?').unwrap_or((rest, ""));
         Some(Self { path, options })
     }
+}
+
+/// The absolute path of a SQLite file. `None` for other stores.
+fn sqlite_path(url: &str) -> Option<PathBuf> {
+    if let Ok(Layout::File(path)) = Layout::of(url) { Some(path) } else { None }
 }
 
 /// The path with all links resolved. If its end does not exist yet, this resolves the part that exists, and appends the rest.

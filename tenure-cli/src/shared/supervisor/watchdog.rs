@@ -24,7 +24,7 @@ use crate::shared::clock;
 use crate::shared::exit::{Failure, SYSTEM};
 use crate::shared::process::exec::this_program;
 use crate::shared::process::processes::Processes;
-use crate::shared::store::{StoreChoice, kubernetes, op_timeout};
+use crate::shared::store::{StoreChoice, kubernetes, op_timeout, pin};
 
 /// The name of the hidden subcommand.
 pub(crate) const NAME: &str = "__watchdog";
@@ -50,6 +50,7 @@ impl Watchdog {
             // The URL may have a password. Other users can read a process's arguments but not its environment, and the watchdog
             // starts nothing that could inherit it.
             .env("TENURE_STORE", store.absolute_url())
+            .env_remove(pin::VARIABLE)
             // On Kubernetes, the watchdog must use the same cluster as we do.
             .envs(kubernetes::context_variable())
             .env("TENURE_NAME", guard.name())

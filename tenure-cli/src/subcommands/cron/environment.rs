@@ -15,7 +15,7 @@ use nix::unistd::{Uid, User};
 use super::crontab::Job;
 use super::reload_socket;
 use crate::shared::process::{folder, systemd};
-use crate::shared::store::{StoreChoice, kubernetes, op_timeout};
+use crate::shared::store::{StoreChoice, kubernetes, op_timeout, pin};
 
 pub(super) const DEFAULT_SHELL: &str = "/bin/sh";
 /// We put this before the name of a variable that is for the command, and that `tenure run` must not use.
@@ -49,6 +49,14 @@ pub(super) fn set_from_daemon(hook: &mut Command, job: &Job, store: &StoreChoice
         }
     }
     hook.envs(store.variables());
+    if names_store(job) {
+        hook.env_remove(pin::VARIABLE);
+    }
+}
+
+/// Whether the crontab sets TENURE_STORE for this job. No configuration file may override the store then.
+fn names_store(job: &Job) -> bool {
+    job.variable("TENURE_STORE").is_some_and(|url| !url.is_empty())
 }
 
 /// Sets the folder and the variables of the job's line.
@@ -114,6 +122,12 @@ fn set_variables(run: &mut Command, job: &Job, store: &StoreChoice) -> String {
         }
     }
 
+    // Only the command gets the pin, because the job's own lock must stay in our store.
+    let pin = store.pin_for_command().filter(|_| !names_store(job));
+    if let Some(pin) = &pin {
+        to_restore.insert(pin::VARIABLE, ForCommand::Value(pin));
+    }
+
     // This is the environment variable that names our cluster. It is `None` unless our store is Kubernetes and we have read a kubeconfig.
     let kube_context = kubernetes::context_variable();
     let uses_kubeconfig = kube_context.is_some();
@@ -123,7 +137,7 @@ fn set_variables(run: &mut Command, job: &Job, store: &StoreChoice) -> String {
         if name == "TENURE_STORE" && url.starts_with("sqlite:") {
             // The daemon has checked that the crontab names no other store. But the crontab's path may be relative, and would then mean
             // another file in each release. So the command gets our absolute URL.
-            to_restore.insert(name, ForCommand::Value(&url));
+            to_restore.insert(name, ForCommand::Value(url_for_command.as_ref().unwrap_or(&url)));
         } else if chooses_store(name) || (uses_kubeconfig && may_change_login(name)) {
             // This variable could change the store or the login of `tenure run`, so only the command gets it.
             to_restore.insert(name, ForCommand::Value(value));
@@ -132,7 +146,7 @@ fn set_variables(run: &mut Command, job: &Job, store: &StoreChoice) -> String {
         }
     }
     // `tenure run` gets our store, and our cluster if we have one.
-    run.env("TENURE_STORE", &url);
+    run.env("TENURE_STORE", &url).env_remove(pin::VARIABLE);
     if let Some((name, value)) = kube_context {
         run.env(name, value);
     }
