@@ -161,6 +161,10 @@ pub(crate) fn table(header: &[&str], rows: &[Vec<String>]) -> String {
             *width = cell_width.max(*width);
         }
     }
+    // Padding in the last column is trimmed anyway, and one long cell would slow down every row.
+    if let Some(last) = widths.last_mut() {
+        *last = 0;
+    }
     let mut table = paint(BOLD, &table_line(&header, &widths));
     for row in rows {
         table += &table_line(row, &widths);

@@ -165,7 +165,7 @@ impl StoreChoice {
         Ok(Self::new(url, Source::Default { ignored }))
     }
 
-    fn check_url(&self) -> Result<()> {
+    pub(crate) fn check_url(&self) -> Result<()> {
         Layout::of(&self.url).map_err(|error| self.name_config_file(error))?;
         Ok(())
     }
@@ -185,6 +185,22 @@ impl StoreChoice {
             }
         }
         Ok(())
+    }
+
+    /// Why a SQLite file could not be opened or created, as far as its path shows that.
+    pub(crate) fn sqlite_path_problem(&self) -> Option<String> {
+        let path = sqlite_path(&self.url)?;
+        if path.is_dir() {
+            return Some(format!("{} is a directory. Name a file", path.display()));
+        }
+
+        let mut options = SqliteUrl::split(&self.url)?.options.rsplit('&');
+        let needed = match options.find_map(|option| option.strip_prefix("create=")) {
+            Some("all") => return None,
+            Some("false" | "nothing") => &path,
+            _ => path.parent()?,
+        };
+        (!needed.exists()).then(|| format!("{} does not exist. Create it, or correct the path", needed.display()))
     }
 
     /// Warns if we have passed over a setting that may name a different store: the kubeconfig's current context, or a configuration

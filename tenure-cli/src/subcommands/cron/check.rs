@@ -1,4 +1,4 @@
-//! `tenure cron --check`: the name, the next times and the command of each job.
+//! `tenure cron --check`: errors in the crontab's store, and the name, the next times and the command of each job.
 //!
 //! A dispatcher is a command of a web framework that runs every minute, and starts the framework's own tasks that are due in that minute.
 
@@ -6,16 +6,44 @@ use jiff::Timestamp;
 use jiff::tz::{TimeZone, TimeZoneDatabase};
 use serde_json::json;
 
-use super::crontab::Job;
+use super::crontab::{Crontab, Job, StoreVariable};
+use super::{Cron, reload};
 use crate::shared::clock;
-use crate::shared::exit::Result;
+use crate::shared::exit::{Failure, Result};
 use crate::shared::output::{Output, table};
+use crate::shared::store::StoreChoice;
 
 /// How many of a job's next times are shown.
 const TIMES: usize = 3;
 /// The tasks of Laravel, Crunz, Yii, Magento and Symfony's bundles that start whatever is due in their minute.
 const DISPATCHERS: [&str; 3] = ["schedule:run", "schedule/run", "cron:run"];
 const SHELL_OPERATORS: &str = ";&|<>()";
+
+/// Fails if the daemon would refuse the crontab's TENURE_STORE. It does not open the store.
+pub(super) fn store(crontab: &Crontab, store_option: Option<&str>, options: &Cron, out: Output) -> Result<()> {
+    // The machine's configuration only matters here if the crontab has a TENURE_STORE to compare it with.
+    if crontab.store.is_none() && !crontab.has_empty_store {
+        return Ok(());
+    }
+    let store = reload::store_of(crontab, store_option, options)?;
+    let Some(StoreVariable { line, .. }) = &crontab.store else { return Ok(()) };
+    let file = options.file().display();
+    store.check_url().map_err(|failure| Failure::usage(format!("{file}:{line}: {}", failure.message)))?;
+
+    // This is only a warning, because CI and image builds check a crontab without its secrets and volumes.
+    if let Some(problem) = file_problem(&store) {
+        let message = format!("{file}:{line}: `tenure cron` would not start here: {problem}");
+        out.report(&json!({ "event": "warning", "line": line, "message": message }), &message);
+    }
+    Ok(())
+}
+
+fn file_problem(store: &StoreChoice) -> Option<String> {
+    match store.check() {
+        Ok(()) => store.sqlite_path_problem(),
+        Err(failure) => Some(failure.message),
+    }
+}
 
 /// Prints the jobs as a table with times in each job's zone, or as JSON with UTC times.
 pub(super) fn print(jobs: &[Job], out: Output) -> Result<()> {

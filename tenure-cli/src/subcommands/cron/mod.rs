@@ -112,6 +112,7 @@ pub(crate) async fn cron(store: Option<&str>, options: &Cron, build_cli: fn() ->
     } else if options.check {
         let print_mistake = |event: &serde_json::Value, text: &str| out.report(event, text);
         let crontab = crontab::read(options, &build_cli(), &print_mistake)?;
+        check::store(&crontab, store, options, out)?;
         check::print(&crontab.jobs, out)?;
     } else {
         daemon::run(options, &build_cli(), store, out).await?;

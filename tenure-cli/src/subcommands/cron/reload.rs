@@ -24,12 +24,10 @@ pub(super) fn store_of(crontab: &Crontab, store_option: Option<&str>, options: &
     let file = options.file().display();
     let configured = StoreChoice::configured(store_option)?;
     let Some(StoreVariable { url, line }) = &crontab.store else {
-        // An empty TENURE_STORE is not in `crontab.store`, but only among the variables of the jobs. Whoever wrote that line wanted to
-        // name a store, and the URL is missing. So we must not fall back to the default file.
-        let has_empty_variable = crontab.jobs.iter().any(|job| job.variable("TENURE_STORE") == Some(""));
         return match configured {
             Some(store) => Ok(store),
-            None if has_empty_variable => Err(Failure::usage(format!(
+            // The author of that line wanted to name a store, so we must not fall back to the default file.
+            None if crontab.has_empty_store => Err(Failure::usage(format!(
                 "{file}: TENURE_STORE is empty, and no store is configured. Write the store's URL there"
             ))),
             None => StoreChoice::default_file(),

@@ -308,13 +308,15 @@ fn each_error_names_its_line_and_no_password() {
         ("# tenure: --max-hold soon", "write 500ms"),
         ("# tenure: --every 5m", "Leave out --every"),
         ("# tenure: -w 5m", "give --late"),
+        ("# tenure: y\n# tenure: --late soon", "write 500ms"),
+        ("# tenure: --ttl 5s\n# tenure: --ttl 6s\n@daily c", "multiple times"),
         ("# tenure: --attempts 0\n@daily a", "out of range"),
         ("# tenure: --ttl 0\n@daily b", "ttl"),
         ("# tenure: x\n@daily a\n# tenure: x\n@hourly b", "has the name \"x\" too"),
         ("TENURE_STORE=redis://:hunter2@a\nTENURE_STORE=redis://:hunter2@b", "another store"),
         (&long, "longer than 32 KiB"),
     ];
-    for cases in cases.chunks(11) {
+    for cases in cases.chunks(12) {
         let checked = check(cases.iter().map(|(lines, _)| format!("{lines}\n\n")).collect::<String>());
         assert_eq!((checked.code, checked.said.len()), (64, cases.len() + 1), "{:#?}", checked.said);
         let mut line = 0;
@@ -327,6 +329,55 @@ fn each_error_names_its_line_and_no_password() {
     }
     assert!(check(b"@daily echo caf\xe9").said[0].starts_with("shop:1: the line is not UTF-8"));
     assert!(check(b"\xff\xfe@\0d\0").said[0].contains("UTF-16"));
+}
+
+#[test]
+fn check_reports_a_store_in_the_file_with_which_the_daemon_does_not_start() {
+    for (url, options, expected_code, says) in [
+        ("reddis://:hunter2@127.0.0.1:1", "", 64, "no store has"),
+        ("redis://:hunter2@127.0.0.1:1?prefx=a", "", 64, "prefx"),
+        ("memory:", "", 64, "excludes nobody"),
+        ("", "", 64, "TENURE_STORE is empty"),
+        ("sqlite:a.db", "--store sqlite:b.db", 64, "Remove one of them"),
+        // An image may be checked before its secrets and volumes are mounted.
+        ("redis://127.0.0.1:1?password_file=hunter2", "", 0, "password_file"),
+        ("sqlite:missing/a.db", "", 0, "missing"),
+        ("sqlite:a.db?create=false", "", 0, "a.db"),
+        ("sqlite:.", "", 0, "is a "),
+    ] {
+        let store = Store::sqlite();
+        fs::write(store.path("shop"), format!("TENURE_STORE={url}\n@yearly true")).unwrap();
+        let [checked, started] = ["cron --check", "cron"].map(|line| {
+            let mut command = store.line(&format!("{line} shop {options}"));
+            let output = command.env_remove("TENURE_STORE").env("XDG_CONFIG_HOME", store.dir.path()).output().unwrap();
+            let said = text(&output.stderr);
+            assert!(said.contains(says) && !said.contains("hunter2"), "{line} with {url}: {said}");
+            code(output.status)
+        });
+        assert!(checked == expected_code && started != 0, "{url}: {checked}, {started}");
+    }
+}
+
+#[test]
+fn check_accepts_a_valid_store_without_opening_it() {
+    for url in ["redis://127.0.0.1:1", "sqlite:a.db", "sqlite:missing/a.db?create=all"] {
+        let store = Store::at(url.to_owned());
+        fs::write(store.path("shop"), format!("TENURE_STORE={url}\n@yearly true")).unwrap();
+        let output = store.line("cron --check shop").output().unwrap();
+        assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
+        assert_eq!(fs::read_dir(store.dir.path()).unwrap().count(), 1);
+    }
+}
+
+/// The limit is on CPU time, which does not depend on the machine's load. A quadratic parser needs minutes.
+#[test]
+fn a_comment_of_thousands_of_lines_is_not_parsed_again_for_each_line() {
+    let store = Store::sqlite();
+    // These two flags override each other, so they may repeat.
+    let comment = "# tenure: -sx\n".repeat(3_000);
+    fs::write(store.path("shop"), format!("# tenure: long\n{comment}@daily true")).unwrap();
+    let output = store.shell("ulimit -t 30; tenure cron --check shop");
+    assert!(text(&output.stdout).contains(" long "), "{output:?}");
 }
 
 #[test]

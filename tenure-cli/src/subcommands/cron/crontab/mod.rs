@@ -35,6 +35,8 @@ const ERRORS_MAX: usize = 20;
 pub(super) struct Crontab {
     pub(super) jobs: Vec<Job>,
     pub(super) store: Option<StoreVariable>,
+    /// Whether TENURE_STORE is set but empty for some job. Such a value is not in `store`.
+    pub(super) has_empty_store: bool,
 }
 
 impl Crontab {
@@ -87,7 +89,7 @@ pub(super) fn read(cron: &Cron, root: &clap::Command, report: Report<'_>) -> Res
         // These two options of `tenure cron` apply to all jobs.
         job.options.inherit(cron.keep_output, cron.on_failure.as_deref());
     }
-    Ok(Crontab { jobs: parser.jobs, store: parser.store })
+    Ok(Crontab { jobs: parser.jobs, store: parser.store, has_empty_store: parser.has_empty_store })
 }
 
 /// The application that `--app` names, or else the one in our environment.

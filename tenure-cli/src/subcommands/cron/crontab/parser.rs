@@ -35,13 +35,6 @@ pub(super) struct Warning {
     pub(super) text: String,
 }
 
-/// One or more lines in a row that begin with `# tenure:`.
-struct Comment {
-    /// The words of all those lines.
-    words: String,
-    options: Options,
-}
-
 /// The state between two lines.
 pub(super) struct Parser {
     pub(super) file: String,
@@ -53,12 +46,13 @@ pub(super) struct Parser {
     /// For each name, the index of its latest value in `variables`.
     latest: HashMap<String, usize>,
     pub(super) store: Option<StoreVariable>,
+    pub(super) has_empty_store: bool,
     /// The value of --tz.
     zone: Option<String>,
     /// A machine whose zone has no name is only an error if a job needs that zone.
     machine_zone: Result<String, String>,
-    /// The comment that ends directly above the next line.
-    comment: Option<Comment>,
+    /// The words of the `# tenure:` lines directly above the next line.
+    comment: Option<String>,
     /// Whether the line above the next one looks like a misspelt `# tenure:`.
     previous_line_resembles_options: bool,
     options_reader: options::Reader,
@@ -86,6 +80,7 @@ impl Parser {
             variables: Vec::new(),
             latest: HashMap::new(),
             store: None,
+            has_empty_store: false,
             zone: cron.tz.clone(),
             machine_zone: Schedule::machine_zone().map_err(|error| error.to_string()),
             comment: None,
@@ -118,7 +113,7 @@ impl Parser {
         }
         self.previous_line_resembles_options = is_ignored && line::resembles_options(&text);
         if !is_ignored {
-            check_encoding_and_length(bytes, comment_above.as_ref())?;
+            check_encoding_and_length(bytes, comment_above.as_deref())?;
         }
         if comment_above.is_some() && !can_use_comment_above {
             self.warn_of_line_above("no job stands directly below this comment, so it is ignored");
@@ -127,15 +122,17 @@ impl Parser {
         match line {
             Line::Ignored => Ok(()),
             Line::Options(further_words) => {
-                let earlier_words = comment_above.map(|comment| comment.words).unwrap_or_default();
-                let words = format!("{earlier_words}\n{further_words}");
-                let options = self.options_reader.read(&words)?;
-                self.comment = Some(Comment { words, options });
+                // Parsing the whole comment at each line would take quadratic time, so that waits for the job.
+                self.options_reader.read(further_words)?;
+                self.comment = Some(comment_above.unwrap_or_default() + "\n" + further_words);
                 Ok(())
             }
             Line::Variable { name, value } => self.add_variable(name, value),
             Line::Job { when, rest } => {
-                let options = comment_above.map(|comment| comment.options).unwrap_or_default();
+                let options = match comment_above {
+                    Some(words) => self.options_reader.read(&words)?,
+                    None => Options::default(),
+                };
                 self.add_job(when, rest, options)
             }
         }
@@ -286,6 +283,7 @@ impl Parser {
         // This registers the name. If an earlier job has the same default name, we get it back with a number behind it.
         job.name = self.names.register(job.name, self.jobs.len());
         self.jobs.push(job);
+        self.has_empty_store |= self.latest.contains_key("TENURE_STORE") && self.value("TENURE_STORE").is_none();
         Ok(())
     }
 
@@ -355,11 +353,11 @@ fn is_user(word: &str) -> bool {
 }
 
 /// The comment above a line counts towards its length.
-fn check_encoding_and_length(line: &[u8], comment_above: Option<&Comment>) -> Result<(), String> {
+fn check_encoding_and_length(line: &[u8], comment_above: Option<&str>) -> Result<(), String> {
     if std::str::from_utf8(line).is_err() {
         return Err("the line is not UTF-8. Save the file in that encoding".to_owned());
     }
-    let comment_length = comment_above.map_or(0, |comment| comment.words.len());
+    let comment_length = comment_above.map_or(0, str::len);
     if line.len() + comment_length > LINE_MAX {
         return Err("the line is longer than 32 KiB. Move its text into a script".to_owned());
     }
