@@ -24,7 +24,7 @@ pub(crate) struct Cli {
     #[arg(long, global = true, value_name = "URL", help_heading = "Options of all commands")]
     pub(crate) store: Option<String>,
 
-    /// How long the store may take for one answer, 1ms to 10m. Raise it for a slow store; holders and waiters also use later
+    /// The timeout for one request to the store, 1ms to 10m. Raise it for a slow store; holders and waiters also use later
     /// answers [env: TENURE_OP_TIMEOUT] [default: 2s]
     #[arg(long, global = true, value_name = "DUR", value_parser = op_timeout::parse)]
     #[arg(help_heading = "Options of all commands")]

@@ -6,7 +6,7 @@ use clap::{Args, Command};
 
 use crate::shared::exit::{Failure, Result};
 
-/// Write the manual pages into a folder, for packages
+/// Write the manual pages into a directory, for packages
 #[derive(Debug, Args)]
 #[command(hide = true)]
 pub(crate) struct Manual {

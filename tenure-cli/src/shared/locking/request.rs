@@ -16,7 +16,7 @@ pub(crate) struct Request {
     #[arg(add = ArgValueCandidates::new(lock_names))]
     pub(crate) name: String,
 
-    /// Wait at most this long for the lock [default: for ever]
+    /// Wait at most this long for the lock [default: forever]
     #[arg(short, long, alias = "timeout", value_name = "DUR", value_parser = duration::parse)]
     wait: Option<Duration>,
 

@@ -59,7 +59,7 @@ pub(crate) struct Exporter {
     #[arg(long, value_name = "DUR", default_value = "8s", value_parser = duration::parse)]
     timeout: Duration,
 
-    /// What the names of all metrics begin with
+    /// The prefix of all metric names
     #[arg(long, value_name = "WORD", default_value = "tenure", value_parser = prefix)]
     prefix: String,
 

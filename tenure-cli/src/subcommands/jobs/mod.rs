@@ -47,11 +47,11 @@ enum Action {
         /// The job's name
         name: String,
 
-        /// Do nothing unless the latest attempt has this fence, so that the command is safe to repeat
+        /// Do nothing unless the latest attempt has this fence, so that the command is idempotent
         #[arg(long, value_name = "FENCE")]
         after: Option<u64>,
     },
-    /// Let no attempt of a job begin; a run that has begun goes on
+    /// Start no new attempts of a job; a running attempt continues
     Pause {
         /// The job's name
         name: String,

@@ -67,7 +67,7 @@ pub(crate) struct Ui {
     #[arg(long = "match", value_name = "PATTERN", default_value = "*")]
     pattern: String,
 
-    /// The pause between two reads of the store; shorter holds can be missed [default: 1s; 5s on Kubernetes]
+    /// How often to poll the store; shorter holds can be missed [default: 1s; 5s on Kubernetes]
     #[arg(long, value_name = "DUR", value_parser = duration::parse)]
     interval: Option<Duration>,
 

@@ -34,7 +34,7 @@ pub(crate) struct Watch {
     /// The lock's name [default: all locks]
     #[arg(add = ArgValueCandidates::new(lock_names))]
     name: Option<String>,
-    /// How often to read the store; shorter holds can be missed [default: 500ms; 5s on Kubernetes]
+    /// How often to poll the store; shorter holds can be missed [default: 500ms; 5s on Kubernetes]
     #[arg(long, value_name = "DUR", value_parser = duration::parse)]
     interval: Option<Duration>,
 }
