@@ -22,8 +22,8 @@ pub enum ErrorKind {
     Invalid,
     /// The store cannot be reached, or cannot serve now. It has not carried out the operation.
     Unavailable,
-    /// No reply came. The store may have carried out the operation, or may yet do so. Such an error is called
-    /// *ambiguous*, because the caller cannot know the state of the lock: see [`Error::is_ambiguous`].
+    /// No reply came, or only an error that is no known refusal, such as a proxy's. The store may have carried out the
+    /// operation, or may yet do so. Such an error is called *ambiguous*: see [`Error::is_ambiguous`].
     NoReply,
     /// The store refuses this user or password, or the user lacks a permission.
     Denied,

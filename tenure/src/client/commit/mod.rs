@@ -175,7 +175,7 @@ impl Transaction {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::NoReply`]: no reply came. Either everything was written, or nothing: [`Client::resolve`] finds out.
+    /// [`ErrorKind::NoReply`]: no reply came, or only an error of a proxy. Either everything was written, or nothing: [`Client::resolve`] finds out.
     ///
     /// After any other error, nothing was written, and nothing ever will be:
     ///
@@ -210,7 +210,8 @@ impl Transaction {
                 }
             },
             Err(error) if is_uncertain(&error) => {
-                let message = format!("it is not known whether the transaction {txid} was committed: resolve it");
+                let message =
+                    format!("it is not known whether the transaction {txid} was committed: resolve it ({error})");
                 Err(Error::with_source(ErrorKind::NoReply, message, error))
             }
             Err(error) => Err(error),

@@ -10,6 +10,7 @@ mod listing;
 mod masters;
 mod notes;
 mod notifications;
+mod proxy_errors;
 mod refusals;
 mod replicas;
 mod strays;

@@ -166,6 +166,8 @@ async fn errors_of_the_server_have_the_right_kind_and_say_what_to_do() {
         ("MOVED 1 127.0.0.1:1", ErrorKind::Unsupported, "cluster"),
         ("NOAUTH Authentication required.", ErrorKind::Denied, "password"),
         ("ERR Error running script: user_script:1: oops", ErrorKind::NoReply, "part of it"),
+        ("ERR This Redis command is not allowed from script", ErrorKind::NoReply, "such as TIME"),
+        ("ERR Unknown Redis command called from script", ErrorKind::NoReply, "such as TIME"),
         ("ERR unknown command 'EVALSHA'", ErrorKind::Unsupported, "EVALSHA"),
         ("NOSCRIPT No matching script.", ErrorKind::Unavailable, "SCRIPT FLUSH"),
     ] {

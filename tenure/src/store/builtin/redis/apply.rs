@@ -99,6 +99,8 @@ impl Redis {
                 let result = take_free::take(&session, keys.slot(&lock), &lock, &clock, op, inbox).await;
                 if result.is_err() {
                     servers.look_for_new_master();
+                    // The next request uses the script, in case a proxy only fails for `SET`.
+                    self.0.contended.set(key, true);
                 }
                 match result? {
                     TakeOutcome::Granted(reply) => {
@@ -351,12 +353,15 @@ impl Redis {
         if let Some(replicas) = &self.0.replicas {
             let reply_to_wait = values.pop().unwrap_or_default();
             // `WAIT` answers with the number of replicas that have the write. Any other reply counts as no replica.
-            let count: u32 = redis::from_redis_value(reply_to_wait).unwrap_or(0);
+            let count: u32 = redis::from_redis_value_ref(&reply_to_wait).unwrap_or(0);
             let required = replicas.required;
             if count < required {
-                let message = format!(
+                let mut message = format!(
                     "the write was acknowledged by {count} of the {required} required replicas, so it does not count"
                 );
+                if let Value::ServerError(error) = &reply_to_wait {
+                    message += &format!(" ({})", errors::text_of(error));
+                }
                 acknowledged = Acknowledged::ByTooFew(Error::new(ErrorKind::NoReply, message));
             }
         }
@@ -405,7 +410,7 @@ impl Redis {
             Some(master) => master.server(),
             None => &self.0.server,
         };
-        Err(errors::refused(server, &format!("lock {key:?}"), &error))
+        Err(errors::failed(server, &format!("lock {key:?}"), &error))
     }
 
     /// Adds the lock and the server to the message of an error.

@@ -106,7 +106,7 @@ impl RedisCommands {
             call.arg(word);
         }
         let mut replies = scripts::run(&self.connection, ScriptCalls::new(script, &[call])).await?;
-        errors::fail_on_error_reply(&self.server, || what.to_owned(), replies.pop().unwrap_or_default())
+        errors::check_reply(&self.server, || what.to_owned(), replies.pop().unwrap_or_default())
     }
 
     /// Checks that the server keeps everything that it acknowledges. `kept` names the data in the error message, such as "a decision".

@@ -3,10 +3,14 @@
 //! | cause | kind |
 //! | --- | --- |
 //! | no connection, or the server refused the command before it ran it | `Unavailable`: the command was not run |
-//! | no reply, or a script failed for an unknown reason | `NoReply`: the command may have been run; `Unavailable` if it only reads |
+//! | no reply, or an error that is no known refusal | `NoReply`: the command may have been run; `Unavailable` if it only reads |
 //! | wrong login, or missing rights | `Denied` |
 //! | the lock's key has a value that is not a lock record | `Foreign` |
 //! | the value begins like a record, but cannot be read | `Corrupt` |
+//!
+//! A proxy may answer with an error of its own after the server has run the command. So commands on data use
+//! [`check_reply`]. Greetings, probes and topology queries use [`fail_on_error_reply`], for which an unknown error is
+//! `Unsupported`: they ask what the server can do.
 
 use std::io;
 
@@ -16,7 +20,45 @@ use super::url::Config;
 use crate::base::error::{Cause, Error, ErrorKind, Result};
 use crate::base::system;
 
-/// The reply, unless it is an error. `what` says what the command was for, such as a lock.
+/// The reply to a command on data, unless it is an error. `what` says what the command was for, such as a lock.
+pub(super) fn check_reply(server: &str, what: impl FnOnce() -> String, value: Value) -> Result<Value> {
+    match value {
+        Value::ServerError(error) => Err(failed(server, &what(), &error)),
+        value => Ok(value),
+    }
+}
+
+/// Fails if the reply to a write is an error that leaves open whether the server has run it.
+pub(super) fn check_outcome_is_known(server: &str, key: &str, reply: &Value) -> Result<()> {
+    match reply {
+        Value::ServerError(error) if may_have_run(error) => Err(failed(server, &format!("key {key:?}"), error)),
+        _ => Ok(()),
+    }
+}
+
+/// Whether the server may have run a command despite this error.
+pub(super) fn may_have_run(error: &ServerError) -> bool {
+    recognise(error).is_none_or(|(kind, _)| kind == ErrorKind::NoReply)
+}
+
+/// The error that a command on data has got as its reply.
+pub(super) fn failed(server: &str, what: &str, error: &ServerError) -> Error {
+    if recognise(error).is_some() {
+        return refused(server, what, error);
+    }
+    let message = format!("{what}: Redis at {server} or its proxy has failed ({})", text_of(error));
+    Error::new(ErrorKind::NoReply, message).with_ambiguity_hint(MAY_HAVE_RUN)
+}
+
+/// The error as the server has sent it.
+pub(super) fn text_of(error: &ServerError) -> String {
+    match error.details() {
+        Some(detail) => format!("{} {detail}", error.code()),
+        None => error.code().to_owned(),
+    }
+}
+
+/// The reply to a greeting, a probe or a topology query, unless it is an error.
 pub(super) fn fail_on_error_reply(server: &str, what: impl FnOnce() -> String, value: Value) -> Result<Value> {
     match value {
         Value::ServerError(error) => Err(refused(server, &what(), &error)),
@@ -57,9 +99,7 @@ fn hidden_error(error: &ServerError) -> Option<Value> {
 /// An error that the server sent.
 pub(super) fn refused(server: &str, what: &str, error: &ServerError) -> Error {
     let (kind, problem) = kind_and_problem(error);
-    let detail = error.details().unwrap_or_default();
-    Error::new(kind, format!("{what}: Redis at {server} {problem} ({} {detail})", error.code()))
-        .with_cause(cause(error))
+    Error::new(kind, format!("{what}: Redis at {server} {problem} ({})", text_of(error))).with_cause(cause(error))
 }
 
 fn cause(error: &ServerError) -> Cause {
@@ -83,13 +123,18 @@ fn kind_of(error: &ServerError) -> ErrorKind {
     kind
 }
 
-/// The kind of a server's error, and the words that follow "Redis at host" in its message: what is wrong, and what to do. The first
-/// arm that matches counts, so the more specific arms come first.
 fn kind_and_problem(error: &ServerError) -> (ErrorKind, &'static str) {
+    recognise(error).unwrap_or((ErrorKind::Unsupported, REFUSED))
+}
+
+/// The kind of a known error, and the words that follow "Redis at host" in its message: what is wrong, and what to do. The first
+/// arm that matches counts, so the more specific arms come first.
+fn recognise(error: &ServerError) -> Option<(ErrorKind, &'static str)> {
     use ErrorKind::{Corrupt, Denied, Foreign, NoReply, Unavailable, Unsupported};
     let detail = error.details().unwrap_or_default();
     let cause = cause(error);
-    match error.code() {
+    let is_from_script = detail.contains("script");
+    Some(match error.code() {
         "READONLY" => {
             (Unavailable, "is a replica and cannot write. After a failover, try again. Otherwise connect to its master")
         }
@@ -122,18 +167,39 @@ fn kind_and_problem(error: &ServerError) -> (ErrorKind, &'static str) {
             (Unsupported, "has no database with that number. Remove it from the URL")
         }
         _ if lacks_scan(detail) => (Unsupported, NO_SCAN),
+        _ if is_lasting_refusal(error) => (Unsupported, REFUSED),
         _ if detail.contains("cluster support disabled") => (Unsupported, "is not a cluster. Use redis://"),
         _ if cause == Cause::Full => (Unavailable, "has too many clients. Raise maxclients"),
         _ if detail.contains("SCRIPT KILL") => {
             (Unavailable, "ended the script before it wrote anything, as somebody called SCRIPT KILL. Try again")
         }
         // The script could not decode the record. It reads the record before it writes anything, so it has changed nothing.
-        _ if DAMAGED_RECORD_PHRASES.iter().any(|phrase| detail.contains(phrase)) => {
+        _ if is_from_script && DAMAGED_RECORD_PHRASES.iter().any(|phrase| detail.contains(phrase)) => {
             (Corrupt, "has a damaged record there, and did not change it. Wait until it expires, or delete the key")
         }
-        _ if detail.contains("script") => (NoReply, "failed during the script, and may have run a part of it"),
-        _ => (Unsupported, "refused the command"),
-    }
+        // The script may have written before it got to that command.
+        _ if BARRED_IN_SCRIPT_PHRASES.iter().any(|phrase| detail.contains(phrase)) => (NoReply, BARRED_IN_SCRIPT),
+        _ if is_from_script => (NoReply, "failed during the script, and may have run a part of it"),
+        _ => return None,
+    })
+}
+
+/// Whether the server lacks the command, or has put `ERR` before the code of a refusal, as Redis Enterprise does.
+fn is_lasting_refusal(error: &ServerError) -> bool {
+    const BEGINNINGS: [&str; 7] = [
+        "unknown command",
+        "unknown subcommand",
+        "unsupported command",
+        "crossslot ",
+        "noperm ",
+        "noauth ",
+        "wrongtype ",
+    ];
+
+    // Envoy's errors have no code.
+    let text = text_of(error).to_ascii_lowercase();
+    let text = text.strip_prefix("err ").unwrap_or(&text);
+    BEGINNINGS.iter().any(|beginning| text.starts_with(beginning))
 }
 
 /// Whether the detail of an error begins like `unknown command 'SCAN'`, with any kind of quotes.
@@ -145,7 +211,12 @@ fn lacks_scan(detail: &str) -> bool {
 
 /// Words in the errors that Lua raises when a script reads a damaged record.
 const DAMAGED_RECORD_PHRASES: [&str; 4] = ["Bad data format", "Missing bytes", "attempt to", "bad argument"];
+/// Words in the errors for a command that scripts may not call.
+const BARRED_IN_SCRIPT_PHRASES: [&str; 2] = ["not allowed from script", "command called from"];
 
+const REFUSED: &str = "refused the command";
+const BARRED_IN_SCRIPT: &str = "does not let scripts call a command that renewals and waiters need, such as TIME. \
+    Allow it there, or use another server: `tenure doctor` checks that";
 const WRONG_LOGIN: &str = "refuses this user and password. Correct them in the URL, with @ : / ? # % percent-encoded, or in the file of password_file";
 const NO_CHANNELS: &str = "does not let this user send notifications. `tenure doctor` prints the command that grants all rights. \
     With ?protocol=2, locks work without notifications";

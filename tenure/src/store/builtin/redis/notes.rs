@@ -24,7 +24,7 @@ impl NoteStore for Redis {
         let answers = self.0.servers.run(&redis_key, ScriptCalls::without_script(&get)).await;
         match answers.map_err(errors::no_reply_as_unavailable)?.pop().unwrap_or_default() {
             Value::Nil => Ok(None),
-            value => decode(self, &redis_key, value).map(Some),
+            value => decode(self, &redis_key, value).map(Some).map_err(errors::no_reply_as_unavailable),
         }
     }
 
@@ -72,7 +72,7 @@ async fn write(store: &Redis, redis_key: &str, command: Cmd) -> Result<Value> {
 }
 
 fn check(store: &Redis, redis_key: &str, value: Value) -> Result<Value> {
-    errors::fail_on_error_reply(&store.0.server, || format!("note {redis_key:?}"), value)
+    errors::check_reply(&store.0.server, || format!("note {redis_key:?}"), value)
 }
 
 /// The note in the server's answer.

@@ -10,6 +10,7 @@ use redis::{Cmd, Value};
 use super::role::Identity;
 use crate::base::sync::{Mutex, MutexGuard};
 use crate::record::RequestId;
+use crate::store::builtin::redis::errors;
 
 /// A longer value is not remembered.
 const LONGEST_VALUE: usize = 512;
@@ -102,11 +103,16 @@ impl ConditionalDelete {
     /// Stops using the command if its reply shows that the server lacks the command, or that the user lacks the right.
     pub(crate) fn disable_if_refused(&self, reply: &Value) {
         let Value::ServerError(error) = reply else { return };
-        let detail = error.details().unwrap_or_default();
-        // If only this key has another type, or is denied to the user, the command still works for other locks.
-        let is_about_the_key = detail.contains("string type") || detail.contains("to access");
-        if matches!(error.code(), "NOPERM" | "ERR") && !is_about_the_key {
+        let may_be_refusal = matches!(error.code(), "NOPERM" | "ERR") || errors::may_have_run(error);
+        if may_be_refusal && !is_about_the_key(reply) {
             self.is_usable.store(false, Relaxed);
         }
     }
+}
+
+/// Whether the delete was refused because this key has another type, or is denied to the user.
+pub(crate) fn is_about_the_key(reply: &Value) -> bool {
+    let Value::ServerError(error) = reply else { return false };
+    let detail = error.details().unwrap_or_default();
+    detail.contains("string type") || (error.code() == "NOPERM" && detail.contains("to access"))
 }

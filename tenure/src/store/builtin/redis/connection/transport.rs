@@ -38,6 +38,14 @@ pub(crate) trait Transport: Send + Sync {
     fn ask(&self, what: &str, command: &Cmd) -> impl Future<Output = Result<Value>> + Send {
         async move {
             let value = self.send_one(command).await.map_err(errors::no_reply_as_unavailable)?;
+            errors::check_reply(self.server(), || what.to_owned(), value).map_err(errors::no_reply_as_unavailable)
+        }
+    }
+
+    /// Like [`ask`](Self::ask), but an unknown error means that the server does not support the command.
+    fn ask_topology(&self, what: &str, command: &Cmd) -> impl Future<Output = Result<Value>> + Send {
+        async move {
+            let value = self.send_one(command).await.map_err(errors::no_reply_as_unavailable)?;
             errors::fail_on_error_reply(self.server(), || what.to_owned(), value)
         }
     }

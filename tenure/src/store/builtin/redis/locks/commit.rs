@@ -145,7 +145,7 @@ fn has_nan(scores_and_members: &[Bytes]) -> bool {
 pub(crate) fn verdict(server: &str, keys: &Keys, txid: &Txid, value: Value) -> Result<Verdict> {
     let name = format!("transaction {txid}");
     let damaged = |problem: &str| Error::new(ErrorKind::Corrupt, format!("{name}: Redis at {server} {problem}"));
-    let Value::BulkString(answer) = errors::fail_on_error_reply(server, || name.clone(), value)? else {
+    let Value::BulkString(answer) = errors::check_reply(server, || name.clone(), value)? else {
         return Err(damaged("sent an unexpected answer"));
     };
     // The answer begins with a letter for the outcome. `B` means that a write has failed after all checks had passed, and is followed

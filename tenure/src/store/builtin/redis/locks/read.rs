@@ -90,7 +90,8 @@ fn own_time() -> Value {
 
 /// The lock in the answers to [`read_commands`], unless one of them is an error.
 fn decode_snapshot(store: &Redis, key: &Key, answers: [Value; 3], decode: Decode) -> Result<Snapshot> {
-    let answers = answers.into_iter().map(|answer| store.check(key, answer)).collect::<Result<_>>()?;
+    let answers = answers.into_iter().map(|answer| store.check(key, answer));
+    let answers = answers.collect::<Result<_>>().map_err(errors::no_reply_as_unavailable)?;
     lock_script::snapshot_with(answers, decode).map_err(|error| store.explain(key, &error))
 }
 
@@ -172,11 +173,11 @@ async fn scan_plain(store: &Redis, master: &ServerConnection) -> Result<Vec<Key>
         let candidates: Vec<Key> = plain_keys.filter_map(|redis_key| key_format.decode_as_lock(redis_key)).collect();
         let commands: Vec<Cmd> = candidates.iter().map(|key| head_command(store, key)).collect();
         let heads = master.send(&commands).await.map_err(errors::no_reply_as_unavailable)?;
-        for (key, head) in candidates.into_iter().zip(&heads) {
-            if let Value::BulkString(head) = head
-                && lock_script::is_ours(head)
-            {
-                locks.push(key);
+        for (key, head) in candidates.into_iter().zip(heads) {
+            match store.check(&key, head) {
+                Ok(Value::BulkString(head)) if lock_script::is_ours(&head) => locks.push(key),
+                Err(error) if error.is_transient() => return Err(errors::no_reply_as_unavailable(error)),
+                _ => {}
             }
         }
         next_cursor = page.next_cursor;

@@ -25,6 +25,7 @@ use crate::base::error::{ErrorKind, Result};
 use crate::base::key::Key;
 use crate::record::{Acquire, Micros, Op, Outcome, Permits, Reply, micros};
 use crate::store::builtin::redis::connection::join::{self, Part};
+use crate::store::builtin::redis::errors;
 use crate::store::builtin::redis::topologies::server::{Joining, Ready};
 
 /// About how many of its latest entries the clock keeps.
@@ -44,7 +45,7 @@ pub(crate) enum TakeOutcome {
 ///
 /// # Errors
 ///
-/// As [`Ready::write`].
+/// As [`Ready::write`], and [`ErrorKind::NoReply`] if `SET` gets an error that is no known refusal.
 pub(crate) async fn take(
     session: &Ready<'_>,
     slot: u16,
@@ -84,8 +85,8 @@ pub(crate) async fn take(
         Err(error) => return Err(error),
     };
     let [Value::Okay, reply_to_xadd] = &replies[..] else {
-        // `SET` has not answered `OK`, so it has not stored our value.
         session.forget_value_for_release(acquire.id);
+        errors::check_outcome_is_known(session.server(), lock, &replies[0])?;
         return Ok(TakeOutcome::NotTaken);
     };
     let Value::BulkString(entry_id) = reply_to_xadd else { return Ok(TakeOutcome::WithoutFence) };

@@ -177,7 +177,7 @@ async fn load_and_repeat(transport: &impl Transport, calls: ScriptCalls<'_>, rep
 
 fn is_refusal_of_eval(reply: &Value) -> bool {
     let Value::ServerError(error) = reply else { return false };
-    error.details().is_some_and(|detail| detail.contains("'eval'"))
+    error.details().is_some_and(|detail| detail.contains("'eval'")) && !errors::may_have_run(error)
 }
 
 /// Whether the reply says that the server lacks the script.

@@ -4,7 +4,7 @@
 //! | --- | --- | --- |
 //! | `MOVED` | no, another node has the slot | ask that node |
 //! | `ASK` | no, the key is moving to another node | ask that node, this once |
-//! | any other error | no | return it: the caller tries again |
+//! | any other error | `errors.rs` decides | return it: the caller tries again |
 //! | no reply | perhaps | the same: a command is never sent twice here |
 //!
 //! The *map* says which master has which slots, and the *owner* of a slot is its master. The *seeds* are the nodes in the URL.
@@ -315,10 +315,10 @@ impl Cluster {
         // The node may be a replica. We still add it as a master, to get a connection to it. `adopt` drops such a node again.
         let node = self.get_or_add_master(address);
         let what = "reading the cluster's map";
-        let info = node.connection.ask(what, redis::cmd("CLUSTER").arg("INFO")).await?;
+        let info = node.connection.ask_topology(what, redis::cmd("CLUSTER").arg("INFO")).await?;
         // A map without an epoch counts as the oldest.
         let epoch = epoch_in(info).unwrap_or(0);
-        let slots = node.connection.ask(what, redis::cmd("CLUSTER").arg("SLOTS")).await?;
+        let slots = node.connection.ask_topology(what, redis::cmd("CLUSTER").arg("SLOTS")).await?;
         let ranges = ranges(&slots, &address.host).unwrap_or_default();
         if ranges.is_empty() {
             return Err(without_slots(&address.to_string()));

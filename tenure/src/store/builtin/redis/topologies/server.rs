@@ -23,6 +23,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::sync::Mutex;
 use crate::record::{Micros, RequestId};
 use crate::store::builtin::redis::connection::data_loss::ServerRun;
+use crate::store::builtin::redis::connection::delete;
 use crate::store::builtin::redis::connection::join::{Part, Replies};
 use crate::store::builtin::redis::connection::role::{self, Identity, Role};
 use crate::store::builtin::redis::connection::transport::Transport;
@@ -142,7 +143,7 @@ impl ServerConnection {
         let command_to_store_marker = run.prepare_new_marker(key, is_new);
         if let Some(command) = command_to_store_marker {
             let reply = self.write(&[command]).await?.remove(0);
-            errors::fail_on_error_reply(self.server(), || "marking the server's data".into(), reply)?;
+            errors::check_reply(self.server(), || "marking the server's data".into(), reply)?;
         }
         // The connector remembers the marker's time, for `kept_since`.
         self.0.adopt_marker_of(&run);
@@ -352,6 +353,10 @@ pub(crate) enum Joining {
 }
 
 impl Ready<'_> {
+    pub(crate) fn server(&self) -> &str {
+        self.connection.server()
+    }
+
     /// Whether the server has refused the user a command in this session.
     pub(crate) fn lacks_a_right(&self) -> bool {
         self.session.lacks_a_right()
@@ -414,6 +419,10 @@ impl Ready<'_> {
         let replies = self.connection.write_on(Route::Session(&self.session), &[command]).await?;
         self.connection.0.write_was_answered(&self.session);
         self.session.conditional_delete.disable_if_refused(&replies[0]);
+        // If the key was deleted despite an error, the script would report that the hold had been lost.
+        if !delete::is_about_the_key(&replies[0]) {
+            errors::check_outcome_is_known(self.server(), lock, &replies[0])?;
+        }
         let has_deleted = replies[0] == Value::Int(1);
         Ok(has_deleted)
     }
