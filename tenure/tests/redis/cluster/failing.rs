@@ -203,3 +203,31 @@ async fn a_cluster_that_is_down_is_an_error_within_the_time_limit() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn the_answers_of_a_deposed_master_do_not_count() {
+    let (cluster, _turn) = steady_cluster().await;
+    let store = connect(&format!("{}?{NO_TIMEOUTS}", cluster.url())).await;
+    let guard = patient_client(store.clone()).lock("a").await.unwrap();
+    let master = cluster.master_of(slot("a"));
+    let old = &cluster.nodes[master];
+    let new = &cluster.nodes[master + 3];
+    let free = key(&neighbours("a", 1)[0]);
+    let mut transaction = guard.begin_transaction().unwrap();
+    transaction.incr("balance:{a}", 1);
+    until_replicated(&cluster, master).await;
+
+    let old_node = store.node_of(&free);
+    old.pause();
+    new.command(&["CLUSTER", "FAILOVER", "TAKEOVER"]);
+    let grant = async { within(store.apply(&free, &acquire(1))).await };
+    let thaw = async {
+        until("the client has the new map", async || store.node_of(&free) != old_node).await;
+        old.resume();
+    };
+    let (grant, committed, ()) = tokio::join!(grant, within(transaction.commit()), thaw);
+
+    assert!(grant.unwrap_err().is_ambiguous());
+    committed.unwrap();
+    assert_eq!(new.command(&["GET", "balance:{a}"]), "$1\r\n1\r\n");
+}

@@ -142,3 +142,33 @@ async fn exclusion_holds_while_a_slot_moves_through_all_nodes() {
         within(task).await.unwrap();
     }
 }
+
+#[tokio::test]
+async fn listings_include_a_master_that_the_client_has_never_used() {
+    use tenure::store::{Note, NoteStore};
+
+    let (cluster, _turn) = steady_cluster().await;
+    let for_locks = connect(&cluster.url()).await;
+    let for_notes = connect(&cluster.url()).await;
+    let for_plain_names = connect(&format!("{}?names=plain", cluster.url())).await;
+    hold(&for_locks, "a", 1).await;
+    hold(&for_plain_names, "a", 1).await;
+    for_notes.raise(&key("a"), &Note::new(1, b"a".to_vec()).unwrap()).await.unwrap();
+
+    // A replica leaves the cluster, and joins it again as an empty master.
+    let from = cluster.master_of(slot("a"));
+    let to = 3;
+    cluster.nodes[to].command(&["CLUSTER", "RESET", "SOFT"]);
+    cluster.meet();
+    cluster.until("it is a master", |node| node.command(&["CLUSTER", "NODES"]).matches("master ").count() == 4);
+    cluster.until_whole();
+    cluster.begin_move(slot("a"), from, to);
+    cluster.move_keys(slot("a"), from, to);
+    cluster.end_move(slot("a"), from, to);
+    let id = cluster.id(to);
+    cluster.until("all nodes know its slot", |node| node.command(&["CLUSTER", "SLOTS"]).contains(&id));
+
+    assert_eq!(for_locks.scan().await.unwrap(), [key("a")]);
+    assert_eq!(for_plain_names.scan().await.unwrap(), [key("a")]);
+    assert_eq!(for_notes.list().await.unwrap(), [key("a")]);
+}

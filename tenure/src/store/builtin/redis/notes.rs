@@ -45,7 +45,7 @@ impl NoteStore for Redis {
 
     async fn list(&self) -> Result<Vec<Key>> {
         let note_keys = self.0.keys.notes();
-        let masters = self.0.servers.masters();
+        let masters = self.0.servers.current_masters().await?;
         // The keys of notes have the store's prefix, even with `names=plain`. For keys with a prefix, `scan_pattern` is never `None`.
         let pattern = note_keys.scan_pattern().unwrap_or_default();
         let found = try_join_all(masters.iter().map(|master| master.scan("listing the notes", &pattern))).await;

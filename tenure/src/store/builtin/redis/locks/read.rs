@@ -153,7 +153,7 @@ pub(crate) async fn scan(store: &Redis) -> Result<Vec<Key>> {
         return Ok(store.0.keys.decode_all(redis_keys));
     }
     // With plain names, the keys of locks have no prefix to search for. So we look at all keys of each master.
-    let masters = store.0.servers.masters();
+    let masters = store.0.servers.current_masters().await?;
     let locks_of_masters = try_join_all(masters.iter().map(|master| scan_plain(store, master))).await?;
     let sorted: BTreeSet<Key> = locks_of_masters.into_iter().flatten().collect();
     Ok(Vec::from_iter(sorted))

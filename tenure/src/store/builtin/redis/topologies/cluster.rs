@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{FutureExt, join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use redis::{Cmd, ServerError, Value};
 use tokio::task::JoinHandle;
@@ -53,6 +53,8 @@ pub(crate) struct Cluster {
     known: Arc<KnownCluster>,
     connect: Connect,
     map: Mutex<Map>,
+    /// Held while the map is read. Otherwise an older map could replace a newer one, and bring a deposed master back.
+    reading_map: tokio::sync::Mutex<()>,
 }
 
 /// Makes the connection to a master.
@@ -114,7 +116,15 @@ impl Cluster {
     pub(crate) async fn open(config: Config, seeds: Vec<Address>, env: Env, connect: Connect) -> Result<Arc<Self>> {
         let seed_configs = seeds.iter().map(|seed| config.at(seed)).collect();
         let known = Arc::new(KnownCluster::new(env.clone(), seed_configs));
-        let cluster = Self { env, config, seeds, known, connect, map: Mutex::default() };
+        let cluster = Self {
+            env,
+            config,
+            seeds,
+            known,
+            connect,
+            map: Mutex::default(),
+            reading_map: tokio::sync::Mutex::new(()),
+        };
         cluster.read_map().await?;
         let cluster = Arc::new(cluster);
         // When a node stops answering, the map has to be read again. So we store a callback in the `KnownCluster`, which the connections
@@ -130,6 +140,14 @@ impl Cluster {
 
     pub(crate) fn masters(&self) -> Vec<Arc<Master>> {
         self.map.lock().masters.values().cloned().collect()
+    }
+
+    /// The masters in a map that is read now. A listing needs that, because no redirection leads it to a new master.
+    pub(super) async fn current_masters(self: &Arc<Self>) -> Result<Vec<Arc<Master>>> {
+        let cluster = self.clone();
+        // A caller that polls late must not hold `reading_map`.
+        Executor::OwnThread.run(async move { cluster.read_map().await }.boxed()).await?;
+        Ok(self.masters())
     }
 
     pub(super) fn disconnect(&self) {
@@ -232,7 +250,7 @@ impl Cluster {
 
     /// All keys that match a pattern. `what` describes the scan in error messages.
     pub(crate) async fn scan(self: &Arc<Self>, what: &str, pattern: &str) -> Result<BTreeSet<Vec<u8>>> {
-        let masters = self.masters();
+        let masters = self.current_masters().await?;
         let scans = masters.iter().map(async |master| {
             if let Some(replica) = self.choose_replica(master)
                 && let Ok(keys) = replica.scan(what, pattern).await
@@ -267,6 +285,7 @@ impl Cluster {
 
     /// Reads the map from the masters, or from the nodes in the URL if no master answers.
     async fn read_map(&self) -> Result<()> {
+        let _reading = self.reading_map.lock().await;
         let masters: Vec<Address> = self.map.lock().masters.keys().cloned().collect();
         let NodeMap { ranges, ids, .. } = match self.newest_map(&masters).await {
             Ok(map) => map,
@@ -330,16 +349,13 @@ impl Cluster {
     fn adopt(&self, ranges: &[Range]) {
         // This has the master of each range, so a master with several ranges is there several times.
         let masters: Vec<_> = ranges.iter().map(|range| self.get_or_add_master(&range.master)).collect();
-        let connect_to_replica = |address| {
-            ServerConnection::new(self.config.at(address), Target::Node(self.known.clone()), self.env.clone())
-        };
         let mut map = self.map.lock();
-        map.owners = vec![None; usize::from(SLOTS)];
+        let old_owners = std::mem::replace(&mut map.owners, vec![None; usize::from(SLOTS)]);
         for (range, master) in ranges.iter().zip(&masters) {
             let slots = usize::from(range.first)..=usize::from(range.last);
             map.owners[slots].fill(Some(master.clone()));
             if self.config.read_replica {
-                *master.replicas.lock() = range.replicas.iter().map(connect_to_replica).collect();
+                self.set_replicas(master, &range.replicas);
             }
         }
         // If the client has subscribed to notifications at any master, it subscribes at all masters of the new map. A new master may have
@@ -351,6 +367,28 @@ impl Cluster {
             }
         }
         map.masters = masters.into_iter().map(|master| (master.address.clone(), master)).collect();
+
+        // A master that was frozen answers its old commands before it learns of the failover, and then drops those writes.
+        let mut old_masters: Vec<Arc<Master>> = old_owners.into_iter().flatten().collect();
+        old_masters.dedup_by(|one, other| Arc::ptr_eq(one, other));
+        for master in old_masters {
+            if !map.masters.contains_key(&master.address) {
+                master.connection.depose();
+            }
+        }
+    }
+
+    /// Keeps the connections to the replicas that remain, because each listing reads the map.
+    fn set_replicas(&self, master: &Master, addresses: &[Address]) {
+        let mut replicas = master.replicas.lock();
+        let connection_to = |address| {
+            let config = self.config.at(address);
+            match replicas.iter().find(|replica| replica.server() == config.server) {
+                Some(known) => known.clone(),
+                None => ServerConnection::new(config, Target::Node(self.known.clone()), self.env.clone()),
+            }
+        };
+        *replicas = addresses.iter().map(connection_to).collect();
     }
 
     /// The master at an address. It is added to the map if it is new.

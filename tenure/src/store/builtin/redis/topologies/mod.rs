@@ -80,6 +80,14 @@ impl Servers {
         }
     }
 
+    /// The masters for a listing, which include those that a cluster has gained.
+    pub(super) async fn current_masters(&self) -> Result<Vec<ServerConnection>> {
+        if let Self::Cluster(cluster) = self {
+            cluster.current_masters().await?;
+        }
+        Ok(self.masters())
+    }
+
     /// The earliest time since which no master has lost anything that it acknowledged.
     pub(super) fn kept_since(&self) -> Micros {
         match self {

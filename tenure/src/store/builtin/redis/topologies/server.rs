@@ -104,6 +104,11 @@ impl ServerConnection {
         self.0.disconnect();
     }
 
+    /// Another server has taken over, so no answer of this one counts any more. The connection stays closed.
+    pub(super) fn depose(&self) {
+        self.0.depose();
+    }
+
     /// The earliest time, by the server's clock, since which it has lost nothing that it acknowledged. If asked after a reply,
     /// it is valid for that reply.
     pub(crate) fn kept_since(&self) -> Micros {

@@ -173,6 +173,12 @@ impl Sessions {
         }
     }
 
+    /// The present session has shown that the server of the replaced ones is no longer the master. Their late replies would
+    /// confirm writes that the new master lacks.
+    pub(super) fn master_has_changed(&mut self) {
+        self.end_replaced(|_| true);
+    }
+
     /// The session has ended, or its server is the wrong one now. If it was the present session, this starts the search for another.
     pub(super) fn lost(&mut self, id: Id, env: &Env, now: Moment) {
         let session = match self.present {

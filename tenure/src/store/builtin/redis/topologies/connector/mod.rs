@@ -85,9 +85,17 @@ struct State {
     error: Error,
     /// How many attempts to connect have succeeded or failed.
     finished_attempts: u64,
+    /// Another server has taken over, so no session may open again.
+    is_deposed: bool,
 }
 
 impl State {
+    fn search_if_needed(&mut self) {
+        if !self.is_deposed {
+            self.sessions.search_if_needed();
+        }
+    }
+
     fn present(&self) -> Option<&Arc<Session>> {
         let id = self.sessions.present()?;
         self.open.get(&id)
@@ -110,6 +118,7 @@ impl Connector {
             run: ServerRun::default(),
             error: errors::unavailable(&config, "not connected yet"),
             finished_attempts: 0,
+            is_deposed: false,
         };
         Self {
             env,
@@ -183,7 +192,7 @@ impl Connector {
             }
             // Commands that already wait for a session still need one, so we start the search for a new session.
             if has_waiting_commands {
-                state.sessions.search_if_needed();
+                state.search_if_needed();
             }
         });
         // An attempt that has passed its time limit is no longer in `connecting`, but goes on in the server's `late_answer_waiter`.
@@ -192,6 +201,18 @@ impl Connector {
         if let Target::Master(sentinels) = &*self.target {
             sentinels.disconnect();
         }
+    }
+
+    /// Ends all sessions for good. Commands in flight fail as unanswered, and all others as not sent.
+    pub(super) fn depose(self: &Arc<Self>) {
+        self.update(|state, _| {
+            state.is_deposed = true;
+            state.sessions.clear();
+            let ids: Vec<Id> = state.open.keys().chain(state.connecting.keys()).copied().collect();
+            for id in ids {
+                self.carry_out(Action::End(id), state);
+            }
+        });
     }
 
     /// The present session, if it takes commands.
@@ -214,8 +235,9 @@ impl Connector {
         let mut changes = self.state.subscribe();
         let attempts_before = changes.borrow_and_update().finished_attempts;
         self.reconnect();
-        let session_or_failure =
-            changes.wait_for(|state| state.usable().is_some() || state.finished_attempts > attempts_before);
+        let session_or_failure = changes.wait_for(|state| {
+            state.usable().is_some() || state.is_deposed || state.finished_attempts > attempts_before
+        });
         let Config { connect_timeout, response_timeout, .. } = self.config;
         let is_first_session = attempts_before == 0;
         // The first session gets the full time to connect and to answer. A command waits less long for a later session.
@@ -224,6 +246,12 @@ impl Connector {
         // However the wait ends, the state then has either a session or the reason why there is none.
         let _ = self.env.timeout(limit, session_or_failure).await;
         let state = self.state.borrow();
+        if state.is_deposed {
+            // This cause makes the caller send once more, which then goes to the new master.
+            return Err(
+                errors::unavailable(&self.config, "another node has taken over. Try again").with_cause(Cause::HungUp)
+            );
+        }
         state.usable().cloned().ok_or_else(|| state.error.clone())
     }
 
@@ -232,7 +260,7 @@ impl Connector {
         // An update wakes all waiting commands. So only the first of many commands may cause one.
         let is_searching = self.state.borrow().sessions.is_searching();
         if !is_searching {
-            self.update(|state, _| state.sessions.search_if_needed());
+            self.update(|state, _| state.search_if_needed());
         }
     }
 
@@ -317,6 +345,9 @@ impl Connector {
             state.sessions.connected(id, now);
             let is_present = state.sessions.present() == Some(id);
             if is_present {
+                if session.identity.is_replica || !session.run.is_same_as(&state.run) {
+                    state.sessions.master_has_changed();
+                }
                 // We compare the new session's run with that of the last session. If they show a failover, the new run records it.
                 state.run = session.run.clone().with_failover_since(&state.run);
                 // A restart or a failover since the last session may have lost writes. The new run then has a later `kept_since`, which
