@@ -77,7 +77,7 @@ async fn run(
     let store = &holds.store;
     let limit = time_limit(store, &request, purpose);
     let plan = Plan { purpose, key: Some(request.key()), operations: 1, limit };
-    // `carry_out` calls `send` once there is room for the operation, and once more if the connection hangs up.
+    // `carry_out` calls `send` once there is room for the operation, and again for each repeat.
     let send = |_batch_size| {
         let now = store.env.now();
         let first_sent_at = *first_sent.get_or_init(|| now);

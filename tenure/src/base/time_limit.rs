@@ -33,7 +33,7 @@ pub(crate) fn caller_has_timer() -> bool {
 }
 
 /// Tells the store that the caller limits the time of `work`, so that the store adds no limit of its own.
-fn under_timer_of_caller<F: Future>(work: F) -> impl Future<Output = F::Output> {
+pub(crate) fn under_timer_of_caller<F: Future>(work: F) -> impl Future<Output = F::Output> {
     CALLER_HAS_TIMER.scope(true, work)
 }
 

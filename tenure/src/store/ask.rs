@@ -19,7 +19,7 @@ use crate::store::shared::{Snapshot, Store};
 /// A listing may take this many times as long as one answer.
 const LISTING_LIMIT_FACTOR: u32 = 10;
 
-/// Carries out one attempt on the executor. It may call `send` twice. If no answer comes within `limit`, the result is an error.
+/// Carries out one attempt on the executor. It may call `send` several times. If no answer comes within `limit`, the result is an error.
 pub(crate) async fn one_attempt<T, F>(
     store: &Arc<ClientStore>,
     purpose: Purpose,
@@ -82,7 +82,7 @@ pub(crate) async fn read(store: &Arc<ClientStore>, key: &Key, limit: Duration) -
     read_or_write(store, Purpose::Read, key, limit, |store, key| store.read(key)).await
 }
 
-/// Reads or writes for a job. It may call `operation` twice.
+/// Reads or writes for a job. It may call `operation` several times.
 pub(crate) fn for_job_with_timeout<'a, T: Send + 'static>(
     store: &'a Arc<ClientStore>,
     key: &'a Key,

@@ -3,7 +3,7 @@
 //! ```text
 //!   wait for room ──▶ send ──▶ an answer, or a failure ──▶ record the node's health
 //!                      ▲ │ └──▶ the limit passes ────────▶ overdue: the answer may still come
-//!                      └─┘ once more after a hang-up
+//!                      └─┘ once more after a hang-up, and on Redis also during a long silence
 //! ```
 //!
 //! Only [`carry_out`] does these steps. Its callers decide what to do next.
@@ -15,14 +15,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, FutureExt};
 
-use crate::base::env::Moment;
+use crate::base::env::{Moment, NEVER};
 use crate::base::error::{Cause, Error, ErrorKind, Result};
 use crate::base::key::Key;
 use crate::base::time_limit::{self, Timed};
 use crate::store::admission::Lane;
 use crate::store::client_store::ClientStore;
+use crate::store::repeat;
 
 /// The purpose of an attempt decides its lane, whether its limit grows, and whether it counts for the health.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -100,21 +101,21 @@ pub(crate) type Late<T> = BoxFuture<'static, Result<Answer<T>>>;
 
 pub(crate) struct Answer<T> {
     pub(crate) value: T,
-    /// If the operation was sent twice, this is the error of the first time. It is only set if the store may have carried out that
-    /// first operation, or may still do so.
+    /// If the operation was sent more than once, this is the error of a send without an answer. It is only set if the store may
+    /// have carried out that other copy, or may still do so.
     pub(crate) first_send_error: Option<Error>,
 }
 
 /// Carries out an attempt: waits for room, sends the operations, waits for the answer, and records the node's health.
 ///
-/// `send` gets the number of operations for which there is room. It is called a second time if the server hangs up.
+/// `send` gets the number of operations for which there is room. It is called again if the server hangs up, or for a [`repeat`].
 ///
 /// Poll this on the store's executor, and never in a future of the user's program. The program may poll late, and that delay would
 /// count against the time limit.
 pub(crate) async fn carry_out<T, F>(
     store: &Arc<ClientStore>,
     plan: Plan<'_>,
-    mut send: impl FnMut(usize) -> F,
+    mut send: impl FnMut(usize) -> F + Send,
 ) -> Ending<T>
 where
     T: Send + 'static,
@@ -145,14 +146,35 @@ where
     };
     let health_to_update = if purpose.counts_for_health() { Some(&store.health) } else { None };
 
+    // A listing takes many round trips, so its duration is no sign of a dead connection.
+    let repeat_after =
+        store.properties.load.repeat_after.filter(|after| *after < usual_limit && purpose != Purpose::Listing);
+
     let mut has_hung_up = false;
     // This keeps the error of the first send, if the store may have carried out that operation.
     let mut first_send_error = None;
     let timed = loop {
         let due = || sent_at + current_limit();
         let pending_answer = send(operations_to_send);
-        // `wait` records in `health_to_update` how long the answer takes.
-        match time_limit::wait(&store.env, health_to_update, due, pending_answer).await {
+        let repeat_at = repeat_after.map_or(NEVER, |after| repeat::next_at(store, after));
+        let mut timed = time_limit::wait(&store.env, health_to_update, || due().min(repeat_at), pending_answer).await;
+
+        if let Some(after) = repeat_after
+            && let Timed::Overdue(first_answer) = &mut timed
+            && store.env.now() < due()
+        {
+            let mut send_again = || send(operations_to_send).boxed();
+            if let Some(result) =
+                Box::pin(repeat::until_answered(store, after, &due, first_answer, &mut send_again)).await
+            {
+                timed = Timed::InTime(result);
+            }
+            if purpose.counts_for_health() {
+                first_send_error = Some(repeat::ambiguity(&timed));
+            }
+        }
+
+        match timed {
             // After the first hang-up, the loop sends once more, because a new connection may work. The server may only have closed an
             // idle connection, for example while this process was frozen.
             Timed::InTime(Err(error)) if error.is_hang_up() && !has_hung_up => {

@@ -32,6 +32,7 @@ pub(crate) mod builtin;
 mod client_store;
 // A note that many tasks wait for.
 mod note_watch;
+mod repeat;
 // The trait `Store`, and the parts from which stores are made.
 pub(crate) mod shared;
 // Stores around any other store.

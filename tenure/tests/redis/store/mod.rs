@@ -6,6 +6,7 @@ mod faults;
 pub(crate) mod holder;
 mod hosted;
 mod joined;
+mod late_answers;
 mod listing;
 mod masters;
 mod notes;

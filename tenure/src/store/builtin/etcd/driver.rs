@@ -37,7 +37,7 @@ pub(in crate::store::builtin) const DRIVER: Driver = Driver {
         instead_of_commits: CHECK_THE_FENCE,
         // Each operation takes several requests, and much of the thread's time.
         // After a conflict, an operation takes three times the usual round trips. It must still end within the default `op_timeout`.
-        load: Load { operations: 64, reads: 32, renewals: 128, answer_within: Duration::from_secs(1) },
+        load: Load { operations: 64, reads: 32, renewals: 128, answer_within: Duration::from_secs(1), ..Load::USUAL },
         waiting: Waiting::USUAL,
         executor: Executor::OwnThread,
     },

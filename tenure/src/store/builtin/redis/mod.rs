@@ -373,7 +373,10 @@ impl Store for Redis {
     }
 
     fn properties(&self) -> Option<Properties> {
-        Some(Properties { executor: self.0.executor, ..properties::PROPERTIES })
+        Some(match self.0.executor {
+            Executor::OwnThread => properties::PROPERTIES,
+            Executor::Caller => properties::OVER_USER_CONNECTION,
+        })
     }
 
     fn capabilities(&self) -> Capabilities {

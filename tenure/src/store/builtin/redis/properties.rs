@@ -1,7 +1,12 @@
 //! The facts about Redis that both the driver and the store report.
 
+use std::time::Duration;
+
 use crate::base::env::Executor;
 use crate::store::shared::{CHECK_THE_FENCE, Load, Properties, Waiting, WallClock};
+
+/// A silent connection is usually replaced by then. It equals the default `op_timeout`, after which callers repeat anyway.
+const REPEAT_AFTER: Duration = Duration::from_secs(2);
 
 pub(super) const PROPERTIES: Properties = Properties {
     has_queue: true,
@@ -9,7 +14,12 @@ pub(super) const PROPERTIES: Properties = Properties {
     max_passes: None,
     verifies_transactions: false,
     instead_of_commits: CHECK_THE_FENCE,
-    load: Load::USUAL,
+    load: Load { repeat_after: Some(REPEAT_AFTER), ..Load::USUAL },
     waiting: Waiting::USUAL,
     executor: Executor::OwnThread,
 };
+
+/// Over a connection of the program, a repeat would queue behind the first send, or drain the program's pool.
+#[cfg(feature = "redis")]
+pub(super) const OVER_USER_CONNECTION: Properties =
+    Properties { load: Load::USUAL, executor: Executor::Caller, ..PROPERTIES };
