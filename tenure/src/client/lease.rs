@@ -26,15 +26,19 @@ use crate::acquire::request::Request;
 use crate::base::duration::check_range;
 use crate::base::env::{ExitLimit, Moment, Trace, keep_unless_process_exits};
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::margin::certain_until;
+use crate::base::margin::{certain_for, certain_until};
 use crate::client::guard::Guard;
 use crate::client::ticket::Ticket;
+use crate::hold::holds::renewing;
 use crate::hold::state::{ClockReading, Granted};
 use crate::hold::terms::{Renewal, TTL, Terms};
 use crate::record::{Micros, Op, Outcome, Owner, Release, Renew, Role};
 use crate::store::ask;
 use crate::store::attempt::Purpose;
 use crate::telemetry::event::EventKind;
+
+/// A grant whose answer took longer than this is renewed once. That renewal is awaited for the same time at most.
+const LATE_GRANT: Duration = Duration::from_secs(1);
 
 /// A lock that is held for a term, also after this value and its process are gone. Another process resumes it with its
 /// [ticket](Self::ticket).
@@ -102,6 +106,8 @@ impl Lease {
         let store = &client.store;
         let terms = &request.terms;
         let key = &terms.key;
+        renew_late_grant(&held).await;
+
         // `hand_over` tells the store that the hold becomes a lease. This process may end right afterwards. A store with several
         // nodes (a quorum) may still have to copy the hold to some of them, so the call waits until those copies have been sent.
         // The lease must not expire during that wait, so we allow only a quarter of its remaining time. The lease stays valid if the
@@ -115,7 +121,9 @@ impl Lease {
             store.env.timeout(longest_wait.min(terms.op_timeout), hand_over).await;
         }
         if held.hold.remaining(store.env.now()).is_zero() {
-            let message = format!("the lease on {key:?} ended while this process was paused. Ask for it again");
+            let message = format!(
+                "the lease on {key:?} ended before it could be used, as after a pause of this process. Ask for it again"
+            );
             return Err(Error::new(ErrorKind::NoReply, message));
         }
         // A process that has begun to exit gets no further lock. In such a process, this call drops `held`, which releases the lock,
@@ -317,6 +325,20 @@ impl Lease {
         );
         Error::new(ErrorKind::Lost, message)
     }
+}
+
+/// Gives a lease its whole term after a stall of the store, because a term counts from when its request was sent.
+async fn renew_late_grant(held: &HeldLock) {
+    let env = &held.client.store.env;
+    let hold = &held.hold.shared;
+    let remaining = held.hold.remaining(env.now());
+    if remaining.is_zero() || remaining + LATE_GRANT >= certain_for(hold.terms.ttl) {
+        return;
+    }
+
+    // A store that is always slow must still grant. So without an answer, the lease keeps what is left.
+    let longest_wait = LATE_GRANT.min(remaining / 4);
+    env.timeout(longest_wait, renewing::refresh(&held.client.holds, hold).boxed()).await;
 }
 
 impl fmt::Debug for Lease {

@@ -269,7 +269,7 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
             waiting::a_release_wakes_a_waiter_also_of_a_new_client:
                 "A release wakes the next waiter, also if its client was opened a moment before.";
             waiting::a_guard_starts_with_its_whole_ttl_also_after_a_wait:
-                "A guard that the store has just granted starts with its whole ttl, also after a wait.";
+                "A guard that the store has just granted starts with its whole ttl, less the time that the answer took. Time in the queue does not count.";
             waiting::the_tasks_of_one_process_do_not_starve_another:
                 "The tasks of one process do not starve another process.";
             waiting::a_kept_lock_goes_to_the_next_process_that_asks:

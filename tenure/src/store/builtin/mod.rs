@@ -232,6 +232,8 @@ fn guess_what_was_meant(url: &str, scheme: &str) -> Option<String> {
         Some(2379) => Some("etcd://HOST:PORT".to_owned()),
         // For any other port, we suggest Redis.
         Some(_) => Some("redis://HOST:PORT".to_owned()),
+        // Celery and others name a socket like this.
+        None if ["redis+socket", "valkey+socket"].contains(&scheme) => Some("redis+unix:///PATH".to_owned()),
         None => similar_scheme(scheme).map(|name| format!("{name:?}")),
     }
 }
@@ -260,6 +262,12 @@ fn similar_scheme(given: &str) -> Option<&'static str> {
 #[cfg(test)]
 mod tests {
     use super::{DRIVERS, find};
+
+    #[test]
+    fn another_name_for_a_redis_socket_leads_to_ours() {
+        let error = find("redis+socket:///run/redis.sock").err().unwrap();
+        assert!(error.to_string().contains("Did you mean redis+unix://"), "{error}");
+    }
 
     #[test]
     fn no_driver_hides_a_scheme_or_the_kind_of_another() {
