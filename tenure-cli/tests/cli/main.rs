@@ -14,5 +14,6 @@ mod monitoring;
 mod run;
 mod stores;
 mod support;
+mod tutorial;
 mod tx;
 mod usage;
