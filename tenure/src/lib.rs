@@ -1,5 +1,5 @@
-//! A distributed lock. Of all processes on all your machines, one at a time holds it. The locks are in Redis, in a quorum of Redis
-//! servers, in Postgres, in etcd, in Kubernetes, or in a SQLite file.
+//! A distributed lock. Of all processes on all your machines, one at a time holds it. The locks are in a *store*:
+//! Redis, a quorum of Redis servers (Redlock), Postgres, etcd, Kubernetes, or a SQLite file.
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")]
@@ -18,13 +18,53 @@
 //! }
 //! ```
 //!
+//! # Guarantees
+//!
+//! * **A lock has one holder at a time**, as long as the store keeps its data and its clock does not jump forward.
+//!   An eviction, or a failover to a lagging replica, can lose a lock. The holder notices that at its next renewal.
+//! * **A holder that is cut off from the store learns of the loss before its lock expires.**
+//!   [`run`](LockBuilder::run) and [`Guard::protect`] then drop the work at its next `await`.
+//! * **Each grant has a higher [`Fence`]** (a fencing token). No lock can stop the late write of a process that was
+//!   paused. Only the resource can, by refusing lower fences.
+//! * **Waiting is fair (FIFO) between processes.** On a quorum, that order is best effort.
+//!
+//! `docs/guarantees.md` in the repository has the conditions for each store.
+//!
+//! # Defaults
+//!
+//! | option | default |
+//! | --- | --- |
+//! | [`ttl`](LockBuilder::ttl) | 30 s, after which the lock of a dead holder is free |
+//! | [`watchdog`](LockBuilder::watchdog) | on: it renews after a third of the ttl, or sooner on a slow store |
+//! | [`timeout`](LockBuilder::timeout), [`retry`](LockBuilder::retry) | no limit: a wait lasts through an outage |
+//! | [`max_hold`](LockBuilder::max_hold) | no limit: a program that hangs keeps its lock |
+//! | [`op_timeout`](LockBuilder::op_timeout) | 2 s for each reply of the store |
+//! | [`reentrant`](LockBuilder::reentrant) | off: without an [owner](Client::owner), a task waits for itself |
+//!
+//! # What tenure does to your process
+//!
+//! * **It needs tokio.** Poll its futures in a runtime with time and I/O enabled, as `#[tokio::main]` makes it.
+//!   Other programs use [`block_on`], which starts a runtime of its own.
+//! * **It starts a thread** named `tenure` with the first connection. That thread has the connections and renewals of
+//!   all clients, so a blocked runtime loses no lock. `memory:`, a store over your own connection and by default your
+//!   own store use your runtime instead. Logging, callbacks, DNS, files and SQLite get further threads as needed.
+//!   None of them keeps the process alive.
+//! * **It registers an `atexit` hook**, which waits up to a second for the releases of dropped guards. It never waits
+//!   beyond a hold's deadline, nor after a lock was lost. [`Client::close`] waits without those limits.
+//! * **It registers a `pthread_atfork` handler** on Unix, so that a child leaves its parent's locks alone. The child
+//!   must open its own store and client.
+//!
+//! It installs no signal handler, panic hook, `tracing` subscriber or metrics recorder.
+//!
+//! # Where to find what
+//!
 //! | to | use |
 //! | --- | --- |
 //! | connect, with or without options | [`open`], [`Client::builder`] |
 //! | run work under a lock | [`LockBuilder::run`], [`try_run`](LockBuilder::try_run) |
 //! | get a guard, with or without waiting | [`Client::lock`], with [`timeout`](LockBuilder::timeout) or [`try_lock`](LockBuilder::try_lock) |
 //! | share a lock | [`Client::read`] and [`write`](Client::write), [`Client::semaphore`] |
-//! | acquire a lock again that you hold | [`Client::owner`] |
+//! | acquire a lock again that you hold (reentrancy) | [`Client::owner`] |
 //! | take several locks, all or none | [`Client::lock_names`], [`Client::lock_all`] |
 //! | learn that a lock is lost | [`Guard::protect`], [`Guard::lost`] |
 //! | keep a lock after the process ends | [`Lease`] |
@@ -205,5 +245,6 @@ mod manual {
         Memory: "docs/stores/memory.md",
         Migrate: "docs/migrate.md",
         Monitoring: "docs/monitoring.md",
+        Troubleshooting: "docs/troubleshooting.md",
     }
 }

@@ -222,9 +222,14 @@ macro_rules! option_setters {
 
         /// Allows the owner of the lock to acquire it again, up to `max` times at once.
         ///
-        /// The owner is the one of [`Client::owner`](crate::Client::owner), and otherwise the built [`Lock`](crate::Lock) with its
-        /// clones. If this client already holds the lock for the owner with the same permits and options, it is acquired again without asking
-        /// the store: the guards share one hold.
+        /// Name the owner with [`Client::owner`](crate::Client::owner), with an id for each request or job. Otherwise
+        /// the owner is the built [`Lock`](crate::Lock) with its clones, and never the task or the thread:
+        ///
+        /// * **Tasks that share one built reentrant lock do not exclude each other.** Up to `max` work at once.
+        /// * **`client.lock("a").reentrant(3)` makes a new owner each time**, so a nested second call waits for itself.
+        ///
+        /// If this client already holds the lock for the owner with the same permits and options, it is acquired again
+        /// without asking the store: the guards share one hold.
         ///
         /// Two counts are limited, and a request fails as [`ReentryLimit`](crate::ErrorKind::ReentryLimit) if one of them is at
         /// `max`:

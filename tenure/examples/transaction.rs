@@ -1,0 +1,63 @@
+//! A lock with ttl, watchdog, retries and metrics over your own Redis connection, and a transaction that commits or
+//! rolls back. It needs Redis 7.0 or later: start `redis-server`, or give another URL after `--`. It overwrites the
+//! keys `demo:balance` and `demo:ledger`.
+//!
+//! `cargo run -p tenure --example transaction` prints:
+//!
+//! ```text
+//! withdrawing 70: committed
+//! withdrawing 70: rolled back
+//! the balance is 30
+//! 2 locks, 1 commit
+//! ```
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use redis::{AsyncCommands, aio::ConnectionManager};
+use tenure::{Client, WorkError, store::Redis};
+
+async fn locks(redis: ConnectionManager) -> tenure::Result<Client> {
+    Client::builder(Arc::new(Redis::over(redis).open().await?))
+        .ttl(Duration::from_secs(10)) // the lock of a dead holder is free after 10 s
+        .watchdog(true) // the default: a live holder renews its lock
+        .retry_every(20, Duration::from_millis(100)) // then a busy lock is an error
+        .metrics("shop") // `client.metrics()` has shop_acquired_total and others
+        .build()
+}
+
+async fn withdraw(client: &Client, redis: &mut ConnectionManager) -> Result<bool, WorkError> {
+    let guard = client.lock("account-42").await?; // dropping the guard releases the lock
+    let mut tx = guard.begin_transaction()?;
+    tx.incr("demo:balance", -70).rpush("demo:ledger", "70 withdrawn");
+
+    let balance: i64 = redis.get("demo:balance").await?;
+    if balance < 70 {
+        tx.rollback();
+        return Ok(false);
+    }
+    tx.commit().await?; // both writes or neither, and only while the lock is held
+    Ok(true)
+}
+
+#[tokio::main]
+async fn main() -> Result<(), WorkError> {
+    let url = std::env::args().nth(1).unwrap_or_else(|| "redis://127.0.0.1".to_owned());
+    let connected = ConnectionManager::new(redis::Client::open(url)?).await;
+    let mut redis = connected.map_err(|error| format!("cannot connect to Redis: {error}. Start `redis-server`"))?;
+    let () = redis.set("demo:balance", 100).await?;
+    let () = redis.del("demo:ledger").await?;
+
+    let client = locks(redis.clone()).await?;
+    for _ in 0..2 {
+        let is_committed = withdraw(&client, &mut redis).await?;
+        println!("withdrawing 70: {}", if is_committed { "committed" } else { "rolled back" });
+    }
+
+    let balance: i64 = redis.get("demo:balance").await?;
+    println!("the balance is {balance}");
+    let metrics = client.metrics();
+    println!("{} locks, {} commit", metrics.acquired, metrics.committed);
+    client.close().await;
+    Ok(())
+}

@@ -1,0 +1,72 @@
+//! Runs the commands of `docs/examples.md`, with the programs that `cargo test --workspace` has built anyway.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+const INDEX: &str = include_str!("../../../docs/examples.md");
+
+/// Runs each command in that section of the index, with these arguments.
+fn run_section(heading: &str, args: &[&str]) {
+    let section = INDEX.split("\n## ").find(|section| section.starts_with(heading)).expect(heading);
+    let commands: Vec<&str> = section.split('`').filter(|code| code.starts_with("cargo run")).collect();
+    assert!(!commands.is_empty(), "{heading} has no commands");
+
+    for command in commands {
+        let value_of = |flag| command.split(' ').skip_while(|word| *word != flag).nth(1).expect(command);
+        let name = value_of("--example");
+        let program = std::env::current_exe().unwrap().with_file_name("../examples").join(name);
+        let temporary = tempfile::tempdir().unwrap();
+
+        let output = Command::new(program).args(args).env("TMPDIR", temporary.path()).output();
+        let output = output.unwrap_or_else(|error| panic!("{name}: {error}. Run `cargo xtask ci build`"));
+        assert!(output.status.success(), "{command}: {output:?}");
+
+        let printed = String::from_utf8(output.stdout).unwrap();
+        assert!(!printed.is_empty(), "{command} prints nothing");
+        if let Some(documented) = documented_output(value_of("-p"), name) {
+            assert_eq!(printed, documented, "{command}");
+        }
+    }
+}
+
+/// The output that the first comment of an example shows, if it does.
+fn documented_output(package: &str, name: &str) -> Option<String> {
+    let path = format!("{}/../{package}/examples/{name}.rs", env!("CARGO_MANIFEST_DIR"));
+    let source = fs::read_to_string(path).ok()?;
+    let (_, rest) = source.split_once("prints:\n//!\n//! ```text\n")?;
+    let (output, _) = rest.split_once("//! ```")?;
+    Some(output.replace("//! ", ""))
+}
+
+#[test]
+#[ignore = "ci, weight 4: it needs the built examples"]
+fn the_examples_without_a_server_print_what_they_say() {
+    run_section("Without a server", &[]);
+}
+
+#[test]
+#[ignore = "ci, weight 8: it needs the built examples"]
+fn the_examples_with_a_server_print_what_they_say() {
+    let redis = testkit::Redis::start();
+    run_section("With Redis", &[&redis.url()]);
+
+    let postgres = testkit::Postgres::start_fast();
+    run_section("With Postgres", &[&postgres.url()]);
+}
+
+#[test]
+fn the_index_has_a_command_for_each_example() {
+    for entry in fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("examples")).unwrap() {
+        let path = entry.unwrap().path();
+        let name = path.file_stem().unwrap().to_str().unwrap();
+        assert!(INDEX.contains(&format!("--example {name}`")), "docs/examples.md lacks {name}");
+    }
+}
+
+#[test]
+fn the_readme_shows_the_code_of_the_example_with_a_transaction() {
+    let mut snippets = include_str!("../../../README.md").split("```").filter_map(|part| part.strip_prefix("rust\n"));
+    let snippet = snippets.find(|snippet| snippet.contains("begin_transaction")).unwrap();
+    assert!(include_str!("../../examples/transaction.rs").contains(snippet));
+}
