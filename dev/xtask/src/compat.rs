@@ -11,10 +11,11 @@ use crate::{Outcome, kubernetes, servers};
 const THIRD: &str = "5b34e3f";
 const FOURTH: &str = "982d7cc";
 const FIFTH: &str = "a8ea089";
-const LATEST: &str = "42902af";
-const RELEASES: [&str; 6] = ["2261b23", "b513435", THIRD, FOURTH, FIFTH, LATEST];
-/// The releases that the part `network` compares this tree with.
-const COMPARED: [&str; 2] = [FIFTH, LATEST];
+const SIXTH: &str = "42902af";
+const LATEST: &str = "76db978";
+const RELEASES: [&str; 7] = ["2261b23", "b513435", THIRD, FOURTH, FIFTH, SIXTH, LATEST];
+/// The releases that the part `network` and the step `semver` compare this tree with.
+const COMPARED: [&str; 2] = [SIXTH, LATEST];
 const PARTS: [&str; 4] = ["api", "fixtures", "fleet", "network"];
 const FOLDER: &str = "target/compat";
 
@@ -115,8 +116,9 @@ fn api() -> Outcome {
             return Err(format!("{library} has lost the feature `{gone}` of {release}"));
         }
     }
-    let count = old_programs(THIRD)? + old_programs(FOURTH)? + old_programs(FIFTH)? + old_programs(LATEST)?;
-    Ok(format!("{count} examples and test programs of {THIRD}, {FOURTH}, {FIFTH} and {LATEST} compile"))
+    let releases = [THIRD, FOURTH, FIFTH, SIXTH, LATEST];
+    let count = releases.into_iter().map(old_programs).sum::<Result<usize, _>>()?;
+    Ok(format!("{count} examples and test programs of {} compile", releases.join(", ")))
 }
 
 /// Lets cargo-semver-checks compare the public API with that of the last two releases.
@@ -125,9 +127,7 @@ pub(crate) fn semver() -> Outcome {
         println!("cargo-semver-checks is missing: installing it with cargo");
         run(&mut cargo("install --quiet --locked --debug cargo-semver-checks"))?;
     }
-    for (release, library) in
-        [FIFTH, LATEST].into_iter().flat_map(|release| LIBRARIES.map(|library| (release, library)))
-    {
+    for (release, library) in COMPARED.into_iter().flat_map(|release| LIBRARIES.map(|library| (release, library))) {
         let old = fs::read_to_string(sources(release)?.join(library).join("Cargo.toml")).map_err(failed)?;
         let public = features_in(&old).filter(|name| *name != "internals").flat_map(|name| ["--features", name]);
         let mut check = cargo("semver-checks --release-type minor --only-explicit-features");

@@ -14,8 +14,8 @@ use serde_json::Value;
 
 use crate::support::{Running, Store, code, eventually, text};
 
-const LATEST: &str = "42902af";
-const RELEASES: [&str; 6] = ["2261b23", "b513435", "5b34e3f", "982d7cc", "a8ea089", LATEST];
+const LATEST: &str = "76db978";
+const RELEASES: [&str; 7] = ["2261b23", "b513435", "5b34e3f", "982d7cc", "a8ea089", "42902af", LATEST];
 
 /// They run in this order, while one process holds `held` and another waits for it. The last one ends both.
 const CALLS: &[&str] = &[

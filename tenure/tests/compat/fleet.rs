@@ -9,7 +9,7 @@ use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use testkit::eventually;
 
-use crate::version::{FIFTH, FIRST, FOURTH, LATEST, SECOND, THIRD, TODAY, Worker, tenure};
+use crate::version::{FIFTH, FIRST, FOURTH, LATEST, SECOND, SIXTH, THIRD, TODAY, Worker, tenure};
 
 /// Starts a store as a user of that release would, and passes its URL on.
 type Start = fn(&'static str, &dyn Fn(&str));
@@ -57,6 +57,9 @@ macro_rules! tests {
 tests!(LATEST, shares_with_the_latest_release:
     redis REDIS, plain_names PLAIN, sentinel SENTINEL, cluster CLUSTER, quorum QUORUM, ring RING, etcd ETCD, sqlite SQLITE,
     api_server KUBERNETES);
+tests!(SIXTH, shares_with_the_sixth_release:
+    redis REDIS, plain_names PLAIN, sentinel SENTINEL, cluster CLUSTER, quorum QUORUM, ring RING, etcd ETCD, sqlite SQLITE,
+    api_server KUBERNETES);
 tests!(FIFTH, shares_with_the_fifth_release:
     redis REDIS, plain_names PLAIN, sentinel SENTINEL, cluster CLUSTER, quorum QUORUM, ring RING, etcd ETCD, sqlite SQLITE,
     api_server KUBERNETES);
@@ -75,6 +78,10 @@ fn fleet(release: &'static str, url: &str) -> [Worker; 6] {
 
 fn shares_with_the_latest_release(url: &str) {
     share(&mut fleet(LATEST, url));
+}
+
+fn shares_with_the_sixth_release(url: &str) {
+    share(&mut fleet(SIXTH, url));
 }
 
 fn shares_with_the_fifth_release(url: &str) {
@@ -96,7 +103,7 @@ fn shares_with_the_second_release(url: &str) {
 #[test]
 #[ignore = "compat: it needs the built releases"]
 fn postgres_is_shared_before_and_after_a_migration() {
-    [THIRD, FOURTH, FIFTH, LATEST].into_iter().for_each(share_through_migrations);
+    [THIRD, FOURTH, FIFTH, SIXTH, LATEST].into_iter().for_each(share_through_migrations);
 }
 
 fn share_through_migrations(release: &'static str) {
