@@ -124,6 +124,6 @@ impl LoginAttempt<'_> {
 }
 
 /// Recognizes the words of PgBouncer, and those of Supavisor.
-fn is_pooler_full(text: &str) -> bool {
+pub(super) fn is_pooler_full(text: &str) -> bool {
     text.contains("_client_conn") || text.to_lowercase().contains("max client")
 }

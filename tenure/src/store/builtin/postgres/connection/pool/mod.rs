@@ -17,11 +17,11 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
-use tokio_postgres::error::SqlState;
 
 use self::state::{Action, Condition, ConnectionId, Limits, Refusal, State, Ticket};
 pub(crate) use self::state::{ROW_WAIT, SUSPECT_AFTER, StatementClass};
 use super::dial::Connector;
+use super::login_errors::is_pooler_full;
 use super::session::Session;
 use super::standby::unconfirmed;
 use super::user_connection::{PostgresError, first_column, typed};
@@ -518,8 +518,9 @@ fn no_reply_error(connector: &Connector) -> Error {
     Error::new(ErrorKind::Unavailable, message).with_cause(Cause::Silent)
 }
 
-/// Whether the server has refused a connection because it has too many.
+/// Whether the server or a pooler has refused a connection because it has too many.
 fn is_full(error: &Error) -> bool {
     let failure = error.source().and_then(|source| source.downcast_ref::<tokio_postgres::Error>());
-    failure.is_some_and(|failure| failure.code() == Some(&SqlState::TOO_MANY_CONNECTIONS))
+    let Some(answer) = failure.and_then(tokio_postgres::Error::as_db_error) else { return false };
+    answer.code().code() == sqlstate::TOO_MANY_CONNECTIONS || is_pooler_full(answer.message())
 }

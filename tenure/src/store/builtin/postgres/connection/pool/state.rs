@@ -138,6 +138,8 @@ pub(super) struct State {
     doubt_since: Option<Moment>,
     /// No attempt begins before this time.
     paused_until: Moment,
+    /// The server has refused a connection because it has too many, and has accepted none since.
+    is_server_full: bool,
     /// Since when statements have been waiting while no attempt is under way and no connection has a place.
     stuck_since: Option<Moment>,
     collisions: Collisions,
@@ -241,6 +243,7 @@ impl State {
             busy: Vec::new(),
             doubt_since: None,
             paused_until: Moment::default(),
+            is_server_full: false,
             stuck_since: None,
             collisions: Collisions::default(),
             last_number: 0,
@@ -359,6 +362,8 @@ impl State {
     pub(super) fn opened(&mut self, id: ConnectionId, now: Moment) {
         // If the attempt is not in the list, the pool has already given it up.
         let Some(_attempt) = self.take_attempt(id) else { return };
+        self.is_server_full = false;
+
         // The new connection replaces the doubtful ones. They close, and so none is doubtful any more.
         if let Some(doubt_since) = self.doubt_since.take() {
             self.close_idle(|idle| idle.replied_at <= doubt_since);
@@ -380,6 +385,7 @@ impl State {
         if refusal.is_full {
             // The server has too many connections, so it gets a whole pause.
             self.paused_until = now + CONNECT_PAUSE;
+            self.is_server_full = true;
         } else if has_other_connection {
             // The pause counts from the start of the failed attempt. So if that attempt has hung for long, the next one begins at once.
             self.paused_until = self.paused_until.max(attempt.since + CONNECT_PAUSE);
@@ -635,8 +641,13 @@ impl State {
         }
     }
 
-    /// How many waiters would get a connection if the pool had one for each.
+    /// How many new connections the waiters want: one for each waiter that could use it.
     fn wanted_connections(&self) -> usize {
+        // Each refused login costs the server a process, and one is enough to learn whether it is still full.
+        if self.is_server_full {
+            return 1;
+        }
+
         // Renewals are at the front of the queue, and the pool cannot serve more of them than it has places.
         let front = self.queue.alone.keys().take(self.limits.size);
         let renewals = front.filter(|ticket| ticket.is_renewal()).count();

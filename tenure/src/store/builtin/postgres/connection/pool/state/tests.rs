@@ -224,6 +224,23 @@ fn a_full_server_fails_no_waiter_of_a_queue_that_moves() {
 }
 
 #[test]
+fn a_full_server_gets_one_login_at_a_time_until_it_accepts_one() {
+    let mut pool = Pool::new(8, 0);
+    pool.reserve(StatementClass::QUICK);
+    for _ in 0..3 {
+        pool.refuse_as_full();
+        for _ in 0..20 {
+            pool.reserve(StatementClass::QUICK);
+        }
+        pool.pass(500);
+        assert_eq!(pool.attempts.len(), 1);
+    }
+
+    pool.open();
+    assert_eq!(pool.attempts.len(), 6);
+}
+
+#[test]
 fn rare_collisions_open_no_second_connection() {
     let mut pool = Pool::new(8, 1);
     for collisions in 1..=5 {
