@@ -12,6 +12,7 @@ mod connections;
 mod crowd;
 mod joined;
 mod migration;
+mod outcomes;
 mod repair;
 mod slow;
 mod standby;

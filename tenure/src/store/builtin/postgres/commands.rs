@@ -17,9 +17,9 @@ use super::connection::database::{Connections, Database};
 use super::connection::pool::{Lent, Plan, Pool, StatementClass};
 use super::connection::standby::unconfirmed;
 use super::connection::user_connection::{PostgresClient, PostgresError};
-use super::errors::explain;
+use super::errors::{explain, severity};
 use super::schema::{LockTables, set_search_path};
-use super::sqlstate::is_away;
+use super::sqlstate::{is_away, may_follow_commit};
 use super::url::Options;
 use crate::base::error::{Error, ErrorKind, Result};
 
@@ -197,13 +197,15 @@ impl PostgresServer {
 
     /// Explains an error of a write. If the server has refused the write, nothing has changed. Otherwise the write may have been made.
     fn explain_write(&self, error: Failure) -> Error {
-        // An error without a code does not come from the server. A code for a lost connection or a shutdown is no refusal either.
-        let is_refused = error.code().is_some_and(|state| !is_away(state.code()));
-        if is_refused {
-            return self.explain(error);
-        }
-        let message =
+        let mut message =
             format!("the connection to {} was lost before the reply: the write may have been made", self.0.location());
+        if let Some(answer) = error.as_db_error() {
+            let code = answer.code().code();
+            if !is_away(code) && !may_follow_commit(&severity(answer), code) {
+                return self.explain(error);
+            }
+            message += &format!(" ({code} {})", answer.message());
+        }
         Error::with_source(ErrorKind::NoReply, message, error)
     }
 }

@@ -4,6 +4,7 @@ use std::error::Error as _;
 use std::io;
 
 use tokio_postgres::Error as Failure;
+use tokio_postgres::error::DbError;
 
 use super::sqlstate;
 use crate::base::error::{Cause, Error, ErrorKind};
@@ -31,6 +32,11 @@ pub(super) fn explain(location: &str, failure: Failure) -> Error {
     let has_timed_out = socket_error.is_some_and(|error| error.kind() == io::ErrorKind::TimedOut);
     let cause = if has_timed_out { Cause::Silent } else { Cause::Other };
     Error::with_source(ErrorKind::Unavailable, message, failure).with_cause(cause)
+}
+
+/// The severity in English. The server also sends a translated one, and a pooler may send only that field.
+pub(super) fn severity(answer: &DbError) -> String {
+    answer.parsed_severity().map_or_else(|| answer.severity().to_owned(), |severity| severity.to_string())
 }
 
 /// Explains why the server has refused a statement, which has therefore changed nothing. `code` is the SQLSTATE, and `text` is the
@@ -84,6 +90,11 @@ pub(super) fn refused(location: &str, code: &str, text: &str) -> Error {
         sqlstate::UNDEFINED_COLUMN => (
             ErrorKind::Unsupported,
             "lacks a column. If the table is one for locks, run `tenure doctor`. Otherwise compare it with the SQL of `tenure tx migration`",
+        ),
+        sqlstate::AMBIGUOUS_COLUMN => (
+            ErrorKind::Unsupported,
+            "found a name with two meanings. If a column of that name was added to tenure_lock, rename it as \
+             `tenure doctor` shows",
         ),
         // These errors are transient. The first three come while tables and functions are being replaced, and the rest if
         // transactions conflict or the statement was cancelled.

@@ -7,8 +7,10 @@ pub(super) const INVALID_PASSWORD: &str = "28P01";
 pub(super) const INVALID_DATABASE_NAME: &str = "3D000";
 pub(super) const INVALID_SCHEMA_NAME: &str = "3F000";
 pub(super) const SERIALIZATION_FAILURE: &str = "40001";
+const COMPLETION_UNKNOWN: &str = "40003";
 pub(super) const DEADLOCK_DETECTED: &str = "40P01";
 pub(super) const INSUFFICIENT_PRIVILEGE: &str = "42501";
+pub(super) const AMBIGUOUS_COLUMN: &str = "42702";
 pub(super) const UNDEFINED_COLUMN: &str = "42703";
 pub(super) const UNDEFINED_OBJECT: &str = "42704";
 pub(super) const DATATYPE_MISMATCH: &str = "42804";
@@ -28,7 +30,22 @@ pub(super) const TABLE_IN_OTHER_SCHEMA: &str = "TN001";
 /// Whether the connection has failed or the server is shutting down. The server may then have carried out the statement. A connection
 /// pooler sends such codes when it has lost the server.
 pub(super) fn is_away(code: &str) -> bool {
-    code.starts_with("08") || code.starts_with("57P")
+    code.starts_with("08") || code.starts_with("57P") || code == COMPLETION_UNKNOWN
+}
+
+/// Whether the severity of an error leaves the statement's outcome unknown, even if its code is not [`is_away`].
+///
+/// After an `ERROR`, Postgres has rolled back. A `PANIC` can interrupt a commit. Some poolers report a lost server as
+/// `FATAL` with a generic code, such as 58000 or XX000.
+pub(super) fn may_follow_commit(severity: &str, code: &str) -> bool {
+    /// With these, the server ends an open transaction, or a pooler passes on why the server has refused its login.
+    const REFUSING_CLASSES: [&str; 7] = ["25", "28", "3D", "40", "42", "53", "55"];
+
+    match severity {
+        "PANIC" => true,
+        "FATAL" => !REFUSING_CLASSES.iter().any(|class| code.starts_with(class)),
+        _ => false,
+    }
 }
 
 /// Whether the code is in the class for insufficient resources, or in the one for system errors.

@@ -59,17 +59,21 @@ macro_rules! clients {
         mod $module {
             use async_trait::async_trait;
             use $core::{error::Error, executor::Executor, row::Row, transaction::Transaction};
-            use $postgres::{PgConnection, PgPool, Postgres};
+            use $postgres::{PgConnection, PgDatabaseError, PgPool, PgSeverity, Postgres};
 
             use crate::store::{PostgresClient, PostgresError, PostgresTransaction};
 
             impl From<Error> for PostgresError {
                 fn from(error: Error) -> Self {
                     match &error {
-                        Error::Database(answer) => Self::Refused {
-                            code: answer.code().unwrap_or_default().into_owned(),
-                            message: answer.message().to_owned(),
-                        },
+                        Error::Database(answer) => {
+                            let severity = match answer.try_downcast_ref().map(PgDatabaseError::severity) {
+                                Some(PgSeverity::Panic) => "PANIC",
+                                Some(PgSeverity::Fatal) => "FATAL",
+                                _ => "ERROR",
+                            };
+                            Self::of_answer(severity, &answer.code().unwrap_or_default(), answer.message())
+                        }
                         Error::PoolTimedOut | Error::PoolClosed => Self::NotSent(error.into()),
                         _ => Self::NoReply(error.into()),
                     }
@@ -90,8 +94,11 @@ macro_rules! clients {
                 async fn query(&mut self, statement: &str, parameters: &[&str]) -> Result<Vec<String>, PostgresError> {
                     match self.acquire().await {
                         Ok(mut connection) => PostgresClient::query(&mut *connection, statement, parameters).await,
-                        // The server has refused the login. The conversion keeps the code of that refusal.
-                        Err(error @ Error::Database(_)) => Err(error.into()),
+                        // The server has refused the login, so the statement was not sent, whatever the severity is.
+                        Err(Error::Database(answer)) => Err(PostgresError::Refused {
+                            code: answer.code().unwrap_or_default().into_owned(),
+                            message: answer.message().to_owned(),
+                        }),
                         Err(error) => Err(PostgresError::NotSent(error.into())),
                     }
                 }

@@ -7,8 +7,8 @@ use async_trait::async_trait;
 use tokio_postgres::types::{ToSql, Type};
 
 use crate::base::error::{Cause, Error, ErrorKind, Result};
-use crate::store::builtin::postgres::errors::refused;
-use crate::store::builtin::postgres::sqlstate::is_away;
+use crate::store::builtin::postgres::errors::{refused, severity};
+use crate::store::builtin::postgres::sqlstate::{is_away, may_follow_commit};
 
 /// A way to run statements on a Postgres server: a connection, a pool or a transaction that the program has.
 ///
@@ -42,11 +42,19 @@ pub enum PostgresError {
         /// The server's message.
         message: String,
     },
-    /// No reply came. The server may have carried out the statement.
+    /// No reply came, or a fatal error ended the connection. The server may have carried out the statement.
     NoReply(Box<dyn StdError + Send + Sync>),
 }
 
 impl PostgresError {
+    /// Classifies the error with which the server or a pooler has answered a statement.
+    pub(super) fn of_answer(severity: &str, code: &str, message: &str) -> Self {
+        if may_follow_commit(severity, code) && !is_away(code) {
+            return Self::NoReply(format!("{code} {message}").into());
+        }
+        Self::Refused { code: code.to_owned(), message: message.to_owned() }
+    }
+
     /// Turns this into an error of this crate. `location` is the server, as messages name it.
     pub(crate) fn explain(self, location: &str) -> Error {
         match self {
@@ -79,9 +87,7 @@ impl PostgresError {
 impl From<tokio_postgres::Error> for PostgresError {
     fn from(error: tokio_postgres::Error) -> Self {
         match error.as_db_error() {
-            Some(answer) => {
-                Self::Refused { code: answer.code().code().to_owned(), message: answer.message().to_owned() }
-            }
+            Some(answer) => Self::of_answer(&severity(answer), answer.code().code(), answer.message()),
             None => Self::NoReply(error.into()),
         }
     }
