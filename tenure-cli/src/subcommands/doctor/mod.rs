@@ -2,7 +2,7 @@
 //!
 //! | file | checks |
 //! | --- | --- |
-//! | `server.rs`, `durability.rs`, `keys.rs`, `names.rs`, `clocks.rs` | one Redis server |
+//! | `server.rs`, `durability.rs`, `keys.rs`, `names.rs`, `clocks.rs`, `scripts.rs` | one Redis server |
 //! | `file.rs` | a SQLite file |
 //! | `postgres.rs`, `etcd.rs`, `kubernetes.rs` | a Postgres database, an etcd cluster, a Kubernetes namespace |
 //! | `group.rs`, `sentinel.rs`, `cluster.rs` | several servers as a whole |
@@ -26,6 +26,7 @@ mod keys;
 mod kubernetes;
 mod names;
 mod postgres;
+mod scripts;
 mod sentinel;
 mod server;
 mod trial;
@@ -276,6 +277,7 @@ impl<'a> Doctor<'a> {
         if has_jobs {
             durability::check_for_jobs(&facts, findings);
         }
+        scripts::check(&session, findings).await;
         Ok(session)
     }
 

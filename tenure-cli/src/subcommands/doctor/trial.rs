@@ -1,10 +1,10 @@
-//! Takes a lock and releases it. No setting shows every reason for which a store refuses to write.
+//! Takes a lock, renews it and releases it. No setting shows every reason for which a store refuses to write.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tenure::record::{Acquire, Op, Outcome, Permits, Release, RequestId};
+use tenure::record::{Acquire, Op, Outcome, Permits, Release, Renew, RequestId};
 use tenure::store::Store;
 use tenure::{Error, ErrorKind, Key};
 
@@ -14,7 +14,7 @@ use crate::shared::{clock, duration};
 
 /// The usual ttl of our lock. It ends the lock if the release fails.
 pub(super) const TTL: Duration = Duration::from_secs(10);
-/// The store gets at least this long to grant and release one lock.
+/// The store gets at least this long to grant, renew and release one lock.
 const SHORTEST_LIMIT: Duration = Duration::from_secs(10);
 /// We look among this many names for one on each server. That finds each server that has at least a thousandth of all locks.
 const NAMES: u32 = 10_000;
@@ -77,7 +77,7 @@ fn one_key_for_each_server(store: &dyn Store) -> Vec<Key> {
 }
 
 pub(super) fn report_failure(error: &Error, findings: &mut Findings) {
-    let why = "The doctor could not take and release a lock here, so clients cannot either.";
+    let why = "The doctor could not take, renew and release a lock here, so clients cannot either.";
     findings.error("lock", error.to_string(), why, NO_FIX);
 }
 
@@ -101,26 +101,35 @@ fn check_speed(slowest: Duration, findings: &mut Findings) {
     }
 }
 
-/// Acquires the lock `key` and releases it, directly at the store. Returns how long the slower of the two answers took.
+/// Acquires, renews and releases the lock `key`, directly at the store. Returns how long the slowest answer took.
 async fn take_and_release(store: &dyn Store, key: &Key, ttl: Duration) -> Result<Duration, Error> {
     let id = RequestId::new(rand::random());
     let trial = async {
         let began = clock::now();
         let taken = store.apply(key, &Op::Acquire(Acquire::new(id, Permits::EXCLUSIVE, ttl))).await?;
-        if !matches!(taken.outcome, Outcome::Held { .. }) {
+        let Outcome::Held { fence, .. } = taken.outcome else {
             return Err(Error::new(
                 ErrorKind::Unavailable,
                 format!("the free lock {key:?} was not granted. Try again"),
             ));
-        }
+        };
         let granted = clock::now();
-        store.apply(key, &Op::Release(Release::new(id))).await?;
+
+        // Some stores take and release a free lock by a shortcut, which works where renewals fail.
+        // Only an error counts, because a short ttl may have expired.
+        let renewal = store.apply(key, &Op::Renew(Renew { fence, ..Renew::new(id, ttl) })).await;
+        let renewed = clock::now();
+        let release = store.apply(key, &Op::Release(Release::new(id))).await;
+        renewal?;
+        release?;
+
         let acquire_took = granted - began;
-        let release_took = clock::now() - granted;
-        Ok(acquire_took.max(release_took))
+        let renewal_took = renewed - granted;
+        let release_took = clock::now() - renewed;
+        Ok(acquire_took.max(renewal_took).max(release_took))
     };
-    let time_for_two_operations = 2 * op_timeout::given_or(op_timeout::DEFAULT);
-    let limit = time_for_two_operations.max(SHORTEST_LIMIT);
+    let time_for_three_operations = 3 * op_timeout::given_or(op_timeout::DEFAULT);
+    let limit = time_for_three_operations.max(SHORTEST_LIMIT);
     let Some(ended) = clock::timeout(limit, trial).await else {
         let limit = duration::text(limit);
         let message = format!("lock {key:?}: no answer within {limit}. Look for what blocks the server's writes");

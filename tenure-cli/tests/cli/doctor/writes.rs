@@ -2,8 +2,10 @@
 //!
 //! Tier: ci.
 
+use std::sync::Arc;
+
 use tenure::store::Postgres;
-use testkit::Redis;
+use testkit::{Fake, Redis};
 
 use super::{doctor, tenure};
 use crate::support::Store;
@@ -67,6 +69,46 @@ fn a_postgres_that_refuses_new_rows_is_found_also_behind_a_pooler_and_in_a_quoru
     for url in [server.url(), pooler.url(), format!("redlock:?node={node}")] {
         server.psql("ALTER TABLE tenure_lock DISABLE TRIGGER no_room");
         finds(&url, || _ = server.psql("ALTER TABLE tenure_lock ENABLE TRIGGER no_room"), "53100");
+    }
+}
+
+#[test]
+fn a_store_that_only_refuses_renewals_is_found() {
+    let server = testkit::Postgres::start();
+    server.psql(Postgres::MIGRATION);
+    let trigger = "
+        CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'no renewals'; END $$;
+        CREATE TRIGGER refuse BEFORE UPDATE ON tenure_lock FOR EACH ROW WHEN (old.holder = new.holder)
+        EXECUTE FUNCTION refuse()";
+    finds(&testkit::patient(&server.url()), || _ = server.psql(trigger), "no renewals");
+}
+
+/// A proxy that replaces a text in each script. It has no `SCRIPT LOAD`, because the digests would change.
+fn rewriting_proxy(from: &'static str, to: &'static str, server: &Arc<Redis>) -> Fake {
+    let server = Arc::downgrade(server);
+    Fake::start(move |words| {
+        if ["HELLO", "SCRIPT"].contains(&words[0].as_str()) {
+            return format!("-ERR unknown command '{}'\r\n", words[0]);
+        }
+        let Some(server) = server.upgrade() else { return String::new() };
+        let words: Vec<String> = words.iter().map(|word| word.replace(from, to)).collect();
+        let reply = server.command(&words.iter().map(String::as_str).collect::<Vec<_>>());
+        if reply.is_empty() { "+OK\r\n".to_owned() } else { reply }
+    })
+}
+
+#[test]
+fn a_feature_that_scripts_lack_is_named() {
+    let server = Arc::new(Redis::start());
+    // No script may call `SAVE`.
+    for (feature, from, to) in [
+        ("the command TIME", "call('TIME')", "call('SAVE')"),
+        ("the library cmsgpack", "cmsgpack.", "gone."),
+        ("the library struct", "struct.", "gone."),
+    ] {
+        let proxy = rewriting_proxy(from, to, &server);
+        let said = doctor(&proxy.url());
+        assert_eq!(said.has("error", "scripts", feature)["found"], format!("they cannot use {feature}"));
     }
 }
 
