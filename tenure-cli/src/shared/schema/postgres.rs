@@ -11,6 +11,12 @@ const MIGRATE: &str = "run `tenure migrate` as the owner of the tables, unless a
 const REPAIR: &str = "let the restore end, or repeat it with --clean. Only if you cannot, run `tenure migrate --repair` as the owner of \
                       the tables, which brings back no rows";
 
+/// The variables and aliases that our SQL functions use in statements on `tenure_lock`. A column of the same name makes
+/// those statements fail.
+const RESERVED_NAMES: [&str; 7] = ["clock", "id", "lock_name", "new_data", "new_fence", "one", "ttl"];
+/// The parameter of `tenure_clean`. A column of this name only keeps unused rows from being deleted.
+const RESERVED_FOR_CLEANING: &str = "after";
+
 /// Gives the schema with the name `$1`, as the JSON of a [`Schema`]. Postgres may put quotes around each name that it prints,
 /// so this reads the catalogs themselves.
 const READ_SCHEMA: &str = r#"
@@ -129,7 +135,21 @@ fn compare(schema: &str, expected: &Table, found: &Table) -> Vec<Difference> {
     }
     differences.extend(compare_columns(expected, found, &fixes));
     differences.extend(compare_positions(expected, found, &fixes));
+    if table == "tenure_lock" {
+        differences.extend(found.columns.iter().filter_map(|column| check_name(&column.name, &fixes)));
+    }
     differences
+}
+
+fn check_name(column: &str, fixes: &Fixes<'_>) -> Option<Difference> {
+    let is_only_slow = column == RESERVED_FOR_CLEANING;
+    if !is_only_slow && !RESERVED_NAMES.contains(&column) {
+        return None;
+    }
+
+    let found = format!("the additional column tenure_lock.{column} has a name that tenure's functions use");
+    let fix = fixes.alter_table(&format!("RENAME {column} TO app_{column}"));
+    Some(Difference { found, fix, is_only_slow })
 }
 
 /// The expected columns that are missing, have another type, or are not the key that they should be.

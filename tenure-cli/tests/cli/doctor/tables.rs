@@ -1,5 +1,9 @@
 //! Tables that differ from the expected ones: `doctor` names the difference, and `migrate` repairs it.
 
+use std::collections::BTreeSet;
+
+use tenure::store::Postgres;
+
 use super::doctor;
 use crate::support::{Store, code, text};
 
@@ -123,6 +127,34 @@ fn the_advice_for_a_column_or_an_index_repairs_the_table_and_keeps_it() {
     }
     server.psql("ALTER TABLE tenure_note DROP version, ADD version numeric");
     doctor(&store.url).has("error", "tables", "another order");
+}
+
+/// Each word of the migration becomes a column, so a new variable that `doctor` does not know fails this test.
+#[test]
+#[ignore = "ci"]
+fn each_column_whose_name_breaks_a_function_is_named() {
+    let server = testkit::Postgres::start();
+    server.psql(Postgres::MIGRATION);
+    let store = Store::at(testkit::patient(&server.url()));
+    let sql = Postgres::MIGRATION.to_lowercase();
+    let code = sql.lines().filter_map(|line| line.split("--").next());
+    let words = code.flat_map(|line| line.split(|letter: char| !letter.is_ascii_lowercase() && letter != '_'));
+    let names: BTreeSet<&str> = words.filter(|word| !["", "xmax"].contains(word)).collect();
+    let additions: Vec<String> = names.iter().map(|name| format!(r#"ADD IF NOT EXISTS "{name}" point"#)).collect();
+    server.psql(&format!("ALTER TABLE tenure_lock {0}; ALTER TABLE tenure_note {0}", additions.join(", ")));
+
+    let failed = store.output(&["run", "-n", "a", "--", "true"]);
+    assert!(text(&failed.stderr).contains("rename it"), "{failed:?}");
+    assert!(text(&store.output(&["migrate"]).stderr).contains("RENAME id TO"));
+    for fix in doctor(&store.url).has("error", "tables", "tenure_lock.id")["fix"].as_array().unwrap() {
+        server.psql(fix.as_str().unwrap().split('`').nth(1).unwrap());
+    }
+
+    doctor(&store.url).is_fine("lock");
+    assert!(store.code(&["migrate"]) == 0 && works(&store, "b"));
+    assert_eq!(store.code(&["acquire", "--for=1h", "--slots=2", "leased"]), 0);
+    assert_eq!(store.counts("leased"), (1, 0));
+    server.psql("SELECT tenure_verify('leased', repeat('0', 32)), tenure_clean('')");
 }
 
 #[test]

@@ -22,7 +22,7 @@ use crate::store::shared::Snapshot;
 const SHOW_ROWS_ONLY: &str = r"
     SELECT concat_ws(' ', 'f', (extract(epoch FROM clock_timestamp()) * 1000000)::bigint, coalesce((
         SELECT concat_ws(' ', version, fence, until, coalesce(holder, '-'), coalesce(E'\\x' || encode(data, 'hex'), '-'))
-        FROM @tenure_lock WHERE name = wanted), '0 0 0 - -'))
+        FROM @tenure_lock WHERE name = wanted.value), '0 0 0 - -'))
     FROM json_array_elements_text($1::json) wanted";
 
 /// The locks that have not expired, and those that a transaction has verified.

@@ -7,9 +7,9 @@ blocking := ARRAY(
         DELETE FROM %1$s WHERE ctid NOT IN (SELECT DISTINCT ON (%2$s) ctid FROM %1$s ORDER BY %2$s, %3$s DESC);
         ALTER TABLE %1$s ADD PRIMARY KEY (%2$s), REPLICA IDENTITY DEFAULT', name, key, age, before)
     FROM (VALUES
-        ('tenure_lock', 'name', '(until, fence)', $$UPDATE tenure_lock SET until = latest, holder = repeat('0', 32), data = E'\n' FROM (
+        ('tenure_lock', 'name', '(until, fence)', $$UPDATE tenure_lock SET until = names.latest, holder = repeat('0', 32), data = E'\n' FROM (
             SELECT name AS twice, max(until) AS latest FROM tenure_lock one WHERE until > date_part('epoch', clock_timestamp()) * 1000000
-            GROUP BY name HAVING count(DISTINCT one) > 1) names WHERE name = twice;$$),
+            GROUP BY name HAVING count(DISTINCT one.*) > 1) names WHERE name = names.twice;$$),
         ('tenure_request', 'key', 'until', ''),
         ('tenure_note', 'name', 'version', '')
     ) tables (name, key, age, before)
