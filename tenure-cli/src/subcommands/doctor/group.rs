@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tenure::ErrorKind;
-use tenure::internals::{Node, RedisValue, Server, Session, is_silent};
+use tenure::internals::{Layout, Node, RedisValue, Server, Session, is_silent};
 use tenure::store::{Members, NodeStatus, Quorum, Store};
 
 use super::CheckedServer;
@@ -27,6 +27,8 @@ pub(super) async fn check_quorum(
     servers: &[CheckedServer],
     findings: &mut Findings,
 ) {
+    warn_of_clusters(nodes, findings);
+
     // We go on if we cannot connect, because most checks below need no connection.
     let quorum = op_timeout::retry_if_slow(|| Quorum::connect(url)).await;
     // The URL may ask for more votes than a majority. Without a connection, we assume a majority.
@@ -60,6 +62,7 @@ pub(super) async fn check_quorum(
 }
 
 pub(super) async fn check_ring(url: &str, nodes: &[Node], servers: &[CheckedServer], findings: &mut Findings) {
+    warn_of_clusters(nodes, findings);
     let why_duplicates_matter = "The locks are spread over names, but not over servers.";
     check_for_duplicates(Level::Warning, why_duplicates_matter, nodes.len(), servers, findings);
     match op_timeout::retry_if_slow(|| Quorum::connect(url)).await {
@@ -71,6 +74,15 @@ pub(super) async fn check_ring(url: &str, nodes: &[Node], servers: &[CheckedServ
             let fix = fix_for(&error, "see the nodes above");
             findings.error("open", error.to_string(), "No lock can be taken or renewed.", &[&fix]);
         }
+    }
+}
+
+fn warn_of_clusters(nodes: &[Node], findings: &mut Findings) {
+    for node in nodes.iter().filter(|node| matches!(node.layout(), Layout::Cluster(_))) {
+        let why = "A cluster cannot show that it has kept its data. So it has no vote for longest_ttl after each new \
+                   connection of a client, even after `tenure quorum init`.";
+        let fix = ["use single servers as nodes, or one cluster as the whole store"];
+        findings.warning("cluster-node", format!("{} is a Redis Cluster", node.name()), why, &fix);
     }
 }
 

@@ -5,7 +5,7 @@
 use testkit::Redis;
 
 use super::{Said, doctor, tenure};
-use crate::support::{Running, eventually};
+use crate::support::{Running, eventually, text};
 
 fn durable(count: usize) -> Vec<Redis> {
     let nodes = (0..count).map(|_| Redis::start_durable());
@@ -149,4 +149,23 @@ fn members_that_changed_and_a_change_that_stopped() {
     let found = said.has("warning", "members", "interrupted");
     assert!(found["fix"][0].as_str().unwrap().contains("tenure quorum finish"), "{found}");
     drop(change);
+}
+
+#[test]
+fn a_node_that_is_a_cluster_is_named_as_the_cause() {
+    let bus = testkit::free_port().to_string();
+    let node =
+        Redis::start_with(&["--cluster-enabled", "yes", "--cluster-port", &bus, "--cluster-announce-ip", "127.0.0.1"]);
+    assert_eq!(node.command(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]), "");
+    eventually("it serves its slots", || node.command(&["CLUSTER", "INFO"]).contains("cluster_state:ok"));
+
+    for scheme in ["redlock", "ring"] {
+        node.command(&["FLUSHALL"]);
+        let url = format!("{scheme}:?node=redis-cluster%3A%2F%2F127.0.0.1%3A{}", node.port());
+        for args in [&["quorum", "init"][..], &["run", "-n", "a", "--", "true"]] {
+            let output = tenure(&url, args).output().unwrap();
+            assert!(text(&output.stderr).contains("a Redis Cluster cannot"), "{output:?}");
+        }
+        doctor(&url).has("warning", "cluster-node", "is a Redis Cluster");
+    }
 }

@@ -291,6 +291,12 @@ impl Inner {
     /// The error of a node that has no vote.
     fn no_vote_error(&self, node: usize) -> Error {
         let ttl = self.longest_ttl;
+        if self.node(node).is_cluster() {
+            return self.node(node).objection(format!(
+                "a Redis Cluster cannot show that it has kept its data, so it has no vote for {ttl:?} after each new \
+                 connection of a client. Use single servers as nodes"
+            ));
+        }
         self.node(node).objection(format!("has no vote until {ttl:?} after it was started or lost its data"))
     }
 

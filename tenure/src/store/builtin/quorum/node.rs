@@ -140,6 +140,11 @@ impl Node {
         }
     }
 
+    /// Whether its name is the URL of a Redis Cluster. Only messages depend on this.
+    pub(super) fn is_cluster(&self) -> bool {
+        self.name.split_once("://").is_some_and(|(scheme, _)| scheme.to_ascii_lowercase().ends_with("-cluster"))
+    }
+
     /// Whether it has answered since it last failed.
     pub(super) fn is_well(&self) -> bool {
         self.failures.load(Relaxed) == 0

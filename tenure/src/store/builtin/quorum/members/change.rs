@@ -315,7 +315,7 @@ impl Inner {
         self.clear_notes(node).await?;
         let is_certainly_new = true;
         self.query(node, |store| async move { store.mark(is_certainly_new).await }).await?;
-        if self.has_vote_at(node, self.env.wall()) { Ok(()) } else { Err(self.unknown_uptime_error()) }
+        if self.has_vote_at(node, self.env.wall()) { Ok(()) } else { Err(self.unknown_uptime_error(&[node])) }
     }
 
     /// Writes an entry to the nodes' records of the members, and fails unless the needed nodes take it.

@@ -202,7 +202,7 @@ impl Quorum {
         // `register` has marked the nodes as never used. Such a node votes at once, provided that it reports its uptime, by which we
         // notice a restart. So if a node still has no vote, its uptime is unknown.
         if !view.enough_can_vote(&all) {
-            return Err(inner.unknown_uptime_error());
+            return Err(inner.unknown_uptime_error(&view.without_vote));
         }
         inner.check_or_store_options(&view).await
     }
@@ -234,6 +234,11 @@ impl Inner {
         if !view.enough_can_vote(&voters) {
             // We fail here, before the request for the lock reaches the nodes. That request would leave a record there, and `init`
             // refuses nodes that have the record of a lock.
+            let mut without_vote = voters.nodes();
+            without_vote.retain(|node| view.without_vote.contains(node));
+            if let Some(error) = self.cluster_error(&without_vote) {
+                return Err(error);
+            }
             return Err(unavailable(format!(
                 "this quorum cannot grant locks yet: a node that is new or lost its data has no vote for {:?}. If nobody has \
                  used this quorum yet, run `tenure quorum init`",
@@ -244,8 +249,17 @@ impl Inner {
         Ok(voters)
     }
 
-    /// The error if a node that is certainly new has no vote.
-    pub(super) fn unknown_uptime_error(&self) -> Error {
+    /// The error if one of these nodes is a Redis Cluster, for which neither `init` nor a permission helps.
+    fn cluster_error(&self, without_vote: &[usize]) -> Option<Error> {
+        let cluster = without_vote.iter().find(|node| self.node(**node).is_cluster())?;
+        Some(self.no_vote_error(*cluster))
+    }
+
+    /// The error if nodes that are certainly new have no vote.
+    pub(super) fn unknown_uptime_error(&self, without_vote: &[usize]) -> Error {
+        if let Some(error) = self.cluster_error(without_vote) {
+            return error;
+        }
         unavailable(format!(
             "the nodes do not say how long they have been running, so they have no vote for {:?}. Allow their user +info and \
              +config|get",
