@@ -137,11 +137,33 @@ fn check_replicas(facts: &Facts, role: Role, wanted_by_url: u64, findings: &mut 
         let level = if role == Role::FailsOver { Level::Warning } else { Level::Note };
         let why = "A replica that takes over may lack the last grants, and others get those locks. A master that is cut off \
                    keeps granting locks that will be lost. Fences keep rising if the clocks are right.";
-        let fix_in_url = format!("and replicas={count} in the URL");
-        let fix = ["min-replicas-to-write 1", "min-replicas-max-lag 2", &fix_in_url];
+        let fix = ["min-replicas-to-write 1", "min-replicas-max-lag 2"];
         findings.add(level, "replicas", format!("{count} connected, but min-replicas-to-write is 0"), why, &fix);
     } else {
         findings.ok("replicas", format!("{count} connected"));
+    }
+
+    if count > 0 && wanted_by_url <= count {
+        note_failover_risk(wanted_by_url, count, findings);
+    }
+}
+
+/// No value of `replicas` is both safe and available in a failover. This notes which risk the URL has chosen.
+fn note_failover_risk(wanted: u64, connected: u64, findings: &mut Findings) {
+    let choice = format!("with replicas={wanted} and {connected} connected");
+    let quorum = with_remark("redlock://HOST,HOST,HOST", "a quorum of independent servers is both safe and available");
+    if wanted < connected {
+        let found = format!("{choice}, a failover can give a lock two holders");
+        let why = "The new master may lack the last grants, and the old one may go on granting locks. That includes a \
+                   planned SENTINEL FAILOVER, even with min-replicas-to-write 1.";
+        let all = with_remark(&format!("replicas={connected}"), "in the URL; then locks stop while any server is down");
+        let planned = "before a planned failover, stop the master's writes as in docs/stores/redis.md";
+        findings.note("failover-risk", found, why, &[&quorum, &all, planned]);
+    } else {
+        let found = format!("{choice}, locks stop while any of these servers is down");
+        let why = "A failover loses no grant. But after the master has crashed, the new one has a replica too few. It \
+                   grants and renews nothing until that server is back or replaced, and held locks expire.";
+        findings.note("failover-risk", found, why, &[&quorum]);
     }
 }
 

@@ -17,6 +17,9 @@ fn sentinels_that_agree_disagree_or_do_not_know_the_master() {
     said.is_fine("role");
     said.has("warning", "replicas", "min-replicas-to-write is 0");
     said.has("warning", "persistence", "appendonly no");
+    for (replicas, risk) in [(1, "two holders"), (2, "locks stop")] {
+        doctor(&format!("{}?replicas={replicas}", group.url())).has("note", "failover-risk", risk);
+    }
     let found = said.has("ok", "agreement", "all name");
     assert!(found["found"].as_str().unwrap().contains(&group.nodes[group.master()].port().to_string()), "{found}");
 

@@ -81,7 +81,11 @@ fn replicas_and_roles() {
     let found = said.has("note", "replicas", "min-replicas-to-write is 0");
     assert_eq!(found["fix"][0], "min-replicas-to-write 1");
     master.command(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
-    doctor(&format!("{}?replicas=1", master.url())).is_fine("replicas");
+    for (replicas, risk) in [(0, "two holders"), (1, "locks stop")] {
+        let said = doctor(&format!("{}?replicas={replicas}", master.url()));
+        said.is_fine("replicas");
+        said.has("note", "failover-risk", risk);
+    }
     doctor(&format!("{}?replicas=2", master.url())).has("error", "replicas", "replicas=2 in the URL, but 1 connected");
 
     let said = doctor(&replica.url());

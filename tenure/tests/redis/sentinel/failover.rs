@@ -1,4 +1,4 @@
-//! Failovers: the master dies, freezes or is cut off. `committing.rs` has planned ones.
+//! Failovers: the master dies, freezes or is cut off. `planned.rs` and `committing.rs` have planned ones.
 
 use tenure::ErrorKind;
 use tenure::record::Role;
@@ -23,6 +23,26 @@ async fn holds_survive_the_death_of_the_master_and_fences_rise() {
     group.nodes[0].restart();
     cycle(&locks, after).await;
     guard.release().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn with_all_replicas_nothing_is_granted_or_renewed_until_the_dead_master_is_back() {
+    let mut group = SentinelGroup::start();
+    let store = connect_hastily(&format!("{}?replicas=2", group.url())).await;
+    hold_with_retries(&store, "held", 1).await;
+    group.nodes[0].kill();
+    let new = group.master_after(0);
+
+    for (name, op) in [("held", renew(1)), ("free", try_acquire(2))] {
+        until("the new master lacks one replica", async || {
+            store.apply(&key(name), &op).await.unwrap_err().to_string().contains("by 1 of the 2")
+        })
+        .await;
+    }
+
+    group.nodes[0].restart();
+    group.nodes[0].command(&["REPLICAOF", "127.0.0.1", &group.nodes[new].port().to_string()]);
+    hold_with_retries(&store, "later", 3).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

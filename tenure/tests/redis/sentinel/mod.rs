@@ -3,6 +3,7 @@
 mod committing;
 mod failover;
 mod finding;
+mod planned;
 
 use std::time::Instant;
 
