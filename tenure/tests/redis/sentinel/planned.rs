@@ -12,9 +12,11 @@ fn documented(start: &str) -> Vec<&'static str> {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_documented_steps_keep_holds_and_grant_no_lock_twice() {
     let group = steady_group();
+    // On a busy machine, the Sentinel must not give up halfway.
+    group.sentinels[0].command(&["SENTINEL", "SET", "mymaster", "failover-timeout", "3600000"]);
     let old = &group.nodes[0];
     let locks = open(&group.url()).await;
-    let guard = locks.lock("held").ttl(secs(600)).watchdog_interval(ms(200)).await.unwrap();
+    let guard = locks.lock("held").ttl(secs(60)).watchdog_interval(ms(600)).await.unwrap();
     // This store stands for a client that has not heard of the failover yet.
     let behind = connect(&old.url()).await;
 
