@@ -176,7 +176,7 @@ pub mod internals {
         SQLITE_SCHEMA, SqliteOpenFile, SqliteOptions, sqlite_create, sqlite_explain, sqlite_options,
     };
     pub use crate::store::shared::url::shorten_for_message;
-    use crate::{EventKind, Guard};
+    use crate::{EventKind, Guard, Lock};
 
     /// Whether a transaction in the store's database can verify a lock, and then holds it until it ends.
     pub fn verifies_transactions(store: &dyn crate::store::Store) -> bool {
@@ -206,6 +206,16 @@ pub mod internals {
     /// Says that the store has only just come back, so that runs which it has cut off may still record their ends.
     pub fn opened_after_outage(client: &crate::Client) {
         client.core.store.health.record_recovery(client.core.store.env.now());
+    }
+
+    /// Whether a grant of this lock proves that nobody else holds it: it is exclusive, and has no owner.
+    pub fn is_plain_mutex(lock: &Lock) -> bool {
+        lock.request.terms.permits == crate::record::Permits::EXCLUSIVE && lock.request.owner.is_none()
+    }
+
+    /// The same lock without its fallback handler.
+    pub fn without_fallback(lock: Lock) -> Lock {
+        Lock { fallback: None, ..lock }
     }
 
     /// The clock and randomness of the guard's client.

@@ -110,6 +110,9 @@ impl<C> fmt::Debug for Call<C> {
 ///
 /// `?` converts every error into a failure that is retried, except errors of a type given to
 /// [`fatal_on`](super::SagaBuilder::fatal_on).
+///
+/// An `anyhow::Error` or a boxed error does not implement `Error`, so write `.map_err(Failure::transient)?` or
+/// `.map_err(Failure::fatal)?`. `fatal_on` does not look into an `anyhow::Error`.
 pub struct Failure {
     pub(super) error: Box<dyn StdError + Send + Sync>,
     pub(super) is_fatal: bool,

@@ -65,10 +65,12 @@
 //! # Limits
 //!
 //! A saga has no isolation: others see the effects of the first step before the last one fails. A saga that is stuck,
-//! or whose process died, does not keep its lock. So call [`resume_all`](Saga::resume_all) whenever you get the lock.
+//! or whose process died, does not keep its lock. So call [`resume_all`](Saga::resume_all) whenever you get the lock,
+//! and run [`resume_abandoned`](Saga::resume_abandoned) in a job, for the locks that nobody takes again.
 //! Use an exclusive lock, not a reader's or a semaphore's, and run a saga id only once at a time: a second run takes
 //! the record away from the first.
 
+mod abandoned;
 mod call;
 mod definition;
 mod run;
@@ -79,7 +81,7 @@ use std::sync::Arc;
 
 use serde::Serialize;
 use tenure::internals;
-use tenure::{Error, ErrorKind, Guard, Result};
+use tenure::{Error, ErrorKind, Guard, LockBuilder, Result};
 
 pub use self::call::{Call, Failure};
 pub use self::definition::SagaBuilder;
@@ -149,7 +151,7 @@ impl<C: Send + Sync + 'static> Saga<C> {
     }
 
     /// Continues all unfinished sagas of this name under this lock, one after another, except those that are stuck, or that this
-    /// process runs under the same hold. Returns their ids and results.
+    /// process runs under the same hold. Returns their ids and results, and logs each error as a warning.
     ///
     /// An unreadable record is reported as an error, and stays as it is. If its lock is unknown, this happens under
     /// every lock.
@@ -181,7 +183,13 @@ impl<C: Send + Sync + 'static> Saga<C> {
             let load_future = retry(&env, MAX_OUTAGE, || self.journal.load(&entry.id));
             let Some(latest) = guard.protect(load_future).await?? else { continue };
             let result = match SagaStatus::read(&latest) {
-                Ok(Some(status)) if needs_resuming(&status, guard) => self.resume(id, guard).await,
+                Ok(Some(status)) if needs_resuming(&status, guard) => {
+                    let resumed = self.resume(id, guard).await;
+                    if let Err(error) = &resumed {
+                        self.log_not_continued(id, error);
+                    }
+                    resumed
+                }
                 // The saga needs no resuming, or the entry is not a saga.
                 Ok(_) => continue,
                 Err(error) => {
@@ -197,6 +205,33 @@ impl<C: Send + Sync + 'static> Saga<C> {
             }
         }
         Ok(results)
+    }
+
+    /// Continues the unfinished sagas of this name whose locks are free, eight at a time. Run it in a
+    /// [job](tenure::Client::job), as [the front page](crate) shows.
+    ///
+    /// `lock_of` returns a saga's lock, or `None` if the saga is not yours. **The lock must be in the store in which
+    /// the saga was begun.** A record names no store or tenant, and in any other store the lock of a live saga is free.
+    /// Each lock is tried once, without waiting and without its fallback handler, and is released afterwards.
+    ///
+    /// Returns the ids and results, sorted by id, and logs each error as a warning. A saga that fails does not stop the
+    /// others. Sagas that are not yours, were stuck already, or have a busy lock are left alone, and are not returned.
+    ///
+    /// # Errors
+    ///
+    /// Those of the journal if it cannot be listed. The result of one saga has the errors of [`resume`](Self::resume),
+    /// [`try_lock`](tenure::Lock::try_lock) and [`SagaStatus::read`], and [`ErrorKind::Invalid`] if a step panics, or
+    /// the lock is shared, is reentrant or has an owner.
+    ///
+    /// # Cancel safety
+    ///
+    /// As [`run`](Self::run). Do not put a timeout around it: each interruption uses up an attempt, so a slow saga
+    /// would be compensated in the end.
+    pub async fn resume_abandoned(
+        &self,
+        lock_of: impl FnMut(&SagaStatus) -> Option<LockBuilder>,
+    ) -> Result<Vec<(String, Result<SagaStatus>)>> {
+        abandoned::resume(self, lock_of).await
     }
 
     /// Repeats the compensation at which the saga is stuck, with all its retries, and continues. A saga that is not
@@ -227,6 +262,10 @@ impl<C: Send + Sync + 'static> Saga<C> {
             Some(entry) => SagaStatus::read(&entry),
             None => Ok(None),
         }
+    }
+
+    fn log_not_continued(&self, id: &str, error: &Error) {
+        tracing::warn!(target: "tenure", "saga {}/{id} could not be continued: {error}", self.definition.name);
     }
 
     /// Checks the id and the guard, and runs the saga in a span until it ends or the lock is lost.
@@ -284,8 +323,7 @@ impl<C: Send + Sync + 'static> Saga<C> {
 fn needs_resuming(status: &SagaStatus, guard: &Guard) -> bool {
     // `status.run` is the id of the run that has last written the record.
     let is_running_here = status.fence == guard.fence() && Running::is_marked(guard, status.run.clone());
-    let has_steps_left = matches!(status.state, SagaState::Running | SagaState::Compensating);
-    has_steps_left && !is_running_here
+    status.has_steps_left() && !is_running_here
 }
 
 impl<C> Clone for Saga<C> {

@@ -165,7 +165,7 @@ impl SagaStatus {
         serde_json::to_vec(self).expect("text, numbers and JSON values can be written as JSON")
     }
 
-    /// Whether all its actions were carried out.
+    /// Whether all its actions were carried out. `false` does not mean that they were undone: see `state`.
     pub fn is_completed(&self) -> bool {
         self.state == SagaState::Completed
     }
@@ -173,6 +173,11 @@ impl SagaStatus {
     /// Whether it has ended: completed, or compensated.
     pub fn is_settled(&self) -> bool {
         matches!(self.state, SagaState::Completed | SagaState::Compensated)
+    }
+
+    /// Whether it has neither ended nor become stuck.
+    pub(super) fn has_steps_left(&self) -> bool {
+        matches!(self.state, SagaState::Running | SagaState::Compensating)
     }
 
     /// The output of a step's action; `None` if it is not known.

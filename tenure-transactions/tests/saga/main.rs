@@ -5,6 +5,7 @@
 #[path = "../../../tenure/tests/common/mod.rs"]
 mod common;
 
+mod abandoned;
 mod checker;
 #[cfg(all(feature = "redis", target_os = "linux"))]
 mod crash;
