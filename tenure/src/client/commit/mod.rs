@@ -319,6 +319,9 @@ impl Client {
     /// # }
     /// ```
     ///
+    /// If Redis has evicted the outcome, this returns `false` for a committed transaction. So it needs
+    /// `maxmemory-policy noeviction`.
+    ///
     /// # Errors
     ///
     /// [`ErrorKind::Missing`] if the store has forgotten the outcome, see
@@ -423,8 +426,9 @@ fn commit_store(store: &dyn Store) -> Result<&dyn CommitStore> {
     store.commit_store().ok_or_else(|| {
         let kind = store.capabilities().kind;
         let advice = properties_of(kind).instead_of_commits;
-        let general_advice = "For several databases, use the `Coordinator` of tenure-transactions";
-        Error::new(ErrorKind::Unsupported, format!("a {kind} store has no transactions. {advice}. {general_advice}"))
+        let general_advice = "For data in Redis or in several databases, use the `Coordinator` of tenure-transactions";
+        let message = format!("the {kind} store has no transactions. {advice}. {general_advice}");
+        Error::new(ErrorKind::Unsupported, message)
     })
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::base::env::Executor;
 
 /// The advice that suits any store without commits.
-pub(crate) const CHECK_THE_FENCE: &str = "Check the fence where the data is (see tenure-fence)";
+pub(crate) const CHECK_THE_FENCE: &str = "Check the fence where the data is, with tenure-fence: `FenceTable` in Postgres or SQLite, `FenceGate` in a service";
 
 /// The facts about a store that its [`Capabilities`](crate::store::Capabilities) lack. Programs build that struct
 /// themselves, so it cannot gain a field. See [`Store::properties`](crate::store::Store::properties).

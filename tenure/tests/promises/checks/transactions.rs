@@ -18,6 +18,11 @@ pub(crate) async fn a_commit_writes_everything_or_nothing_and_only_for_the_holde
         transaction.commit().await
     };
     let old = ours.lock(&*name).await?;
+    if let Err(refusal) = old.begin_transaction() {
+        let instead = if world.deployment.kind == Kind::Postgres { "`guard.verify`" } else { "`FenceTable`" };
+        let message = refusal.to_string();
+        assert!(message.contains(instead) && message.contains("`Coordinator`"), "{message}");
+    }
     write(&old, None, "open").await?;
     assert_eq!(kind_of(write(&old, None, "wrong").await), ErrorKind::RolledBack);
     theirs.break_lock(&name).await?;

@@ -66,7 +66,7 @@ const CODE: Result<Code, &str> = Ok(Code {
 const CODE: Result<Code, &str> = Err("redis");
 
 const INSTEAD_OF_COMMITS: &str =
-    "Take the lock in the Redis that has the data, or check the fence there (see tenure-fence)";
+    "Take the lock in the Redis that has the data, or check the fence in SQL with `FenceTable` of tenure-fence";
 
 /// Checks the URL of the quorum, and the URL of each node.
 #[cfg(feature = "redis")]
