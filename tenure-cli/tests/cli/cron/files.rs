@@ -359,6 +359,12 @@ fn check_reports_a_store_in_the_file_with_which_the_daemon_does_not_start() {
 }
 
 #[test]
+fn an_option_may_depend_on_the_comment_line_above() {
+    let checked = check("# tenure: a --ttl 5m\n# tenure: --grace 1m\n@daily true");
+    assert_eq!(checked.code, 0, "{:?}", checked.said);
+}
+
+#[test]
 fn check_accepts_a_valid_store_without_opening_it() {
     for url in ["redis://127.0.0.1:1", "sqlite:a.db", "sqlite:missing/a.db?create=all"] {
         let store = Store::at(url.to_owned());

@@ -122,9 +122,12 @@ impl Parser {
         match line {
             Line::Ignored => Ok(()),
             Line::Options(further_words) => {
-                // Parsing the whole comment at each line would take quadratic time, so that waits for the job.
-                self.options_reader.read(further_words)?;
-                self.comment = Some(comment_above.unwrap_or_default() + "\n" + further_words);
+                let words = comment_above.unwrap_or_default() + "\n" + further_words;
+                // Parsing the whole comment at each line would take quadratic time. But a line may need the ones above it.
+                if self.options_reader.read(further_words).is_err() {
+                    self.options_reader.read(&words)?;
+                }
+                self.comment = Some(words);
                 Ok(())
             }
             Line::Variable { name, value } => self.add_variable(name, value),
