@@ -28,7 +28,7 @@ use super::server::ServerConnection;
 use super::target::Target;
 use crate::base::env;
 use crate::base::env::Env;
-use crate::base::env::Executor;
+use crate::base::env::{Executor, Moment};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::sync::Mutex;
 use crate::store::builtin::redis::connection::transport::Transport;
@@ -54,7 +54,13 @@ pub(crate) struct Cluster {
     connect: Connect,
     map: Mutex<Map>,
     /// Held while the map is read. Otherwise an older map could replace a newer one, and bring a deposed master back.
-    reading_map: tokio::sync::Mutex<()>,
+    last_reading: tokio::sync::Mutex<Option<Reading>>,
+}
+
+/// A reading of the map. It also serves all callers that have waited for it to begin.
+struct Reading {
+    begun_at: Moment,
+    result: Result<()>,
 }
 
 /// Makes the connection to a master.
@@ -123,7 +129,7 @@ impl Cluster {
             known,
             connect,
             map: Mutex::default(),
-            reading_map: tokio::sync::Mutex::new(()),
+            last_reading: tokio::sync::Mutex::default(),
         };
         cluster.read_map().await?;
         let cluster = Arc::new(cluster);
@@ -145,8 +151,12 @@ impl Cluster {
     /// The masters in a map that is read now. A listing needs that, because no redirection leads it to a new master.
     pub(super) async fn current_masters(self: &Arc<Self>) -> Result<Vec<Arc<Master>>> {
         let cluster = self.clone();
-        // A caller that polls late must not hold `reading_map`.
-        Executor::OwnThread.run(async move { cluster.read_map().await }.boxed()).await?;
+        // A caller that polls late must not hold `last_reading`.
+        let result = Executor::OwnThread.run(async move { cluster.read_map().await }.boxed()).await;
+        // Replicas still give their stale listing while all masters are down.
+        if !self.config.read_replica {
+            result?;
+        }
         Ok(self.masters())
     }
 
@@ -283,9 +293,23 @@ impl Cluster {
         });
     }
 
-    /// Reads the map from the masters, or from the nodes in the URL if no master answers.
     async fn read_map(&self) -> Result<()> {
-        let _reading = self.reading_map.lock().await;
+        let wanted_at = self.env.now();
+        let mut last_reading = self.last_reading.lock().await;
+        if let Some(reading) = &*last_reading
+            && reading.begun_at > wanted_at
+        {
+            return reading.result.clone();
+        }
+
+        let begun_at = self.env.now();
+        let result = self.fetch_and_adopt_map().await;
+        *last_reading = Some(Reading { begun_at, result: result.clone() });
+        result
+    }
+
+    /// Reads the map from the masters, or from the nodes in the URL if no master answers.
+    async fn fetch_and_adopt_map(&self) -> Result<()> {
         let masters: Vec<Address> = self.map.lock().masters.keys().cloned().collect();
         let NodeMap { ranges, ids, .. } = match self.newest_map(&masters).await {
             Ok(map) => map,
