@@ -163,13 +163,20 @@ where
             && let Timed::Overdue(first_answer) = &mut timed
             && store.env.now() < due()
         {
-            let mut send_again = || send(operations_to_send).boxed();
-            if let Some(result) =
-                Box::pin(repeat::until_answered(store, after, &due, first_answer, &mut send_again)).await
-            {
+            let mut has_repeated = false;
+            let mut send_again = || {
+                // After a second release, nobody could tell a released hold from a lost one.
+                if purpose == Purpose::Release {
+                    return None;
+                }
+                has_repeated = true;
+                Some(send(operations_to_send).boxed())
+            };
+            let result = Box::pin(repeat::until_answered(store, after, &due, first_answer, &mut send_again)).await;
+            if let Some(result) = result {
                 timed = Timed::InTime(result);
             }
-            if purpose.counts_for_health() {
+            if has_repeated && purpose.counts_for_health() {
                 first_send_error = Some(repeat::ambiguity(&timed));
             }
         }

@@ -2,10 +2,13 @@
 //!
 //! With the default `op_timeout`, callers repeat an operation soon. Those repeats use a new connection, and keep the
 //! store searching for a new master. A longer limit must not take that away.
+//!
+//! A repeat would only add to the load of a slow server. So a ping goes first, which also keeps the search going. Each
+//! connection answers in order, so a ping that overtakes the operation has found a better one.
 
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, Fuse, FutureExt};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 
 use crate::base::env::Moment;
@@ -15,42 +18,49 @@ use crate::store::client_store::ClientStore;
 
 type PendingAnswer<T> = BoxFuture<'static, Result<T>>;
 
-/// When to repeat an operation that is sent now. A store that is known to be slow gets more time.
+/// When to check on an operation that is sent now. A store that is known to be slow gets more time.
 pub(super) fn next_at(store: &ClientStore, after: Duration) -> Moment {
     let now = store.env.now();
     now + store.health.grown_limit(after, now)
 }
 
 /// Returns the result of the first send, or an earlier success of a repeat. `None` if neither has come by `due`.
-pub(super) async fn until_answered<T>(
+/// `send` may decline to repeat the operation.
+pub(super) async fn until_answered<T: 'static>(
     store: &ClientStore,
     after: Duration,
     due: &(dyn Fn() -> Moment + Sync),
     first_answer: &mut PendingAnswer<T>,
-    send: &mut (dyn FnMut() -> PendingAnswer<T> + Send),
+    send: &mut (dyn FnMut() -> Option<PendingAnswer<T>> + Send),
 ) -> Option<Result<T>> {
-    let mut repeats = FuturesUnordered::new();
-    let mut repeat_at = store.env.now();
+    let mut repeats = FuturesUnordered::<PendingAnswer<T>>::new();
+    let mut ping = Fuse::terminated();
+    let mut ping_at = store.env.now();
     loop {
         let now = store.env.now();
         if now >= due() {
             return None;
         }
-        if now >= repeat_at {
-            repeats.push(under_timer_of_caller(send()));
-            repeat_at = next_at(store, after);
+        if now >= ping_at {
+            ping = store.inner.ping().fuse();
+            ping_at = next_at(store, after);
         }
 
         tokio::select! {
             biased;
             result = &mut *first_answer => return Some(result),
             Some(result) = repeats.next() => {
-                // A repeat may fail for lack of a connection while a slow server still works on the first send.
+                // The first send may still succeed after a repeat has failed.
                 if result.is_ok() {
                     return Some(result);
                 }
             }
-            () = store.env.sleep_until(repeat_at.min(due())) => {}
+            pong = &mut ping => {
+                if pong.is_ok() && let Some(answer) = send() {
+                    repeats.push(under_timer_of_caller(answer).boxed());
+                }
+            }
+            () = store.env.sleep_until(ping_at.min(due())) => {}
         }
     }
 }

@@ -110,7 +110,7 @@ pub(crate) struct Load {
     pub(crate) renewals: usize,
     /// A load must not delay the answers for so long, even if their time limit is longer.
     pub(crate) answer_within: Duration,
-    /// An unanswered operation is sent again after this time, even if its time limit is longer.
+    /// An unanswered operation may be sent again after this time, even if its time limit is longer.
     pub(crate) repeat_after: Option<Duration>,
 }
 

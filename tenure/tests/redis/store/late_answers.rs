@@ -80,8 +80,6 @@ async fn a_write_on_a_dead_connection_is_sent_on_the_new_one_within_its_op_timeo
     let guard = lock.try_lock().await.unwrap().unwrap();
     link.silence_present();
     guard.refresh().await.unwrap();
-    link.silence_present();
-    guard.release().await.unwrap();
 }
 
 #[tokio::test]
@@ -99,11 +97,23 @@ async fn a_first_copy_that_arrives_after_the_release_takes_no_lock() {
 }
 
 #[tokio::test]
-async fn the_first_answer_still_counts_after_a_repeat() {
+async fn a_slow_server_gets_no_repeat() {
     let server = testkit::Redis::start();
     let link = Link::to(server.port());
-    let client = patient_client(connect_hastily(&format!("{}?connect_timeout=2s", link.redis_url())).await);
+    let client = open(&link.redis_url()).await;
     link.hang_new();
-    link.delay(ms(2_500));
-    assert!(client.lock("a").try_lock().await.unwrap().is_some());
+    link.delay(ms(1_500));
+    let guard = client.lock("a").try_lock().await.unwrap().unwrap();
+    link.heal();
+    guard.release().await.unwrap();
+    assert_eq!(calls(&server, "set"), 1);
+}
+
+#[tokio::test]
+async fn a_release_during_a_pause_still_reports_a_loss() {
+    let server = testkit::Redis::start();
+    let guard = open(&server.url()).await.lock("a").await.unwrap();
+    server.command(&["DEL", "tenure:{a}"]);
+    server.command(&["CLIENT", "PAUSE", "3000", "WRITE"]);
+    assert!(guard.release().await.unwrap_err().is_lost());
 }
