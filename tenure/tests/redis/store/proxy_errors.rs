@@ -122,6 +122,8 @@ async fn known_refusals_end_a_wait_at_once() {
     for (text, kind) in [
         ("ERR unknown command 'EVALSHA', with args beginning with: 'transcript'", ErrorKind::Unsupported),
         ("unsupported command 'evalsha'", ErrorKind::Unsupported),
+        ("ERR command is not allowed", ErrorKind::Unsupported),
+        ("ERR command eval not support for your account", ErrorKind::Unsupported),
         ("ERR CROSSSLOT Keys in request don't hash to the same slot", ErrorKind::Unsupported),
         ("NOPERM this user has no permissions to run the 'evalsha' command", ErrorKind::Denied),
     ] {

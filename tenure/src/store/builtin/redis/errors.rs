@@ -184,12 +184,15 @@ fn recognise(error: &ServerError) -> Option<(ErrorKind, &'static str)> {
     })
 }
 
-/// Whether the server lacks the command, or has put `ERR` before the code of a refusal, as Redis Enterprise does.
+/// Whether the server lacks or bars the command, or has put `ERR` before the code of a refusal, as Redis Enterprise does.
 fn is_lasting_refusal(error: &ServerError) -> bool {
-    const BEGINNINGS: [&str; 7] = [
+    const BEGINNINGS: [&str; 10] = [
         "unknown command",
         "unknown subcommand",
         "unsupported command",
+        "command is not allowed",
+        "command disallowed",
+        "max request size",
         "crossslot ",
         "noperm ",
         "noauth ",
@@ -199,7 +202,7 @@ fn is_lasting_refusal(error: &ServerError) -> bool {
     // Envoy's errors have no code.
     let text = text_of(error).to_ascii_lowercase();
     let text = text.strip_prefix("err ").unwrap_or(&text);
-    BEGINNINGS.iter().any(|beginning| text.starts_with(beginning))
+    BEGINNINGS.iter().any(|beginning| text.starts_with(beginning)) || text.contains("not support for your account")
 }
 
 /// Whether the detail of an error begins like `unknown command 'SCAN'`, with any kind of quotes.

@@ -14,6 +14,7 @@
 
 use redis::{Cmd, Value};
 
+use crate::base::env::Env;
 use crate::base::error::Result;
 use crate::record::Micros;
 use crate::store::builtin::redis::errors;
@@ -83,7 +84,11 @@ impl ServerRun {
         // Only some callers ask for the marker.
         let marker_answer = answers_about_marker.first();
         let (seconds, micros): (u64, u64) = redis::from_redis_value_ref(time).unwrap_or_default();
-        let now = seconds * SECOND + micros;
+        let now = match time {
+            // A proxy answers for a server that is down. The time 0 would say that this server has never lost anything.
+            Value::ServerError(error) if errors::may_have_run(error) => Env::system().wall(),
+            _ => seconds * SECOND + micros,
+        };
         let id = field(server_info, "run_id").unwrap_or_default();
         let uptime: u64 = field(server_info, "uptime_in_seconds").and_then(|text| text.parse().ok()).unwrap_or(0);
         // The server counts whole seconds, so it may have run for up to a second less than it says.
@@ -140,6 +145,10 @@ impl ServerRun {
     /// Whether this run is known to have written the marker.
     fn has_written(&self, marker: &Marker) -> bool {
         !self.id.is_empty() && marker.run_id == self.id
+    }
+
+    pub(crate) fn has_id(&self) -> bool {
+        !self.id.is_empty()
     }
 
     /// Whether both are the same run.
@@ -245,6 +254,13 @@ mod tests {
         ] {
             assert_eq!(run.with_failover_since(before).kept_since(), since, "{what}");
         }
+    }
+
+    #[test]
+    fn a_server_for_which_a_proxy_answers_counts_as_new() {
+        let before = Env::system().wall();
+        let failure = redis::parse_redis_value(b"-no upstream host\r\n").unwrap();
+        assert!(ServerRun::of("", &vec![failure; 6]).unwrap().kept_since() >= before);
     }
 
     #[test]
