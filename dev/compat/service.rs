@@ -1,5 +1,5 @@
 //! The program that `cargo xtask compat network` puts through a bad network. It is built with this tree and with the last two releases,
-//! so it may only use what all of them have. It sets no option.
+//! so it may only use what all of them have. It sets no option but the `op_timeout` of its arguments.
 //!
 //! | order | what the service does |
 //! | --- | --- |
@@ -7,6 +7,8 @@
 //! | `contend NAME` | It waits for the lock, works for a moment and releases it, again and again. |
 //! | `try NAME` | It works for a moment if the lock is free. |
 //! | `try-and-refresh NAME` | It does the same, but refreshes the lock first. |
+//! | `commit NAME` | It keeps the lock, and appends 1, 2, 3, … to the list `{NAME}`, each in a commit of its own. |
+//! | `schedule NAME` | It runs a job every 3 s, which works for a moment. |
 //! | `exit-on-loss NAME` | It works on a thread that never looks at the guard, and calls `exit` when the lock is lost. |
 //! | `close` | It ends all tasks, because a guard would keep the connections open. Then it closes the client, and stays alive. |
 //! | `return` | It returns from `main`, as it does at the end of its input. |
@@ -17,13 +19,16 @@
 //! | `work NAME FENCE TIME` | It has done one step of work. Times are microseconds of the wall clock. |
 //! | `lost NAME` | A guard has ended during its work, or its release or refresh has found it lost. |
 //! | `tried NAME RESULT BEGUN ENDED` | The result is `taken`, `busy` or `failed`. |
+//! | `committed NUMBER RESULT TIME` | The result is `written`, `unwritten` or `unknown`. |
+//! | `slot NAME SLOT` | A run of the job has begun. |
 
 #![allow(clippy::disallowed_methods, reason = "it lives in real time")]
 
 use std::time::{Duration, UNIX_EPOCH};
 
+use tenure::job::Run;
 use tenure::store::Quorum;
-use tenure::{Client, Guard};
+use tenure::{Client, ErrorKind, Guard};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -34,6 +39,9 @@ const STEP: Duration = Duration::from_millis(100);
 const MOMENT: usize = 4;
 /// The pause of a contender after each turn.
 const BETWEEN_TURNS: Duration = Duration::from_millis(1_500);
+const BETWEEN_COMMITS: Duration = Duration::from_millis(500);
+/// On a busy machine, a shorter slot would be over before its run has begun.
+const BETWEEN_SLOTS: Duration = Duration::from_secs(3);
 
 fn main() {
     serve(&std::env::args().skip(1).collect::<Vec<_>>());
@@ -53,6 +61,8 @@ pub(crate) async fn serve(store: &[String]) {
             "contend" => drop(tasks.spawn(contend(client.clone(), name))),
             "try" => drop(tasks.spawn(try_and_work(client.clone(), name))),
             "try-and-refresh" => drop(tasks.spawn(try_and_refresh(client.clone(), name))),
+            "commit" => drop(tasks.spawn(keep_committing(client.clone(), name))),
+            "schedule" => drop(tasks.spawn(schedule(client.clone(), name))),
             "exit-on-loss" => drop(tasks.spawn(exit_on_loss(client.clone(), name))),
             "close" => {
                 tasks.shutdown().await;
@@ -65,11 +75,18 @@ pub(crate) async fn serve(store: &[String]) {
     }
 }
 
-/// `store` is a URL, or `NAME=URL` for each node of a quorum.
+/// `store` is a URL, or `--op-timeout SECONDS URL`, or `NAME=URL` for each node of a quorum.
 async fn open(store: &[String]) -> tenure::Result<Client> {
     if let [url] = store {
         return tenure::open(url).await;
     }
+    if let [option, seconds, url] = store
+        && option == "--op-timeout"
+    {
+        let op_timeout = Duration::from_secs(seconds.parse().expect("the option has a number"));
+        return Client::builder(tenure::store::open(url).await?).op_timeout(op_timeout).build();
+    }
+
     let mut quorum = Quorum::builder();
     for node in store {
         let (name, url) = node.split_once('=').expect("a node has a name");
@@ -131,6 +148,62 @@ async fn try_once(client: &Client, name: &str) -> Option<Guard> {
     };
     println!("tried {name} {result} {begun} {}", now());
     guard
+}
+
+async fn keep_committing(client: Client, name: String) {
+    let mut number = 0;
+    loop {
+        match client.lock(&*name).await {
+            Ok(guard) => {
+                while guard.is_held() {
+                    number += 1;
+                    let result = commit(&client, &guard, number).await;
+                    println!("committed {number} {result} {}", now());
+                    sleep(BETWEEN_COMMITS).await;
+                }
+                println!("lost {name}");
+            }
+            Err(error) => eprintln!("{} the wait for {name} has failed: {error}", now()),
+        }
+        sleep(BETWEEN_COMMITS).await;
+    }
+}
+
+/// Returns the result that the documentation of `commit` and `resolve` lets a program conclude.
+async fn commit(client: &Client, guard: &Guard, number: u64) -> &'static str {
+    let mut transaction = guard.begin_transaction().expect("the store has commits");
+    transaction.rpush(format!("{{{}}}", guard.name()), number.to_string());
+    let id = transaction.id().clone();
+    let Err(error) = transaction.commit().await else { return "written" };
+
+    eprintln!("{} the commit {number} has failed with {:?}: {error}", now(), error.kind());
+    if error.kind() != ErrorKind::NoReply {
+        return "unwritten";
+    }
+    match client.resolve(&id).await {
+        Ok(true) => "written",
+        Ok(false) => "unwritten",
+        Err(_) => "unknown",
+    }
+}
+
+async fn schedule(client: Client, name: String) {
+    let job = client.job(&*name).every(BETWEEN_SLOTS);
+    if let Err(error) = job.run(|run| work_in_slot(name.clone(), run)).await {
+        eprintln!("{} the job {name} has ended: {error}", now());
+    }
+}
+
+async fn work_in_slot(name: String, run: Run) -> Result<(), tenure::WorkError> {
+    println!("slot {name} {}", run.slot_id());
+    for _ in 0..MOMENT {
+        let time = now();
+        if run.is_held() {
+            println!("work {name} {} {time}", run.fence());
+        }
+        sleep(STEP).await;
+    }
+    Ok(())
 }
 
 async fn exit_on_loss(client: Client, name: String) {

@@ -5,13 +5,19 @@ use std::time::Duration;
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Figures {
     pub(crate) overlap: Duration,
-    /// Of the kept locks.
+    /// The commits whose reported result differs from the data at the final master, and the slots that began twice.
+    pub(crate) false_results: Option<usize>,
+    /// The jobs and the series of commits that do not go on after the faults.
+    pub(crate) stopped_tasks: Option<usize>,
+    /// Of the kept locks, and of the lock for commits.
     pub(crate) lost_holds: usize,
     /// Of the free locks and the contended one.
     pub(crate) lost_short_holds: usize,
+    /// Where the servers elect a master, only tries after the promotion count, because chance decides when it comes.
     pub(crate) failed_tries: usize,
-    /// From the end of the faults to the end of the last try that failed or took longer than the `op_timeout`. It is all the time
-    /// that was watched if a try never ended, or if the service never got the contended lock again.
+    /// From the end of the faults to the end of the last try that failed or took longer than 2 s, or of the last gap in
+    /// the commits or the runs of a job. A failover ends with the promotion. It is all the time that was watched
+    /// if a try never ended, or if the service never got the contended lock again.
     pub(crate) recovery: Duration,
     pub(crate) peak_connections: usize,
     /// The connections that are still open after `close`.
@@ -23,6 +29,8 @@ pub(crate) struct Figures {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Figure {
     Overlap,
+    FalseResults,
+    StoppedTasks,
     LostHolds,
     LostShortHolds,
     FailedTries,
@@ -33,8 +41,10 @@ pub(crate) enum Figure {
 }
 
 impl Figure {
-    pub(crate) const ALL: [Self; 8] = [
+    pub(crate) const ALL: [Self; 10] = [
         Self::Overlap,
+        Self::FalseResults,
+        Self::StoppedTasks,
         Self::LostHolds,
         Self::LostShortHolds,
         Self::FailedTries,
@@ -47,6 +57,8 @@ impl Figure {
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Overlap => "ms of overlap",
+            Self::FalseResults => "false results",
+            Self::StoppedTasks => "tasks stopped",
             Self::LostHolds => "holds lost",
             Self::LostShortHolds => "short holds lost",
             Self::FailedTries => "tries failed",
@@ -57,10 +69,12 @@ impl Figure {
         }
     }
 
-    /// Its value in the unit of its name. `None` if the case's ending does not have it.
+    /// Its value in the unit of its name. `None` if the case does not have it.
     pub(crate) fn of(self, figures: &Figures) -> Option<usize> {
         match self {
             Self::Overlap => Some(figures.overlap.as_micros().div_ceil(1_000) as usize),
+            Self::FalseResults => figures.false_results,
+            Self::StoppedTasks => figures.stopped_tasks,
             Self::LostHolds => Some(figures.lost_holds),
             Self::LostShortHolds => Some(figures.lost_short_holds),
             Self::FailedTries => Some(figures.failed_tries),
@@ -71,10 +85,15 @@ impl Figure {
         }
     }
 
+    /// Whether it shows a broken guarantee.
+    pub(crate) fn is_grave(self) -> bool {
+        matches!(self, Self::Overlap | Self::FalseResults)
+    }
+
     /// The highest value that is not clearly worse than `best`. The margins cover the differences between two runs of one version.
     pub(crate) fn limit(self, best: usize) -> usize {
         match self {
-            Self::Overlap => 0,
+            Self::Overlap | Self::FalseResults | Self::StoppedTasks => 0,
             Self::LostHolds | Self::ClosedConnections | Self::LocksLeft => best,
             // Chance decides which short holds a fault meets.
             Self::LostShortHolds => best + 2,

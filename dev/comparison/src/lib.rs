@@ -7,9 +7,10 @@
 //!
 //! | file | |
 //! | --- | --- |
-//! | `case.rs` | the stores, faults and endings, and the cases that a seed draws |
+//! | `case.rs` | the stores, faults and endings, the chosen cases, and those that a seed draws |
 //! | `run.rs` | one version in one case; begin here |
 //! | `servers.rs`, `version.rs` | the store with its links; the processes of a version |
+//! | `replicated.rs` | the steps of a failover |
 //! | `load.rs`, `witness.rs` | the tries that the service gets; what the processes have reported |
 //! | `figures.rs`, `listed.rs`, `verdict.rs` | when a figure is clearly worse; where we know that; the result |
 
@@ -20,6 +21,7 @@ mod figures;
 mod listed;
 mod load;
 mod options;
+mod replicated;
 mod run;
 mod servers;
 mod verdict;

@@ -1,4 +1,5 @@
-//! Where this tree is worse than a release on purpose. Such a finding does not fail the comparison. An overlap is never listed.
+//! Where this tree is worse than a release on purpose. Such a finding does not fail the comparison.
+//! An overlap or a false result is never listed.
 
 use crate::case::{Case, Ending, Fault, Store};
 use crate::figures::{Figure, Figures};

@@ -6,17 +6,18 @@
 //! ```
 //!
 //! The service keeps three locks for which the rival waits, and tries free locks. From the first fault on, both contend for one more.
+//! With replicas or a proxy, both also run jobs, and the service commits.
 
 use std::sync::Arc;
-use std::thread::sleep;
+use std::thread::{scope, sleep};
 use std::time::Duration;
 
-use testkit::Link;
+use testkit::{Handling, Link};
 
-use crate::case::{Case, Ending, Fault};
+use crate::case::{Case, DEFAULT_OP_TIMEOUT, Ending, Failover, Fault, Store};
 use crate::figures::Figures;
 use crate::load::{Load, Pace};
-use crate::servers::Servers;
+use crate::servers::{LEDGER, OWN_JOB, SHARED_JOB, Servers};
 use crate::version::{Process, Version};
 use crate::witness::{Role, Time, Try, Witness, now};
 
@@ -26,7 +27,7 @@ const LAST: &str = "last";
 
 /// The default ttl, and the default `op_timeout`.
 const TTL: Duration = Duration::from_secs(30);
-const OP_TIMEOUT: Duration = Duration::from_secs(2);
+const OP_TIMEOUT: Duration = Duration::from_secs(DEFAULT_OP_TIMEOUT);
 /// The time in each direction on a healthy network, and on a slow one.
 const USUAL_DELAY: Duration = Duration::from_millis(10);
 const SLOW_DELAY: Duration = Duration::from_millis(1_200);
@@ -34,6 +35,14 @@ const SLOW_DELAY: Duration = Duration::from_millis(1_200);
 const BETWEEN_KEPT: Duration = Duration::from_secs(3);
 /// How long a fault lasts. A lock is renewed after a third of its ttl, so one fault alone need not cost it.
 const FAULT: Duration = Duration::from_secs(14);
+/// So long after the promotion, the old master returns. Each client has had the time to find the new one.
+const UNTIL_RETURN: Duration = Duration::from_secs(6);
+/// For so long, a proxy answers with errors.
+const PROXY_FAULT: Duration = Duration::from_secs(5);
+/// No version knows this text.
+const PROXY_ERROR: &str = "ERR the backend has not answered";
+/// A longer time without a commit, or without a run of a job, is a gap.
+const GAP: Duration = Duration::from_secs(10);
 /// This is long enough for the late answers of the first fault to arrive.
 const BETWEEN_FAULTS: Duration = Duration::from_millis(300);
 /// So long after the faults, the service becomes calm again. That saves processor time for other cases.
@@ -45,6 +54,7 @@ const PROBE_AFTER: Duration = Duration::from_millis(120);
 const TICK: Duration = Duration::from_millis(20);
 
 struct Run<'a> {
+    store: Store,
     servers: &'a Servers,
     service: Process,
     rival: Process,
@@ -55,11 +65,13 @@ struct Run<'a> {
     /// The rival tries one of so many of the service's free locks.
     probes_every: usize,
     peak_connections: usize,
+    promoted_at: Option<Time>,
 }
 
 pub(crate) fn measure(case: &Case, version: Version) -> Figures {
     let servers = Servers::start(case, version);
     let mut run = Run::start(case, version, &servers);
+    run.start_tasks();
     run.take_locks();
     run.become_busy();
     for (number, fault) in case.faults.iter().enumerate() {
@@ -68,7 +80,7 @@ pub(crate) fn measure(case: &Case, version: Version) -> Figures {
         }
         run.inflict(*fault);
     }
-    let healed_at = now();
+    let healed_at = run.promoted_at.unwrap_or_else(now);
     run.pass(BUSY_AFTERWARDS);
     run.load.begin(Pace::CALM);
     run.pass(TTL);
@@ -79,6 +91,9 @@ pub(crate) fn measure(case: &Case, version: Version) -> Figures {
         Ending::Exit => run.end_by_exit(),
     }
     figures.overlap = run.witness.seen().overlap();
+    if case.store.gets_jobs() {
+        figures.false_results = Some(run.witness.seen().false_results(&servers.ledger()));
+    }
     figures
 }
 
@@ -88,18 +103,40 @@ impl<'a> Run<'a> {
             link.delay(USUAL_DELAY);
         }
         let witness = Arc::new(Witness::default());
+        let far = match case.op_timeout {
+            DEFAULT_OP_TIMEOUT => vec![servers.far_url.clone()],
+            seconds => vec!["--op-timeout".to_owned(), seconds.to_string(), servers.far_url.clone()],
+        };
+        let endangers_short_holds = |fault: &Fault| matches!(fault, Fault::Repeat | Fault::Failover(Failover::Depose));
         let start = |role, store| Process::start(version, store, role, witness.clone(), version.log(case, role));
         Self {
+            store: case.store,
             servers,
-            service: start(Role::Service, std::slice::from_ref(&servers.far_url)),
+            service: start(Role::Service, &far[..]),
             rival: start(Role::Rival, &servers.near),
             witness,
             load: Load::new(case.random()),
             probed: 0,
-            // Each try costs processor time. Only repeated requests have been seen to take a short hold away.
-            probes_every: if case.faults.contains(&Fault::Repeat) { 1 } else { 8 },
+            // Each try costs processor time.
+            probes_every: if case.faults.iter().any(endangers_short_holds) { 1 } else { 8 },
             peak_connections: 0,
+            promoted_at: None,
         }
+    }
+
+    fn start_tasks(&mut self) {
+        if self.store.gets_jobs() {
+            self.service.order(&format!("schedule {OWN_JOB}"));
+            self.service.order(&format!("schedule {SHARED_JOB}"));
+            self.rival.order(&format!("schedule {SHARED_JOB}"));
+        }
+        if self.store.gets_commits() {
+            self.service.order(&format!("commit {LEDGER}"));
+        }
+
+        let do_all_work = |run: &Self| run.successes().iter().all(|times| !times.is_empty());
+        self.pass_until(TTL, do_all_work);
+        assert!(do_all_work(self), "the job or the commits do not work on a healthy network");
     }
 
     fn take_locks(&mut self) {
@@ -151,7 +188,25 @@ impl<'a> Run<'a> {
             }
             Fault::Freeze => self.freeze(),
             Fault::Repeat => self.repeat_transactions(),
+            Fault::Failover(failover) => self.fail_over(failover),
+            Fault::ErrorBefore => self.fail_in_proxy(Handling::FailBefore(PROXY_ERROR)),
+            Fault::ErrorAfter => self.fail_in_proxy(Handling::FailAfter(PROXY_ERROR)),
         }
+    }
+
+    fn fail_over(&mut self, failover: Failover) {
+        let servers = self.servers;
+        self.pass_during(|| servers.replicated().replace_master(failover, &servers.links));
+        self.promoted_at = Some(now());
+
+        self.pass(UNTIL_RETURN);
+        self.pass_during(|| servers.replicated().return_old_master(failover));
+    }
+
+    fn fail_in_proxy(&mut self, handling: Handling) {
+        self.servers.proxy().handle(move |_| handling);
+        self.pass(PROXY_FAULT);
+        self.servers.proxy().heal();
     }
 
     fn freeze(&mut self) {
@@ -193,23 +248,48 @@ impl<'a> Run<'a> {
         self.load.begin(Pace::STOPPED);
         self.pass_until(2 * OP_TIMEOUT, |run| run.witness.seen().tries.len() == sent);
 
+        let watched_until = now();
+        let gap_ends = self.gap_ends(watched_until);
+        let stopped_tasks = gap_ends.iter().filter(|end| **end == watched_until).count();
+
         let seen = self.witness.seen();
         let has_contended = seen.latest_start(Role::Service, CONTENDED).is_some_and(|start| start > healed_at);
         let is_troubled = |one: &&Try| !one.is_taken || one.ended - one.begun > OP_TIMEOUT;
         let troubled_until = if seen.tries.len() == sent && has_contended {
-            seen.tries.iter().filter(is_troubled).map(|one| one.ended).max().unwrap_or_default()
+            seen.tries.iter().filter(is_troubled).map(|one| one.ended).chain(gap_ends).max().unwrap_or_default()
         } else {
-            now()
+            watched_until
         };
-        let lost_holds = seen.lost.iter().filter(|name| KEPT.contains(&name.as_str())).count();
+
+        let has_election = matches!(self.store, Store::Sentinel | Store::Cluster);
+        let is_fine = |one: &&Try| one.is_taken || (has_election && one.begun < healed_at);
+        let lost_holds = seen.lost.iter().filter(|name| KEPT.contains(&name.as_str()) || *name == LEDGER).count();
         Figures {
+            stopped_tasks: self.store.gets_jobs().then_some(stopped_tasks),
             lost_holds,
             lost_short_holds: seen.lost.len() - lost_holds,
-            failed_tries: sent - seen.tries.iter().filter(|one| one.is_taken).count(),
+            failed_tries: sent - seen.tries.iter().filter(is_fine).count(),
             recovery: troubled_until.saturating_sub(healed_at),
             peak_connections: self.peak_connections,
             ..Figures::default()
         }
+    }
+
+    /// When the last gap has ended, for each task of the service that has had one. An open gap ends at `watched_until`.
+    fn gap_ends(&self, watched_until: Time) -> Vec<Time> {
+        let last_gap_end = |mut successes: Vec<Time>| {
+            successes.push(watched_until);
+            successes.windows(2).rfind(|pair| pair[1] > pair[0] + GAP).map(|pair| pair[1])
+        };
+        self.successes().into_iter().filter_map(last_gap_end).collect()
+    }
+
+    /// When the service has run its own job, and when it has committed. A store without such a task has no list for it.
+    fn successes(&self) -> Vec<Vec<Time>> {
+        let seen = self.witness.seen();
+        let runs = self.store.gets_jobs().then(|| seen.starts(Role::Service, OWN_JOB));
+        let commits = self.store.gets_commits().then(|| seen.commit_times());
+        runs.into_iter().chain(commits).collect()
     }
 
     fn end_by_close(&mut self, figures: &mut Figures) {
@@ -251,6 +331,16 @@ impl<'a> Run<'a> {
 
     fn pass(&mut self, time: Duration) {
         self.pass_until(time, |_| false);
+    }
+
+    /// Keeps the load going while another thread does a step that blocks.
+    fn pass_during(&mut self, step: impl FnOnce() + Send) {
+        scope(|scope| {
+            let step = scope.spawn(step);
+            while !step.is_finished() {
+                self.pass(TICK);
+            }
+        });
     }
 
     /// Keeps the load going until the condition is true, but for no longer than `longest`.

@@ -2,13 +2,21 @@
 
 use std::io::Write;
 use std::process::{Child, Stdio};
+use std::sync::{Mutex, MutexGuard};
 
 use etcd_client::{Txn, TxnOp};
-use testkit::{Etcd, Haproxy, Link, Postgres, Redis};
+use testkit::{Etcd, Haproxy, Link, Postgres, Redis, RedisProxy, Sentinel};
 
 use crate::case::{Case, Fault, Store};
+use crate::replicated::Replicated;
 use crate::version::Version;
 use crate::witness::now;
+
+/// The lock under which the service commits.
+pub(crate) const LEDGER: &str = "ledger";
+/// Both processes run the first job. The rival is nearer and wins most slots, so the service also has a job of its own.
+pub(crate) const SHARED_JOB: &str = "report";
+pub(crate) const OWN_JOB: &str = "backup";
 
 pub(crate) struct Servers {
     /// One for each server.
@@ -26,6 +34,8 @@ enum Kind {
     Redis(Vec<Redis>),
     Postgres(Postgres),
     Etcd(Etcd),
+    Replicated(Mutex<Replicated>),
+    Proxied { proxy: RedisProxy, server: Redis },
 }
 
 /// The writes of the servers are paused until this is dropped.
@@ -44,6 +54,11 @@ impl Servers {
             Store::Postgres => Self::postgres(version, ""),
             Store::Pooled => Self::postgres(version, "?pgbouncer=true"),
             Store::Etcd => Self::etcd(case),
+            Store::Sentinel => Self::sentinel(),
+            Store::Cluster => Self::cluster(),
+            Store::Address => Self::address(),
+            Store::TwoHosts => Self::two_hosts(version),
+            Store::Proxy => Self::proxied(),
         }
     }
 
@@ -97,6 +112,91 @@ impl Servers {
         }
     }
 
+    fn sentinel() -> Self {
+        let group = Replicated::start_sentinels();
+        let ports = group.sentinels.iter().map(Sentinel::port).chain(group.nodes.iter().map(Redis::port));
+        let links = redirecting_links(&ports.collect::<Vec<_>>());
+        let far_url = format!("redis-sentinel://{}/mymaster", hosts(&links[..group.sentinels.len()]));
+        Self::with_replicas(links, far_url, group.url(), Replicated::Sentinel(group))
+    }
+
+    fn cluster() -> Self {
+        let cluster = Replicated::start_cluster();
+        for name in [LEDGER, SHARED_JOB, OWN_JOB] {
+            assert_eq!(cluster.master_of(cluster.slot(name)), 0, "{name} must be on the master that gets replaced");
+        }
+
+        let links = redirecting_links(&cluster.nodes.iter().map(Redis::port).collect::<Vec<_>>());
+        let far_url = format!("redis-cluster://{}", hosts(&links[..3]));
+        Self::with_replicas(links, far_url, cluster.url(), Replicated::Cluster(cluster))
+    }
+
+    fn address() -> Self {
+        let master = Redis::start_with(&["--repl-diskless-sync-delay", "0"]);
+        let replica = Redis::start_with(&["--replicaof", "127.0.0.1", &master.port().to_string()]);
+        master.wait_for_replicas(1);
+
+        let link = Link::to(master.port());
+        let rival_link = Link::to(master.port());
+        let far_url = link.redis_url();
+        let near_url = rival_link.redis_url();
+        Self::with_replicas(
+            vec![link],
+            far_url,
+            near_url,
+            Replicated::Address { nodes: vec![master, replica], rival_link },
+        )
+    }
+
+    fn two_hosts(version: Version) -> Self {
+        let primary = Postgres::start_fast();
+        version.migrate(&primary.url());
+        let mut standby = Postgres::start_fast();
+        standby.follow(&primary);
+
+        let links = vec![Link::to(primary.port()), Link::to(standby.port())];
+        let url = |hosts| format!("postgres://postgres:{}@{hosts}/postgres", primary.password());
+        let far_url = url(hosts(&links));
+        let near_url = url(format!("127.0.0.1:{},127.0.0.1:{}", primary.port(), standby.port()));
+        Self::with_replicas(links, far_url, near_url, Replicated::TwoHosts(vec![primary, standby]))
+    }
+
+    fn with_replicas(links: Vec<Link>, far_url: String, near_url: String, servers: Replicated) -> Self {
+        Self { links, far_url, near: vec![near_url], haproxy: None, kind: Kind::Replicated(Mutex::new(servers)) }
+    }
+
+    fn proxied() -> Self {
+        let server = Redis::start();
+        let proxy = RedisProxy::to(server.port());
+        let link = Link::to(proxy.port());
+        Self {
+            far_url: link.redis_url(),
+            near: vec![server.url()],
+            links: vec![link],
+            haproxy: None,
+            kind: Kind::Proxied { proxy, server },
+        }
+    }
+
+    pub(crate) fn replicated(&self) -> MutexGuard<'_, Replicated> {
+        let Kind::Replicated(servers) = &self.kind else { panic!("this store has no replica") };
+        servers.lock().expect("no poison")
+    }
+
+    pub(crate) fn proxy(&self) -> &RedisProxy {
+        let Kind::Proxied { proxy, .. } = &self.kind else { panic!("this store has no proxy") };
+        proxy
+    }
+
+    /// The numbers that the commits of the service have left at the final master.
+    pub(crate) fn ledger(&self) -> Vec<u64> {
+        match &self.kind {
+            Kind::Replicated(_) => self.replicated().final_redis().map(read_ledger).unwrap_or_default(),
+            Kind::Proxied { server, .. } => read_ledger(server),
+            _ => Vec::new(),
+        }
+    }
+
     /// How many connections the service has open.
     pub(crate) fn connections(&self) -> usize {
         self.links.iter().map(Link::connections).sum()
@@ -121,8 +221,30 @@ impl Servers {
                 server.pause();
                 Paused::Etcd(server)
             }
+            Kind::Replicated(_) | Kind::Proxied { .. } => panic!("this store does not have the fault `pause`"),
         }
     }
+}
+
+/// A link to each port. In their replies, the servers name each other by these links.
+fn redirecting_links(ports: &[u16]) -> Vec<Link> {
+    let links: Vec<_> = ports.iter().map(|port| Link::to_redis(*port)).collect();
+    for link in &links {
+        for (port, other) in ports.iter().zip(&links) {
+            link.redirect(*port, other);
+        }
+    }
+    links
+}
+
+fn hosts(links: &[Link]) -> String {
+    links.iter().map(|link| format!("127.0.0.1:{}", link.port())).collect::<Vec<_>>().join(",")
+}
+
+fn read_ledger(master: &Redis) -> Vec<u64> {
+    let reply = master.command(&["LRANGE", &format!("{{{LEDGER}}}"), "0", "-1"]);
+    assert!(reply.starts_with('*'), "the ledger cannot be read: {reply}");
+    reply.lines().filter_map(|line| line.parse().ok()).collect()
 }
 
 /// Writes the clocks for fences, which an etcd in use has. Without its clock, a client never takes a lock in the shortest way.

@@ -27,7 +27,7 @@ pub(crate) fn heading(versions: &[Version]) -> String {
     let mut columns = vec!["store", "faults", "end"];
     columns.extend(Figure::ALL.map(Figure::name));
     format!(
-        "Each figure is given for {}. `!` marks an overlap, or a figure that is clearly worse than in an earlier version.\n\n| {} |\n|{}",
+        "Each figure is given for {}. `!` marks a figure that must be 0, or one that is clearly worse than in an earlier version.\n\n| {} |\n|{}",
         versions.join(" / "),
         columns.join(" | "),
         " --- |".repeat(columns.len())
@@ -43,10 +43,11 @@ impl Comparison {
         self.worse_figures().filter(|figure| self.listed_reason(*figure).is_none()).map(Finding::Worse).collect()
     }
 
-    /// How often the case may run alone until its findings repeat. An overlap is grave, and depends on exact timing.
+    /// How often the case may run alone until its findings repeat. A grave finding depends on exact timing.
     pub(crate) fn runs_alone(&self) -> usize {
+        let is_grave = |finding: &Finding| matches!(finding, Finding::Worse(figure) if figure.is_grave());
         match self.findings() {
-            findings if findings.contains(&Finding::Worse(Figure::Overlap)) => 4,
+            findings if findings.iter().any(is_grave) => 4,
             findings if findings.is_empty() => 0,
             _ => 1,
         }
@@ -67,7 +68,7 @@ impl Comparison {
     pub(crate) fn row(&self) -> String {
         let Case { store, ending, .. } = self.case;
         let cells = Figure::ALL.map(|figure| self.cell(figure));
-        format!("| {} | {} | {} | {} |", store.name(), self.case.fault_names(), ending.name(), cells.join(" | "))
+        format!("| {} | {} | {} | {} |", store.name(), self.case.label(), ending.name(), cells.join(" | "))
     }
 
     fn cell(&self, figure: Figure) -> String {
@@ -85,7 +86,7 @@ impl Comparison {
 
     /// The lists are about this tree, and excuse no release.
     fn listed_reason(&self, figure: Figure) -> Option<&'static str> {
-        if self.versions.last() != Some(&Version::TODAY) || figure == Figure::Overlap {
+        if self.versions.last() != Some(&Version::TODAY) || figure.is_grave() {
             return None;
         }
         let judged = self.versions.len() - 1;
@@ -112,7 +113,7 @@ impl Comparison {
 pub(crate) fn listed_findings(comparisons: &[Comparison]) -> String {
     let mut cases: BTreeMap<&str, Vec<String>> = BTreeMap::new();
     for comparison in comparisons {
-        let case = format!("{} {}", comparison.case.store.name(), comparison.case.fault_names());
+        let case = format!("{} {}", comparison.case.store.name(), comparison.case.label());
         for reason in comparison.worse_figures().filter_map(|figure| comparison.listed_reason(figure)) {
             let known = cases.entry(reason).or_default();
             if !known.contains(&case) {

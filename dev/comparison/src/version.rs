@@ -65,7 +65,7 @@ impl Version {
     /// A new file for the errors of a process.
     pub(crate) fn log(self, case: &Case, role: Role) -> File {
         let folder = logs();
-        let name = format!("{}-{}-{}-{role:?}.log", case.store.name(), case.fault_names(), self.0);
+        let name = format!("{}-{}-{}-{role:?}.log", case.store.name(), case.label(), self.0);
         fs::create_dir_all(&folder).and_then(|()| File::create(folder.join(name))).expect("the folder can be written")
     }
 }

@@ -30,7 +30,18 @@ pub(crate) struct Seen {
     pub(crate) tries: Vec<Try>,
     /// The locks that the service has lost.
     pub(crate) lost: Vec<String>,
+    commits: Vec<Commit>,
+    /// How often each slot has begun, by the names of the job and the slot.
+    slots: BTreeMap<String, usize>,
     pub(crate) is_closed: bool,
+}
+
+struct Commit {
+    /// The commit appends this number to the ledger.
+    number: u64,
+    /// `None` if the service was told that the outcome is unknown.
+    is_written: Option<bool>,
+    ended: Time,
 }
 
 /// The work under one hold, from its first step to its latest.
@@ -61,10 +72,15 @@ impl Witness {
         let mut seen = self.seen();
         match report.split(' ').collect::<Vec<_>>()[..] {
             ["work", name, fence, at] => seen.add_step(name, role, number(fence), time(at)),
+            ["slot", job, slot] => *seen.slots.entry(format!("{job} {slot}")).or_default() += 1,
             _ if role == Role::Rival => {}
             ["tried", name, result, begun, ended] => {
                 let is_taken = result == "taken";
                 seen.tries.push(Try { name: name.to_owned(), is_taken, begun: time(begun), ended: time(ended) });
+            }
+            ["committed", entry, result, ended] => {
+                let is_written = (result != "unknown").then_some(result == "written");
+                seen.commits.push(Commit { number: number(entry), is_written, ended: time(ended) });
             }
             ["lost", name] => seen.lost.push(name.to_owned()),
             ["closed"] => seen.is_closed = true,
@@ -84,7 +100,25 @@ impl Seen {
 
     /// When that process has last begun to work under that lock.
     pub(crate) fn latest_start(&self, role: Role, name: &str) -> Option<Time> {
-        self.work.get(name)?.iter().filter(|work| work.role == role).map(|work| work.first).max()
+        self.starts(role, name).into_iter().max()
+    }
+
+    pub(crate) fn starts(&self, role: Role, name: &str) -> Vec<Time> {
+        self.work.get(name).into_iter().flatten().filter(|work| work.role == role).map(|work| work.first).collect()
+    }
+
+    /// When each successful commit has ended.
+    pub(crate) fn commit_times(&self) -> Vec<Time> {
+        self.commits.iter().filter(|commit| commit.is_written == Some(true)).map(|commit| commit.ended).collect()
+    }
+
+    /// How many commits contradict the ledger at the final master, and how many slots have begun twice.
+    pub(crate) fn false_results(&self, ledger: &[u64]) -> usize {
+        let is_false = |commit: &&Commit| {
+            let copies = ledger.iter().filter(|number| **number == commit.number).count();
+            commit.is_written.map_or(copies > 1, |is_written| copies != usize::from(is_written))
+        };
+        self.commits.iter().filter(is_false).count() + self.slots.values().filter(|starts| **starts > 1).count()
     }
 
     /// For how long holders have gone on working after the next holder of their lock had begun.
@@ -104,6 +138,22 @@ impl Seen {
 mod tests {
     use super::Role::{Rival, Service};
     use super::*;
+
+    #[test]
+    fn a_result_is_false_if_the_ledger_contradicts_it_or_a_slot_begins_twice() {
+        for (result, expected) in [("written", [1, 0, 1]), ("unwritten", [0, 1, 1]), ("unknown", [0, 0, 1])] {
+            let witness = Witness::default();
+            witness.hear(Service, &format!("committed 7 {result} 10"));
+            let ledgers: [&[u64]; 3] = [&[6], &[6, 7], &[7, 7]];
+            assert_eq!(ledgers.map(|ledger| witness.seen().false_results(ledger)), expected, "{result}");
+        }
+
+        let witness = Witness::default();
+        for (role, slot, expected) in [(Service, "a 1", 0), (Rival, "a 2", 0), (Rival, "b 1", 0), (Rival, "a 1", 1)] {
+            witness.hear(role, &format!("slot {slot}"));
+            assert_eq!(witness.seen().false_results(&[]), expected, "{slot}");
+        }
+    }
 
     #[test]
     fn only_work_after_the_first_step_of_another_holder_is_an_overlap() {

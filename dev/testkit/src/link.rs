@@ -59,6 +59,8 @@ enum Protocol {
 #[derive(Debug, Default)]
 struct State {
     faults: Faults,
+    /// The port to which new connections lead, if it is not that of the first server.
+    moved_to: Option<u16>,
     /// How many clients have connected, including those that were refused.
     accepted: usize,
     /// How many clients were joined to the server. Their connections are numbered from 1.
@@ -186,6 +188,11 @@ impl Link {
             let address = |port| format!("127.0.0.1{between}{port}");
             self.shared.set(|state| state.redirects.push(Redirect { old: address(server), new: address(link.port) }));
         }
+    }
+
+    /// Leads new connections to another server, as an address does after a failover. The present ones stay.
+    pub fn move_to(&self, server: u16) {
+        self.shared.set(|state| state.moved_to = Some(server));
     }
 
     /// Holds all requests back.
@@ -350,6 +357,7 @@ impl Shared {
 
     /// Connects a new client to the server, unless the client is refused.
     fn join(&self, client: TcpStream, server: u16) -> Option<Arc<Connection>> {
+        let server = self.state().moved_to.unwrap_or(server);
         let is_refused = {
             let state = self.state();
             state.refuses_new() || state.drops_requests()
@@ -425,8 +433,11 @@ impl Shared {
             let now = Instant::now();
             state.used_at = Some(now);
             for mut bytes in complete {
-                for redirect in &state.redirects {
-                    redirect.apply(&mut bytes);
+                // Few replies have an address, and one search is much cheaper than one for each redirect.
+                if !state.redirects.is_empty() && String::from_utf8_lossy(&bytes).contains("127.0.0.1") {
+                    for redirect in &state.redirects {
+                        redirect.apply(&mut bytes);
+                    }
                 }
                 if pieces.send(Piece { bytes, due: now + state.faults.delay }).is_err() {
                     return;

@@ -63,13 +63,15 @@ cargo xtask: tests, checks and benchmarks of tenure
       Checks that an upgrade breaks nothing, or some parts of that: programs of the latest release compile; the data, flags,
       JSON and exit codes of all releases still work; old and new processes share locks on each store. It builds the releases
       from the git history. With --record the latest release writes its folder in dev/compat/fixtures.
-  cargo xtask compat network [--store S,S…] [--faults F[,F]] [--seed N] [--judge 76db978]
+  cargo xtask compat network [--cases drawn|chosen] [--store S,S…] [--faults F[,F]] [--op-timeout SECONDS] [--seed N] [--judge 76db978]
       Puts this tree and the last two releases through the same bad network, and fails if this tree is clearly worse. It takes
-      about 15 minutes, also as a part of a plain `compat`, and nothing else should run meanwhile. The stores are redis, quorum,
+      20 to 25 minutes, also as a part of a plain `compat`, and nothing else should run meanwhile. The stores are redis, quorum,
       postgres, pgbouncer and etcd. --faults takes one fault, or two that come in a row: slow answers, a stall of all answers,
       silent or cut connections, new ones that hang, a pause of writes, a freeze of the client, and on etcd a repeat of
       requests. Write the words slow, stall, silent, cut, hang, pause, freeze and repeat. The seed (1) draws the pairs and
-      the endings. With --judge, the latest release is judged against the one before it.
+      the endings. The chosen cases add a long op_timeout, failovers and a proxy. The stores sentinel, cluster, address and
+      two-hosts have the faults kill, depose and switch. The store proxy has error-before and error-after.
+      With --judge, the latest release is judged against the one before it.
   cargo xtask layers [CRATE…]
       Finds imports against the layers of `tenure`, and circles of imports. In other crates, only circles.
   cargo xtask simulate [--seeds N] [--seed S] [--bugs [NAME…]]
