@@ -1,7 +1,7 @@
 //! Runs the programs, several of each at once.
 
 use std::io::{BufRead, BufReader, Write};
-use std::net::TcpStream;
+use std::net::{Shutdown, TcpStream};
 use std::process::{Command, Stdio};
 use std::sync::mpsc;
 use std::time::Duration;
@@ -148,6 +148,28 @@ fn the_service_stops_the_work_and_answers_500_if_its_lock_is_lost() {
     });
     let failure = service.failure();
     assert!(failure.contains("order-1") && failure.contains("no longer held"), "{failure}");
+}
+
+#[test]
+fn the_service_ends_the_work_under_its_lock_if_the_caller_hangs_up_and_sigterm_follows() {
+    let server = testkit::Redis::start();
+    let mut service = Service::start(&server.url());
+    let client = tenure::block_on(tenure::open(&testkit::patient(&server.url()))).unwrap();
+    let info = |name| tenure::block_on(client.info(name)).unwrap();
+    let _busy = tenure::block_on(client.lock("ledger")).unwrap();
+    let mut stream = TcpStream::connect(&service.address).unwrap();
+    write!(stream, "POST /orders/1/pay HTTP/1.1\r\nHost: shop\r\n\r\n").unwrap();
+    testkit::eventually("the work waits for the ledger", || !info("ledger").waiters.is_empty());
+
+    // The server closes its side when it drops the handler.
+    stream.shutdown(Shutdown::Write).unwrap();
+    std::io::read_to_string(stream).unwrap();
+    terminate(service.process.id());
+
+    // Only work that was neither dropped, nor stopped by a lost lock or a closed client, reaches its own timeout.
+    let failure = service.failure();
+    assert!(failure.contains("ledger") && failure.contains("was busy"), "{failure}");
+    assert!(service.process.wait().unwrap().success());
 }
 
 #[test]

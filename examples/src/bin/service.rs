@@ -5,15 +5,30 @@ use axum::http::StatusCode;
 use axum::{Router, routing::post};
 use tenure::{Client, Fence, WorkError};
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::watch;
 
-async fn pay(State(client): State<Client>, Path(order): Path<u64>) -> Result<String, StatusCode> {
+#[derive(Clone)]
+struct Shop {
+    client: Client,
+    /// Each payment in flight has a receiver, so that the shutdown can wait for it.
+    payments: watch::Sender<()>,
+}
+
+async fn pay(State(Shop { client, payments }): State<Shop>, Path(order): Path<u64>) -> Result<String, StatusCode> {
     let lock = client.lock(format!("order-{order}")).timeout(Duration::from_secs(2));
     let guard = lock.await.map_err(not_begun)?;
-    match guard.protect(charge(&client, order, guard.fence())).await {
-        Ok(Ok(receipt)) => Ok(receipt),
-        Ok(Err(error)) => Err(failed(error)),
-        Err(lost) => Err(failed(lost.into())),
-    }
+
+    // axum drops this handler if the caller hangs up. The task owns the guard, and keeps the lock until the work ends.
+    let in_flight = payments.subscribe();
+    let payment = tokio::spawn(async move {
+        let _in_flight = in_flight;
+        match guard.protect(charge(&client, order, guard.fence())).await {
+            Ok(Ok(receipt)) => Ok(receipt),
+            Ok(Err(error)) => Err(failed(error)),
+            Err(lost) => Err(failed(lost.into())),
+        }
+    });
+    payment.await.map_err(|panic| failed(panic.into()))?
 }
 
 /// The work. It takes a second lock after it has charged the card.
@@ -59,7 +74,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         Ok::<_, WorkError>(())
     })?;
 
-    let app = Router::new().route("/orders/{order}/pay", post(pay)).with_state(client.clone());
+    let shop = Shop { client: client.clone(), payments: watch::Sender::new(()) };
+    let app = Router::new().route("/orders/{order}/pay", post(pay)).with_state(shop.clone());
     let job = cleaning.clone();
     let candidate = leading.clone();
     let shutdown = async move {
@@ -72,6 +88,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         }
     };
     axum::serve(listener, app).with_graceful_shutdown(shutdown).await?;
+    shop.payments.closed().await;
 
     let (cleaned, led) = tokio::join!(cleaning.stop(), leading.stop());
     client.close().await;
