@@ -22,6 +22,7 @@ use async_trait::async_trait;
 use serde::{Deserialize, Serialize};
 use tenure::{Error, ErrorKind, Fence, Result};
 use tenure_transactions::Coordinator;
+use tenure_transactions::coordinator::TransactionOutcome;
 use tenure_transactions::participant::Participant;
 use tenure_transactions::participant::{Ack, Branch, HeuristicAction, Share, ShareState, Vote};
 
@@ -240,8 +241,11 @@ async fn main() -> Result<()> {
     for names in [["monday", "tuesday"], ["wednesday", "thursday"]] {
         let files: Files = names.map(|name| (name.to_owned(), format!("the report of {name}"))).into();
         let work = serde_json::to_vec(&files).expect("text can be written as JSON");
-        let outcome = coordinator.begin(&guard).work("folder", work).commit().await?;
-        println!("{names:?}: {outcome:?}");
+        match coordinator.begin(&guard).work("folder", work).commit().await? {
+            TransactionOutcome::Committed { .. } => println!("{names:?} are written"),
+            TransactionOutcome::RolledBack { reason, .. } => println!("{names:?} are not written: {reason}"),
+            TransactionOutcome::Unknown { id, .. } => println!("{names:?} may be written: resolve {id} before a retry"),
+        }
     }
     guard.release().await?;
     let _ = fs::remove_dir_all(place);
