@@ -187,7 +187,10 @@ fn report_refused_commands(facts: &Facts, role: Role, findings: &mut Findings) {
             "Clients need it, too: without it, a node has no vote for the longest ttl after each start of a client, because it \
              might have lost its data.",
         ),
-        Role::Single | Role::FailsOver => (Level::Note, "Only the doctor needs this command, locks do not."),
+        Role::Single | Role::FailsOver => (
+            Level::Note,
+            "Locks work without it. With INFO, clients notice sooner that an address leads to a new master.",
+        ),
     };
     if facts.info.is_none() {
         let unchecked = "eviction, memory, persistence, replicas, and whether two names are the same server";

@@ -37,22 +37,17 @@ impl MovingAddress {
 
 #[tokio::test]
 async fn the_grant_of_a_deposed_master_does_not_count() {
-    for info_permission in ["+info", "-info"] {
-        let address = MovingAddress::start();
-        for server in [&address.old, &address.new] {
-            server.command(&["ACL", "SETUSER", "default", info_permission]);
-        }
-        let store = connect(&format!("{}?{NO_TIMEOUTS}", address.url())).await;
-        address.old.pause();
-        address.fail_over();
-        let grant = async { within(store.apply(&key("a"), &acquire(1))).await };
-        let thaw = async {
-            retry(async || store.ping().await).await;
-            address.old.resume();
-        };
-        let (grant, ()) = tokio::join!(grant, thaw);
-        assert!(grant.unwrap_err().is_ambiguous());
-    }
+    let address = MovingAddress::start();
+    let store = connect(&format!("{}?{NO_TIMEOUTS}", address.url())).await;
+    address.old.pause();
+    address.fail_over();
+    let grant = async { within(store.apply(&key("a"), &acquire(1))).await };
+    let thaw = async {
+        retry(async || store.ping().await).await;
+        address.old.resume();
+    };
+    let (grant, ()) = tokio::join!(grant, thaw);
+    assert!(grant.unwrap_err().is_ambiguous());
 }
 
 #[tokio::test]

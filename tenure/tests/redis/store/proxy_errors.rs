@@ -124,6 +124,7 @@ async fn known_refusals_end_a_wait_at_once() {
         ("unsupported command 'evalsha'", ErrorKind::Unsupported),
         ("ERR command is not allowed", ErrorKind::Unsupported),
         ("ERR command eval not support for your account", ErrorKind::Unsupported),
+        ("ERR syntax error", ErrorKind::Unsupported),
         ("ERR CROSSSLOT Keys in request don't hash to the same slot", ErrorKind::Unsupported),
         ("NOPERM this user has no permissions to run the 'evalsha' command", ErrorKind::Denied),
     ] {

@@ -186,10 +186,11 @@ fn recognise(error: &ServerError) -> Option<(ErrorKind, &'static str)> {
 
 /// Whether the server lacks or bars the command, or has put `ERR` before the code of a refusal, as Redis Enterprise does.
 fn is_lasting_refusal(error: &ServerError) -> bool {
-    const BEGINNINGS: [&str; 10] = [
+    const BEGINNINGS: [&str; 11] = [
         "unknown command",
         "unknown subcommand",
         "unsupported command",
+        "syntax error",
         "command is not allowed",
         "command disallowed",
         "max request size",

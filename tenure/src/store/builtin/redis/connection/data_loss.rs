@@ -147,10 +147,6 @@ impl ServerRun {
         !self.id.is_empty() && marker.run_id == self.id
     }
 
-    pub(crate) fn has_id(&self) -> bool {
-        !self.id.is_empty()
-    }
-
     /// Whether both are the same run.
     pub(crate) fn is_same_as(&self, other: &Self) -> bool {
         self.id == other.id

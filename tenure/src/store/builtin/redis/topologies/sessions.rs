@@ -173,7 +173,7 @@ impl Sessions {
         }
     }
 
-    /// The present session has shown that the server of the replaced ones may no longer be the master. Their late replies would
+    /// The present session has shown that the server of the replaced ones is no longer the master. Their late replies would
     /// confirm writes that the new master lacks.
     pub(super) fn master_has_changed(&mut self) {
         self.end_replaced(|_| true);

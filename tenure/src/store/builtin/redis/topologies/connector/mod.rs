@@ -345,7 +345,8 @@ impl Connector {
             state.sessions.connected(id, now);
             let is_present = state.sessions.present() == Some(id);
             if is_present {
-                if self.may_follow_failover(&session, &state.run) {
+                // Without `INFO`, all runs look the same. Assuming a failover then would cost a slow server its holds.
+                if session.identity.is_replica || !session.run.is_same_as(&state.run) {
                     state.sessions.master_has_changed();
                 }
                 // We compare the new session's run with that of the last session. If they show a failover, the new run records it.
@@ -368,13 +369,6 @@ impl Connector {
         if *session.has_ended.borrow() {
             self.end_session(id);
         }
-    }
-
-    /// Whether the server of the last session may have lost its role, judging by a new session.
-    fn may_follow_failover(&self, session: &Session, last_run: &ServerRun) -> bool {
-        // Sentinels and clusters report a failover. At a plain address, only the run's id could rule one out.
-        let cannot_tell = matches!(*self.target, Target::Server) && !session.run.has_id();
-        cannot_tell || session.identity.is_replica || !session.run.is_same_as(last_run)
     }
 
     /// Starts a task that reports each time when the session falls silent, or answers again.
