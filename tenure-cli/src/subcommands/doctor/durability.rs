@@ -119,8 +119,7 @@ fn check_persistence(facts: &Facts, role: Role, findings: &mut Findings) {
 fn check_replicas(facts: &Facts, role: Role, wanted_by_url: u64, findings: &mut Findings) {
     let count = facts.number("connected_slaves");
     if wanted_by_url > count {
-        // If too few replicas acknowledge a grant, the client gives the lock back to the server.
-        let why = "A grant that too few replicas acknowledge is returned, so no lock can be taken.";
+        let why = "A grant that too few replicas acknowledge does not count, so no lock can be taken.";
         let fix = format!("replicas={count} in the URL, or start the missing replicas");
         let found = format!("replicas={wanted_by_url} in the URL, but {count} connected");
         findings.error("replicas", found, why, &[&fix]);
@@ -136,14 +135,15 @@ fn check_replicas(facts: &Facts, role: Role, wanted_by_url: u64, findings: &mut 
     } else if min_replicas == Some(0) {
         let level = if role == Role::FailsOver { Level::Warning } else { Level::Note };
         let why = "A replica that takes over may lack the last grants, and others get those locks. A master that is cut off \
-                   keeps granting locks that will be lost. Fences keep rising if the clocks are right.";
+                   keeps granting locks that will be lost. Fences keep rising if the clocks are right. With only one \
+                   replica, these settings also stop all writes after a failover, until there is a replica again.";
         let fix = ["min-replicas-to-write 1", "min-replicas-max-lag 2"];
         findings.add(level, "replicas", format!("{count} connected, but min-replicas-to-write is 0"), why, &fix);
-    } else {
+    } else if wanted_by_url <= count {
         findings.ok("replicas", format!("{count} connected"));
     }
 
-    if count > 0 && wanted_by_url <= count {
+    if count > 0 && wanted_by_url <= count && !matches!(role, Role::QuorumNode(_)) {
         note_failover_risk(wanted_by_url, count, findings);
     }
 }
@@ -155,13 +155,14 @@ fn note_failover_risk(wanted: u64, connected: u64, findings: &mut Findings) {
     if wanted < connected {
         let found = format!("{choice}, a failover can give a lock two holders");
         let why = "The new master may lack the last grants, and the old one may go on granting locks. That includes a \
-                   planned SENTINEL FAILOVER, even with min-replicas-to-write 1.";
+                   planned SENTINEL FAILOVER or a forced CLUSTER FAILOVER, even with min-replicas-to-write 1.";
         let all = with_remark(&format!("replicas={connected}"), "in the URL; then locks stop while any server is down");
-        let planned = "before a planned failover, stop the master's writes as in docs/stores/redis.md";
+        let planned = "for a planned failover, follow the steps in docs/stores/redis.md";
         findings.note("failover-risk", found, why, &[&quorum, &all, planned]);
     } else {
         let found = format!("{choice}, locks stop while any of these servers is down");
-        let why = "A failover loses no grant. But after the master has crashed, the new one has a replica too few. It \
+        let why = "Unless there are further replicas, a failover loses no grant. But \
+                   after the master has crashed, the new one has a replica too few. It \
                    grants and renews nothing until that server is back or replaced, and held locks expire.";
         findings.note("failover-risk", found, why, &[&quorum]);
     }

@@ -236,7 +236,9 @@ impl Inner {
             // refuses nodes that have the record of a lock.
             let mut without_vote = voters.nodes();
             without_vote.retain(|node| view.without_vote.contains(node));
-            if let Some(error) = self.cluster_error(&without_vote) {
+            // `init` may still help the other nodes.
+            let are_all_clusters = without_vote.iter().all(|node| self.node(*node).is_cluster());
+            if are_all_clusters && let Some(error) = self.cluster_error(&without_vote) {
                 return Err(error);
             }
             return Err(unavailable(format!(
