@@ -103,7 +103,7 @@ const NO_ROUTINES: &Exception = &Exception {
     stores: &[Memory],
     during: None,
     effect: Effect::NotKept,
-    text: "The memory store has no routines and no dumps.",
+    text: "The memory store has no maintenance tasks and no dumps.",
 };
 const REFUSED_AFTER_FORK: &Exception = &Exception {
     stores: &[Sqlite],
@@ -265,7 +265,7 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
             waiting::a_request_that_gives_up_leaves_nothing_behind:
                 "A request that does not wait, times out, uses up its retries or is cancelled leaves nothing behind.";
             waiting::waiters_are_served_in_the_order_of_their_requests:
-                "Waiting processes get the lock in the order of their requests.";
+                "Waiting processes get the lock in FIFO order.";
             waiting::a_release_wakes_a_waiter_also_of_a_new_client:
                 "A release wakes the next waiter, also if its client was opened a moment before.";
             waiting::a_guard_starts_with_its_whole_ttl_also_after_a_wait:
@@ -397,7 +397,7 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
             program::holds_are_renewed_while_the_program_is_blocked:
                 "While the process runs and the store is healthy, locks, permits, leaders and jobs are renewed, also if the program blocks all of its workers.", except NO_THREAD, except RING_SPREADS_JOBS;
             program::a_hold_does_not_depend_on_the_runtime_that_opened_its_client:
-                "A hold goes on if the runtime that opened its client rests or ends.", except NO_THREAD;
+                "A hold goes on if the runtime that opened its client is no longer driven, or shuts down.", except NO_THREAD;
             program::a_blocked_program_releases_dropped_guards_and_notices_a_broken_lock:
                 "While the program is blocked, a dropped guard is released, and a broken lock is noticed.", except NO_NOTIFICATIONS, except NO_THREAD;
             [Once] program::a_guard_that_is_dropped_as_main_returns_is_released:
@@ -441,7 +441,7 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
         "Servers, users and maintenance",
         promises! {
             rights::a_user_with_the_documented_rights_takes_locks:
-                "A user with only the documented rights takes locks, waits for them and runs jobs. On Redis, that user needs no `SCAN`.", except NO_SERVER;
+                "A user with only the documented permissions takes locks, waits for them and runs jobs. On Redis, that user needs no `SCAN`.", except NO_SERVER;
             rights::a_user_who_may_only_read_lists_locks_and_jobs:
                 "A user who may only read lists locks and jobs.", except NO_SERVER, except RING_LISTS_ALL;
             [Once] servers::a_url_of_two_separate_deployments_gives_no_second_holder:
@@ -451,7 +451,7 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
             [Once] servers::a_server_at_its_limit_of_connections_is_named_and_waited_for:
                 "A server at its limit of connections is an outage: the error names the cause, and a wait goes on.", except NO_CONNECTION_LIMIT;
             [Once] routines::the_routines_of_an_operator_cost_no_hold:
-                "The [routines](#routines) that keep the data cost no hold and no wait.", except NO_ROUTINES;
+                "The [maintenance tasks](#maintenance) that keep the data cost no hold and no wait.", except NO_ROUTINES;
             [Once] routines::after_a_restore_the_holder_notices_and_the_store_is_safe_again:
                 "After a restore, a wait goes on, a forgotten holder notices at its next renewal, and locks exclude again.", except NO_ROUTINES;
             [Once] servers::nothing_is_acknowledged_that_the_required_copies_lack:
