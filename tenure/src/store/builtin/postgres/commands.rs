@@ -24,12 +24,27 @@ use super::url::Options;
 use crate::base::error::{Error, ErrorKind, Result};
 
 /// A commit is durable before it is acknowledged, or it warns that a standby lacks it. Nobody waits forever for a row.
-const SETTINGS: &str = "SET synchronous_commit = on; SET client_min_messages = warning; SET lock_timeout = '3s'; \
-                        SET idle_in_transaction_session_timeout = '30s';";
+const SETTINGS: [&str; 4] = [
+    "synchronous_commit = on",
+    "client_min_messages = warning",
+    "lock_timeout = '3s'",
+    "idle_in_transaction_session_timeout = '30s'",
+];
+
+/// The statements that apply [`SETTINGS`] and the search path to a `SESSION`, or `LOCAL`ly.
+fn settings(scope: &str, schemas: &[String]) -> String {
+    SETTINGS.map(|setting| format!("SET {scope} {setting};")).concat() + &set_search_path(scope, schemas)
+}
 
 /// A Postgres server. Clones share its connections.
+///
+/// A pooler may be in between, so callers use unnamed statements, such as those of `query_typed`.
 #[derive(Clone)]
-pub struct PostgresServer(Arc<Pool>);
+pub struct PostgresServer {
+    pool: Arc<Pool>,
+    /// SQL that begins each transaction. Empty if the settings of the session are enough.
+    local_settings: String,
+}
 
 /// How an SQL transaction ends.
 #[derive(Debug)]
@@ -49,21 +64,61 @@ impl PostgresServer {
     pub async fn connect(url: &str) -> Result<Self> {
         let mut options = Options::parse(url)?;
         options.drop_fallback_target();
-        let settings = SETTINGS.to_owned() + &set_search_path("SESSION", &options.schemas);
-        let pool = Pool::new(options, settings);
+        // A pooler would pass the settings of a session on to other programs, and run our next statement without them.
+        let (session_settings, local_settings) = if options.is_pooler {
+            (String::new(), settings("LOCAL", &options.schemas))
+        } else {
+            (settings("SESSION", &options.schemas), String::new())
+        };
+
+        let pool = Pool::new(options, session_settings);
         // This opens the first connection, and so shows that the server can be reached.
         pool.lend().await?.give_back();
-        Ok(Self(pool))
+        Ok(Self { pool, local_settings })
     }
 
     /// A server that is connected to when it is first needed, perhaps through a connection pooler.
     pub fn new(url: &str) -> Result<Self> {
-        Ok(Self(Pool::new(Options::parse(url)?, String::new())))
+        Ok(Self::without_settings(Options::parse(url)?))
+    }
+
+    fn without_settings(options: Options) -> Self {
+        Self { pool: Pool::new(options, String::new()), local_settings: String::new() }
+    }
+
+    /// The same server, whose transactions all begin with the present role and search path, even after a `SET`.
+    ///
+    /// # Cancel safety
+    ///
+    /// It only reads.
+    pub async fn pinned(&self) -> Result<Self> {
+        const PIN: &str =
+            "SELECT format('SELECT set_config(''role'', %L, true), set_config(''search_path'', %L, true);',
+            current_setting('role'), current_setting('search_path'))";
+        let row = self.read(async |client| client.query_typed_one(PIN, &[]).await).await?;
+        Ok(Self { pool: self.pool.clone(), local_settings: settings("LOCAL", &[]) + row.get::<_, &str>(0) })
+    }
+
+    /// The same server with another search path.
+    #[must_use]
+    pub fn in_schemas(&self, schemas: &[String]) -> Self {
+        let local_settings = self.local_settings.clone() + &set_search_path("LOCAL", schemas);
+        Self { pool: self.pool.clone(), local_settings }
+    }
+
+    /// The SQL that begins each transaction.
+    pub fn local_settings(&self) -> &str {
+        &self.local_settings
+    }
+
+    /// The name and the port of each host of its URL.
+    pub fn addresses(&self) -> Vec<(&str, u16)> {
+        self.pool.connector.options.hosts.iter().map(|host| (host.name.as_str(), host.port)).collect()
     }
 
     /// Each host of its URL as a server of its own.
     pub fn hosts(&self) -> Vec<Self> {
-        self.0.connector.options.for_each_host().map(|options| Self(Pool::new(options, String::new()))).collect()
+        self.pool.connector.options.for_each_host().map(Self::without_settings).collect()
     }
 
     /// The table for locks that its URL leads to, and the others in the database.
@@ -72,8 +127,8 @@ impl PostgresServer {
     ///
     /// It only reads.
     pub async fn lock_tables(&self) -> Result<LockTables> {
-        let database = Database::new(Connections::Own(self.0.clone()));
-        database.find_table(&self.0.connector.options.schemas).await
+        let database = Database::new(Connections::Own(self.pool.clone()));
+        database.find_table(&self.pool.connector.options.schemas).await
     }
 
     /// Creates the tables for locks, and makes sure that clients of this URL find them.
@@ -89,13 +144,13 @@ impl PostgresServer {
     pub(super) async fn run_in_schema(&self, sql: &str) -> Result<()> {
         // At a stricter level, a migration that has waited for another one would not see its tables.
         let level = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED;";
-        let statements = [level, &set_search_path("LOCAL", &self.0.connector.options.schemas), sql].concat();
+        let statements = [level, &set_search_path("LOCAL", &self.pool.connector.options.schemas), sql].concat();
         self.write(async |client| client.batch_execute(&statements).await).await
     }
 
     /// Its URL without a password: `postgres://host:port/database`.
     pub fn location(&self) -> &str {
-        self.0.location()
+        self.pool.location()
     }
 
     /// Runs `work` in one SQL transaction.
@@ -109,10 +164,14 @@ impl PostgresServer {
     ///
     /// The transaction is rolled back, unless its commit was sent.
     pub async fn transact<T>(&self, work: impl AsyncFnOnce(&Transaction<'_>) -> Result<End<T>>) -> Result<T> {
-        let mut connection = self.0.lend().await?;
+        let mut connection = self.pool.lend().await?;
         // `give_back_and_check_standby` compares this count, in order to notice if the standby does not confirm our commit.
         let unconfirmed_commits_before = connection.session.unconfirmed_commits();
         let tx = connection.session.client.transaction().await.map_err(|error| self.explain(error))?;
+        if !self.local_settings.is_empty() {
+            tx.batch_execute(&self.local_settings).await.map_err(|error| self.explain(error))?;
+        }
+
         // An early return by `?` drops `connection` without giving it back to the pool. That closes it, and the server then rolls back.
         let value = match work(&tx).await? {
             End::Commit(value) => {
@@ -134,8 +193,10 @@ impl PostgresServer {
     ///
     /// It changes nothing that matters.
     pub async fn read<T>(&self, work: impl AsyncFnOnce(&Client) -> Result<T, Failure>) -> Result<T> {
-        let lent = self.0.lend().await?;
+        let lent = self.pool.lend().await?;
+        self.begin_if_needed(&lent.session.client).await?;
         let value = work(&lent.session.client).await.map_err(|error| self.explain(error))?;
+        self.commit_if_begun(&lent.session.client).await.map_err(|error| self.explain(error))?;
         lent.give_back();
         Ok(value)
     }
@@ -151,11 +212,25 @@ impl PostgresServer {
     ///
     /// The statement may have been carried out.
     pub async fn write<T>(&self, work: impl AsyncFnOnce(&Client) -> Result<T, Failure>) -> Result<T> {
-        let lent = self.0.lend().await?;
+        let lent = self.pool.lend().await?;
         let unconfirmed_commits_before = lent.session.unconfirmed_commits();
+        self.begin_if_needed(&lent.session.client).await?;
         let value = work(&lent.session.client).await.map_err(|error| self.explain_write(error))?;
+        self.commit_if_begun(&lent.session.client).await.map_err(|error| self.explain_write(error))?;
         self.give_back_and_check_standby(lent, unconfirmed_commits_before)?;
         Ok(value)
+    }
+
+    /// Local settings need a transaction, even around a single statement.
+    async fn begin_if_needed(&self, client: &Client) -> Result<()> {
+        if self.local_settings.is_empty() {
+            return Ok(());
+        }
+        client.batch_execute(&format!("BEGIN; {}", self.local_settings)).await.map_err(|error| self.explain(error))
+    }
+
+    async fn commit_if_begun(&self, client: &Client) -> Result<(), Failure> {
+        if self.local_settings.is_empty() { Ok(()) } else { client.batch_execute("COMMIT").await }
     }
 
     /// Checks that the server writes to disk before it answers.
@@ -164,7 +239,8 @@ impl PostgresServer {
     ///
     /// It only reads.
     pub async fn require_fsync(&self) -> Result<()> {
-        let row = self.read(async |client| client.query_one("SELECT current_setting('fsync')", &[]).await).await?;
+        let row =
+            self.read(async |client| client.query_typed_one("SELECT current_setting('fsync')", &[]).await).await?;
         if row.get::<_, String>(0) == "on" {
             return Ok(());
         }
@@ -179,7 +255,8 @@ impl PostgresServer {
     /// All tables are created, or none.
     pub async fn migrate(&self, statements: &str) -> Result<()> {
         // The advisory lock keeps two processes from creating the same table. Its key is "tenu" in ASCII, read as a number.
-        let statements = format!("BEGIN; SELECT pg_advisory_xact_lock(1952804469); {statements} COMMIT;");
+        // Postgres runs the statements of one batch in one transaction.
+        let statements = format!("SELECT pg_advisory_xact_lock(1952804469); {statements}");
         self.write(async |client| client.batch_execute(&statements).await).await
     }
 
@@ -192,13 +269,15 @@ impl PostgresServer {
 
     /// Explains an error after which nothing has changed.
     pub fn explain(&self, error: Failure) -> Error {
-        explain(self.0.connector.location(), error)
+        explain(self.pool.connector.location(), error)
     }
 
     /// Explains an error of a write. If the server has refused the write, nothing has changed. Otherwise the write may have been made.
     fn explain_write(&self, error: Failure) -> Error {
-        let mut message =
-            format!("the connection to {} was lost before the reply: the write may have been made", self.0.location());
+        let mut message = format!(
+            "the connection to {} was lost before the reply: the write may have been made",
+            self.pool.location()
+        );
         if let Some(answer) = error.as_db_error() {
             let code = answer.code().code();
             if !is_away(code) && !may_follow_commit(&severity(answer), code) {
@@ -215,13 +294,13 @@ impl PostgresClient for PostgresServer {
     async fn query(&mut self, statement: &str, parameters: &[&str]) -> Result<Vec<String>, PostgresError> {
         // The pool keeps one connection free for renewals. This pool renews no locks, so the statement may use that connection too.
         let class = StatementClass { is_renewal: true, ..StatementClass::SLOW };
-        let reserved = self.0.reserve(class).await.map_err(|error| PostgresError::NotSent(error.into()))?;
+        let reserved = self.pool.reserve(class).await.map_err(|error| PostgresError::NotSent(error.into()))?;
         reserved.query(statement, parameters, Plan::MayBeKept).await
     }
 }
 
 impl fmt::Debug for PostgresServer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PostgresServer").field("location", &self.0.location()).finish_non_exhaustive()
+        f.debug_struct("PostgresServer").field("location", &self.pool.location()).finish_non_exhaustive()
     }
 }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use redis::{Cmd, ConnectionAddr, Value};
+use tracing::Level;
 
 use super::connection::transport::Transport;
 pub use super::scripts::Script as RedisScript;
@@ -12,7 +13,7 @@ use super::topologies::server::ServerConnection;
 use super::topologies::target::Target;
 use super::url::{Config, DEFAULT_PREFIX, Topology};
 use super::{errors, scripts};
-use crate::base::env::Env;
+use crate::base::env::{self, Env};
 use crate::base::error::{Error, ErrorKind, Result};
 
 /// A connection to one Redis or Valkey server, which reconnects. Clones share it.
@@ -40,6 +41,15 @@ impl RedisCommands {
             let message = format!("{what} needs a single Redis server: use redis://host, not Sentinel or Cluster");
             return Err(Error::new(ErrorKind::Unsupported, message));
         }
+        if config.replicas > 0 {
+            let warning = format!(
+                "{what} on Redis at {} ignores replicas= and waits for no replica, so a failover may lose transactions. \
+                 Use an address that never moves to a replica, or Postgres with a synchronous standby",
+                config.server
+            );
+            env::log(Level::WARN, move || tracing::warn!("{warning}"));
+        }
+
         let server = config.server.clone();
         let prefix = config.prefix.clone();
         let url = url_without_login(&config, url);
@@ -74,6 +84,23 @@ impl RedisCommands {
     /// It only reads.
     pub async fn ask(&self, what: &str, command: &Cmd) -> Result<Value> {
         self.connection.ask(what, command).await
+    }
+
+    /// Sends commands that only read, in one round trip.
+    ///
+    /// # Errors
+    ///
+    /// As [`ask`](Self::ask).
+    ///
+    /// # Cancel safety
+    ///
+    /// It only reads.
+    pub async fn ask_all(&self, what: &str, commands: &[Cmd]) -> Result<Vec<Value>> {
+        let answers = self.connection.send(commands).await.map_err(errors::no_reply_as_unavailable)?;
+        answers
+            .into_iter()
+            .map(|answer| errors::fail_on_error_reply(&self.server, || what.to_owned(), answer))
+            .collect()
     }
 
     /// The keys that match a pattern, sorted.
