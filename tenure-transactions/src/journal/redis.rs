@@ -45,7 +45,7 @@ pub struct RedisJournal(RedisCommands);
 
 impl RedisJournal {
     /// Opens the journal at `url`: `redis://`, `rediss://` or `redis+unix://` with the options of
-    /// [`tenure::store::Redis`].
+    /// [`tenure::store::Redis`]. It waits for no replica: `replicas=` only causes a warning.
     ///
     /// # Errors
     ///

@@ -3,6 +3,7 @@
 --   fence   the newest fence
 --   clean   the fence of the last prepare. Nothing of an older hold was staged then
 --   open    the number of shares that must not be forgotten yet
+--   sweep   the cursor at which the next prepare goes on deleting the finished shares of older holds
 --   an id   the transaction's share: a letter for the state (staged, committed, rolled back), 1 if it may be forgotten, the
 --           fence, a space, the work
 --
@@ -86,6 +87,31 @@ local function open(by)
   if redis.call('HINCRBY', key, 'open', by) > 0 then redis.call('PERSIST', key) else redis.call('PEXPIRE', key, WEEK) end
 end
 
+-- One page of the hash, and the cursor of the next. A user who may not HSCAN gets all of it.
+local function page(cursor)
+  if not redis.acl_check_cmd('HSCAN', key, cursor) then return redis.call('HGETALL', key), '0' end
+  local answer = redis.call('HSCAN', key, cursor, 'COUNT', 500)
+  return answer[2], answer[1]
+end
+
+-- Every version counts a share as open in the script that stages it, so nothing is staged then.
+local function is_nothing_open()
+  return redis.call('HGET', key, 'open') == '0'
+end
+
+-- Takes a cursor in place of the work. Returns the next cursor, and the open shares of one page.
+if step == 'list' then
+  local fields, cursor = page(work)
+  local found = {}
+  for i = 1, #fields, 2 do
+    if #fields[i] == 32 and string.sub(fields[i + 1], 2, 2) == '0' then
+      found[#found + 1] = fields[i]
+      found[#found + 1] = fields[i + 1]
+    end
+  end
+  return { is_nothing_open() and '0' or cursor, found }
+end
+
 if step == 'learn' then
   if newest < fence then
     redis.call('HSET', key, 'fence', string.format('%d', fence))
@@ -98,15 +124,21 @@ if step == 'prepare' then
   if state == 's' or state == 'c' then return { 'prepared' } end
   if state == 'r' then return { 'rolled-back' } end
   if newest > fence then return { 'stale', string.format('%d', newest) } end
+  local is_first_of_hold = tonumber(redis.call('HGET', key, 'clean') or '0') < fence
+  local sweep = redis.call('HGET', key, 'sweep')
+  local fields, cursor = {}, '0'
+  if is_first_of_hold and not is_nothing_open() then
+    -- An older share may be staged, and only the whole hash can rule that out.
+    fields = redis.call('HGETALL', key)
+  elseif is_first_of_hold or sweep then
+    fields, cursor = page(sweep or '0')
+  end
   local old = {}
-  if tonumber(redis.call('HGET', key, 'clean') or '0') < fence then
-    local all = redis.call('HGETALL', key)
-    for i = 1, #all, 2 do
-      if #all[i] == 32 then
-        local theirs, done, older = split(all[i + 1])
-        if older < fence and theirs == 's' then return { 'in-doubt', all[i] } end
-        if older < fence and done then old[#old + 1] = all[i] end
-      end
+  for i = 1, #fields, 2 do
+    if #fields[i] == 32 then
+      local theirs, done, older = split(fields[i + 1])
+      if older < fence and theirs == 's' then return { 'in-doubt', fields[i] } end
+      if older < fence and done then old[#old + 1] = fields[i] end
     end
   end
   local ops = cjson.decode(work)
@@ -123,6 +155,11 @@ if step == 'prepare' then
   -- data of a share for reserved.
   redis.call('HSET', key, 'fence', string.format('%d', fence), 'clean', string.format('%d', fence))
   for _, gone in ipairs(old) do redis.call('HDEL', key, gone) end
+  if cursor ~= '0' then
+    redis.call('HSET', key, 'sweep', cursor)
+  elseif sweep then
+    redis.call('HDEL', key, 'sweep')
+  end
   open(1)
   put('s', '0', work)
   carry_out(ops.reserve)

@@ -5,8 +5,9 @@
 //! it.
 //!
 //! Each lock has one Redis hash with all its shares. A Lua script runs each *step* on that hash atomically. The steps are `learn`,
-//! `prepare`, `commit`, `rollback` and `forget`.
+//! `prepare`, `commit`, `rollback`, `forget` and `list`.
 
+use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use async_trait::async_trait;
@@ -29,7 +30,7 @@ static SCRIPT: LazyLock<RedisScript> = LazyLock::new(|| RedisScript::new(include
 /// A user needs the rights to `prefix:share:*` and to the keys of the work:
 ///
 /// ```text
-/// ACL SETUSER shares on >password ~tenure:share:* ~account:* +evalsha +script|load +scan +hget +hgetall +hset +hdel
+/// ACL SETUSER shares on >password ~tenure:share:* ~account:* +evalsha +script|load +scan +hget +hgetall +hscan +hset +hdel
 ///     +hincrby +persist +pexpire +type +get +set +del +incrby +decrby +sadd +rpush +ping +time +info +config|get
 /// ```
 ///
@@ -48,6 +49,9 @@ struct ScriptArgs<'a> {
     work: &'a [u8],
 }
 
+/// How many locks are checked for open shares in one round trip.
+const LOCKS_AT_ONCE: usize = 1_000;
+
 /// The work of the steps other than a prepare.
 const NO_WORK: &[u8] = b"";
 
@@ -59,7 +63,8 @@ struct Answer {
 
 impl RedisParticipant {
     /// Connects the participant `name` to `url`: `redis://`, `rediss://` or `redis+unix://` with the options of
-    /// [`tenure::store::Redis`]. The name has 1 to 64 letters, digits, `-`, `_` and `.`.
+    /// [`tenure::store::Redis`]. The name has 1 to 64 letters, digits, `-`, `_` and `.`. It waits for no replica:
+    /// `replicas=` only causes a warning.
     ///
     /// # Errors
     ///
@@ -144,20 +149,38 @@ impl RedisParticipant {
     /// The shares of a lock that may not be forgotten yet.
     async fn open_shares(&self, lock: &str) -> Result<Vec<Share>> {
         let error_context = "listing the shares";
-        let answer: Value = self.server.ask(error_context, redis::cmd("HGETALL").arg(self.hash_key(lock))).await?;
-        let fields: Vec<(String, Vec<u8>)> =
-            redis::from_redis_value(answer).map_err(|_| self.server.unreadable(error_context))?;
-        Ok(fields.iter().filter_map(|(field, value)| parse_open_share(lock, field, value)).collect())
+        // A scan may return a field twice.
+        let mut fields = BTreeMap::new();
+        let mut cursor = "0".to_owned();
+        loop {
+            let args = ScriptArgs { step: "list", transaction_id: "", fence: Fence::NONE, work: cursor.as_bytes() };
+            let answer = self.run_script(error_context, lock, args).await?;
+            let (next_cursor, page): (String, BTreeMap<String, Vec<u8>>) =
+                redis::from_redis_value(answer).map_err(|_| self.server.unreadable(error_context))?;
+            fields.extend(page);
+            if next_cursor == "0" {
+                return Ok(fields.iter().filter_map(|(field, value)| parse_open_share(lock, field, value)).collect());
+            }
+            cursor = next_cursor;
+        }
     }
 
     /// The open shares of all locks.
     async fn open_shares_of_all_locks(&self) -> Result<Vec<Share>> {
         // The name of the lock is the last part of a key. So the key for an empty name is the prefix of all keys.
         let prefix = self.hash_key("");
+        let error_context = "listing the shares";
+        let keys = self.server.scan(error_context, &format!("{prefix}*")).await?;
+        let locks: Vec<&str> = keys.iter().filter_map(|key| key.strip_prefix(&prefix)).collect();
+
         let mut shares = Vec::new();
-        for key in self.server.scan("listing the shares", &format!("{prefix}*")).await? {
-            if let Some(lock) = key.strip_prefix(&prefix) {
-                shares.extend(self.open_shares(lock).await?);
+        for batch in locks.chunks(LOCKS_AT_ONCE) {
+            let questions: Vec<_> =
+                batch.iter().map(|lock| redis::cmd("HGET").arg(self.hash_key(lock)).arg("open").take()).collect();
+            for (lock, open) in batch.iter().zip(self.server.ask_all(error_context, &questions).await?) {
+                if !matches!(redis::from_redis_value::<i64>(open), Ok(0)) {
+                    shares.extend(self.open_shares(lock).await?);
+                }
             }
         }
         Ok(shares)
