@@ -11,13 +11,25 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) const INITIAL_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
 
 /// Repeats `call` until it succeeds, fails with an error that is not transient, or `total_time` is over. Returns the last answer.
-pub(crate) async fn retry<T, F>(env: &Env, total_time: Duration, mut call: impl FnMut() -> F) -> Result<T>
+pub(crate) async fn retry<T, F>(env: &Env, total_time: Duration, call: impl FnMut() -> F) -> Result<T>
+where
+    F: Future<Output = Result<T>>,
+{
+    retry_with_limit(env, total_time, total_time / 2, call).await
+}
+
+/// Like [`retry`], but one call may take `call_limit`, and at least `CALL_TIMEOUT`.
+pub(crate) async fn retry_with_limit<T, F>(
+    env: &Env,
+    total_time: Duration,
+    call_limit: Duration,
+    mut call: impl FnMut() -> F,
+) -> Result<T>
 where
     F: Future<Output = Result<T>>,
 {
     let deadline = env.now() + total_time;
-    // One call may take half of the total time, but at least `CALL_TIMEOUT`.
-    let call_limit = CALL_TIMEOUT.max(total_time / 2);
+    let call_limit = CALL_TIMEOUT.max(call_limit);
     let mut backoff = INITIAL_BACKOFF;
     loop {
         let answer = with_timeout(env, call_limit, call()).await;

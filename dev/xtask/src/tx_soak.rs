@@ -8,9 +8,9 @@ use crate::{Outcome, servers};
 
 /// Sixteen processes and their servers share the machine, so the library is optimized.
 const TEST: &str = "--quiet --config profile.dev.opt-level=2 --test twophase";
-const WAYS: [&str; 4] = ["redis", "postgres", "both", "saga"];
+const WAYS: [&str; 5] = ["redis", "postgres", "both", "saga", "tenants"];
 
-/// `[--on redis|postgres|both|saga] [--transfers N] [--processes P] [--kills K]`
+/// `[--on redis|postgres|both|saga|tenants] [--transfers N] [--processes P] [--kills K]`
 pub(crate) fn main(args: &[&str]) -> Outcome {
     let (mut ways, mut transfers, mut processes, mut kills) = (WAYS.to_vec(), 100_000, 16, 200);
     let mut args = args.iter();

@@ -153,7 +153,7 @@ impl Coordinator {
 
     /// How long to retry while a participant or the journal fails: 10 s by default. After that, a transaction that is not
     /// decided is rolled back. For one that is decided, recovery does the rest. One attempt at a participant may take half of this
-    /// time, and 5 s at least.
+    /// time, and 5 s at least. Listing all its locks for [`recover_older`](Self::recover_older) may take six times this time.
     #[must_use]
     pub fn timeout(mut self, time: Duration) -> Self {
         self.timeout = time;

@@ -108,7 +108,8 @@ pub struct Recovered {
     pub outcomes: Vec<TransactionOutcome>,
     /// Staged transactions without a record in this journal, with the participant's name. They belong to a coordinator
     /// with another journal, or their journal was lost. They stay as they are, because another journal may have committed them. If their
-    /// journal is lost for good, roll them back [at the participant](crate::participant::Participant::rollback).
+    /// journal is lost for good, settle them with `tenure tx recover ID --decision`, or
+    /// [at the participant](crate::participant::Participant::rollback).
     pub orphans: Vec<(String, Branch)>,
     /// Participants that could not be asked, with their errors.
     pub away: Vec<(String, Error)>,

@@ -5,7 +5,7 @@ use tenure::{Error, Result};
 
 use crate::TransactionId;
 use crate::journal::{Entry, Head};
-use crate::participant::{Branch, HeuristicAction};
+use crate::participant::{Branch, HeuristicAction, Site};
 
 /// Distinguishes these records from those of sagas, which may be in the same journal.
 const KIND: &str = "two-phase";
@@ -31,6 +31,9 @@ pub struct TransactionRecord {
     pub reason: Option<String>,
     /// The participants, with their locations, without passwords.
     pub participants: BTreeMap<String, String>,
+    /// The schemas and hosts of the participants. Versions up to 0.1.5 drop them when they rewrite the record.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub sites: BTreeMap<String, Site>,
     /// The participants that did not follow the decision, and what they did instead. Nobody repairs this automatically.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub heuristics: BTreeMap<String, HeuristicAction>,
@@ -56,6 +59,7 @@ impl TransactionRecord {
             done: false,
             reason: None,
             participants,
+            sites: BTreeMap::new(),
             heuristics: BTreeMap::new(),
         }
     }

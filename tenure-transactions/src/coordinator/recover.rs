@@ -19,7 +19,7 @@ use super::{Coordinator, Recovered, TransactionOutcome};
 use crate::journal::Entry;
 use crate::participant::{Branch, Participant, Share, ShareState};
 use crate::report::report_event;
-use crate::retry::{retry, with_call_timeout};
+use crate::retry::{retry, retry_with_limit, with_call_timeout};
 use crate::running::Running;
 use crate::{TransactionId, invalid, micros};
 
@@ -157,6 +157,8 @@ impl Coordinator {
     /// only the shares of the guard's lock. Without a guard, it lists the shares of all locks.
     async fn announce_fence_and_list_shares(&self, guard: Option<&Guard>) -> Vec<Result<Vec<Share>>> {
         let lock = guard.map(Guard::name);
+        // A list of all locks takes many round trips, and a retry would start from the beginning.
+        let call_limit = if lock.is_some() { self.timeout / 2 } else { self.timeout.saturating_mul(6) };
         let mut calls: Vec<BoxFuture<'_, _>> = Vec::new();
         for participant in &self.participants {
             // `retry` calls this closure for each attempt.
@@ -166,7 +168,7 @@ impl Coordinator {
                 }
                 participant.list(lock).await
             };
-            calls.push(Box::pin(retry(&self.env, self.timeout, list)));
+            calls.push(Box::pin(retry_with_limit(&self.env, self.timeout, call_limit, list)));
         }
         join_all(calls).await
     }
@@ -215,12 +217,14 @@ impl Coordinator {
             return Ok(());
         }
         match state {
+            // The list is older than this outcome.
+            ShareState::Staged if recovered.outcomes.iter().any(|outcome| outcome.id() == branch.id) => {}
             // The work is staged although the transaction is done. The participant was restored from a backup, for example.
             ShareState::Staged => {
                 // The decision can be repeated only if the record names this participant and has a decision.
                 let Some(location) = record.participants.get(name) else { return Ok(()) };
                 let Some(decision) = record.decision else { return Ok(()) };
-                let told = self.tell_decision(name, location, &branch, decision).await;
+                let told = self.tell_decision(name, location, &record, decision).await;
                 if let Err(error) = told {
                     recovered.away.push((name.to_owned(), error));
                 }

@@ -160,7 +160,7 @@ impl Coordinator {
         if !done {
             let mut calls: Vec<BoxFuture<'_, _>> = Vec::new();
             for (name, location) in &participants {
-                calls.push(Box::pin(self.tell_decision(name, location, &branch, decision)));
+                calls.push(Box::pin(self.tell_decision(name, location, &decided.record, decision)));
             }
             let answers = join_all(calls).await;
             for (name, answer) in participants.keys().zip(answers) {
@@ -207,7 +207,7 @@ impl Coordinator {
         &self,
         name: &str,
         location: &str,
-        branch: &Branch,
+        record: &TransactionRecord,
         decision: Decision,
     ) -> Result<Ack> {
         let Some(participant) = self.participant_named(name) else {
@@ -226,11 +226,9 @@ impl Coordinator {
             );
             return Err(Error::new(ErrorKind::Mismatch, message));
         }
-        let tell = || match decision {
-            Decision::Commit => participant.commit(branch),
-            Decision::RollBack => participant.rollback(branch),
-        };
-        retry(&self.env, self.timeout, tell).await
+
+        let site = record.sites.get(name).cloned().unwrap_or_default();
+        retry(&self.env, self.timeout, || participant.settle_at(&site, &record.branch, decision)).await
     }
 
     /// Adds `heuristics` to the record in the journal, and marks the record as done if all participants have acknowledged the

@@ -15,7 +15,7 @@ use tenure::{Error, ErrorKind, Guard, Result};
 use super::record::TransactionRecord;
 use super::settle::Snapshot;
 use super::{Coordinator, TransactionOutcome, order};
-use crate::participant::{Branch, Vote};
+use crate::participant::{Branch, Site, Vote};
 use crate::retry::retry;
 use crate::running::Running;
 use crate::{TransactionId, invalid, report};
@@ -124,7 +124,15 @@ impl<'a> TwoPhase<'a> {
         let _running_mark = Running::mark(guard, id.to_string());
 
         let locations = self.locations();
-        let record = TransactionRecord::new(branch.clone(), coordinator.env.wall(), locations);
+        let mut record = TransactionRecord::new(branch.clone(), coordinator.env.wall(), locations);
+        record.sites = tokio::select! {
+            biased;
+            sites = self.sites() => match sites {
+                Ok(sites) => sites,
+                Err(error) => return self.rolled_back_outcome(error),
+            },
+            _ = guard.lost() => return self.rolled_back_outcome(lock_lost_error()),
+        };
         // The snapshot is the record together with its version in the journal.
         let snapshot = match coordinator.write_first_record(record).await {
             Ok(snapshot) => snapshot,
@@ -153,6 +161,21 @@ impl<'a> TwoPhase<'a> {
         locations
     }
 
+    /// The site of each participant that has work, unless its location says it all.
+    async fn sites(&self) -> Result<BTreeMap<String, Site>> {
+        let Coordinator { env, timeout, .. } = self.coordinator;
+        let mut sites = BTreeMap::new();
+        for (name, _) in &self.work {
+            let participant = self.coordinator.participant_named(name).expect("`check` has found it");
+            let site =
+                retry(env, *timeout, || participant.site()).await.map_err(|error| participant_error(name, error))?;
+            if site != Site::default() {
+                sites.insert(name.clone(), site);
+            }
+        }
+        Ok(sites)
+    }
+
     /// Prepares all participants at once, and waits for all of them. Returns the first failure in the order of the work.
     async fn prepare_all(&self, branch: &Branch) -> Result<()> {
         let mut prepares: Vec<BoxFuture<'_, _>> = Vec::new();
@@ -171,8 +194,7 @@ impl<'a> TwoPhase<'a> {
     async fn prepare_one(&self, name: &str, branch: &Branch, work: &[u8]) -> Result<()> {
         let Coordinator { env, timeout, .. } = self.coordinator;
         let participant = self.coordinator.participant_named(name).expect("`check` has found it");
-        let add_participant_name =
-            |error: Error| Error::with_source(error.kind(), format!("{name} failed: {error}"), error);
+        let add_participant_name = |error| participant_error(name, error);
         self.coordinator
             .settle_earlier_of_same_hold(participant.as_ref(), branch, self.guard)
             .await
@@ -187,6 +209,14 @@ impl<'a> TwoPhase<'a> {
             // We settle the earlier transaction, so that the caller's next transaction can succeed. Our own transaction still fails,
             // because settling may change data that the caller has already read.
             let settled = self.coordinator.settle(earlier_id, Some(self.guard)).await;
+            if settled.as_ref().is_err_and(|error| error.kind() == ErrorKind::Missing) {
+                let message = format!(
+                    "{name} refused: the transaction {earlier_id} of an earlier hold was not settled there, and this \
+                     journal has no record of it. Recover with its own journal. If the record was deleted, run \
+                     `tenure tx recover {earlier_id} --decision commit|roll-back`"
+                );
+                return Err(Error::new(ErrorKind::RolledBack, message));
+            }
             tracing::info!(id = %earlier_id, ?settled, participant = name, "settled a transaction of an earlier hold");
         }
         Err(Error::new(ErrorKind::RolledBack, format!("{name} refused: {refusal}")))
@@ -205,7 +235,7 @@ impl<'a> TwoPhase<'a> {
             Ok(Some(decided)) => decided,
             // The record is gone: a recovery has rolled the transaction back, and the record has been deleted since.
             Ok(None) => {
-                return self.rolled_back_outcome(Error::new(
+                return self.unconfirmed_rollback(Error::new(
                     ErrorKind::RolledBack,
                     "recovered by somebody else some time ago",
                 ));
@@ -213,7 +243,7 @@ impl<'a> TwoPhase<'a> {
             // The journal has not replied, so it may or may not have stored the decision.
             Err(error) if error.is_ambiguous() => return TransactionOutcome::Unknown { id: self.id, error },
             // The decision was certainly not written, so recovery rolls the transaction back.
-            Err(error) => return self.rolled_back_outcome(journal_error(error)),
+            Err(error) => return self.unconfirmed_rollback(journal_error(error)),
         };
         let mut outcome = self.coordinator.tell_all_and_finish(decided).await;
         if let TransactionOutcome::RolledBack { reason, .. } = &mut outcome {
@@ -231,7 +261,13 @@ impl<'a> TwoPhase<'a> {
         outcome
     }
 
-    /// The outcome if the transaction is rolled back, and this coordinator has not told any participant.
+    /// The outcome if the prepares were sent, but no rollback. Each participant may still have its reservation.
+    fn unconfirmed_rollback(&self, reason: Error) -> TransactionOutcome {
+        let pending = self.work.iter().map(|(name, _)| (name.clone(), reason.clone())).collect();
+        TransactionOutcome::RolledBack { id: self.id, reason, pending, heuristics: BTreeMap::new() }
+    }
+
+    /// The outcome if the transaction ends before any prepare was sent.
     fn rolled_back_outcome(&self, reason: Error) -> TransactionOutcome {
         TransactionOutcome::RolledBack { id: self.id, reason, pending: Vec::new(), heuristics: BTreeMap::new() }
     }
@@ -239,6 +275,10 @@ impl<'a> TwoPhase<'a> {
 
 fn lock_lost_error() -> Error {
     Error::new(ErrorKind::Lost, "the lock may have been lost")
+}
+
+fn participant_error(name: &str, error: Error) -> Error {
+    Error::with_source(error.kind(), format!("{name} failed: {error}"), error)
 }
 
 fn journal_error(error: Error) -> Error {

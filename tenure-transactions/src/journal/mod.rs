@@ -94,6 +94,11 @@ pub trait Journal: Debug + Send + Sync + 'static {
     /// The entries without an expiry, sorted by id. This does not read the others.
     async fn unsettled(&self) -> Result<Vec<Entry>>;
 
+    /// Like [`unsettled`](Self::unsettled), but only for display: it need not wait until the entries are replicated.
+    async fn peek_unsettled(&self) -> Result<Vec<Entry>> {
+        self.unsettled().await
+    }
+
     /// Checks that the journal keeps everything it has acknowledged, after any crash that leaves its disk intact, and
     /// never drops entries without an expiry. The error says what to change.
     async fn require_durable(&self) -> Result<()> {

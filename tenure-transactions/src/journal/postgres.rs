@@ -10,7 +10,8 @@ use async_trait::async_trait;
 use tenure::ErrorKind;
 use tenure::Result;
 use tenure::internals::PostgresServer;
-use tokio_postgres::{Client, Row};
+use tokio_postgres::Row;
+use tokio_postgres::types::{ToSql, Type};
 
 use super::{Entry, Journal, Keep, LONGEST_KEEP, Written};
 
@@ -19,7 +20,7 @@ use super::{Entry, Journal, Keep, LONGEST_KEEP, Written};
 /// It is durable if the server has `fsync=on`. If a standby may take over, it has to be a synchronous one. While that standby
 /// confirms nothing, entries can be listed, but neither written nor loaded.
 ///
-/// Connect to the server itself: a pooler in transaction mode would give the settings of these sessions to other programs.
+/// Behind a pooler in transaction mode, add `pgbouncer=true` to the URL. Otherwise its other clients get our settings.
 ///
 /// Clones share up to eight connections.
 ///
@@ -71,9 +72,14 @@ impl PostgresJournal {
         const LOCK_ONE_ROW: &str = "SELECT FROM tenure_journal WHERE id = ANY ($1) LIMIT 1 FOR KEY SHARE";
         let ids: Vec<&str> = rows.iter().filter(|row| must_wait_for_standbys(row)).map(|row| row.get("id")).collect();
         if !ids.is_empty() {
-            self.0.write(async |client| client.execute(LOCK_ONE_ROW, &[&ids]).await).await?;
+            self.0.write(async |client| client.execute_typed(LOCK_ONE_ROW, &[(&ids, Type::TEXT_ARRAY)]).await).await?;
         }
         Ok(rows.iter().map(entry_from_row).collect())
+    }
+
+    async fn unsettled_rows(&self) -> Result<Vec<Row>> {
+        let unsettled = format!("{SELECT_ENTRIES} WHERE expires IS NULL ORDER BY id COLLATE \"C\"");
+        self.0.read(async |client| client.query_typed(&unsettled, &[]).await).await
     }
 
     /// Deletes a few expired rows. Such rows count as absent anyway, so a failure does no harm and is ignored.
@@ -82,7 +88,7 @@ impl PostgresJournal {
         const DELETE_SOME_EXPIRED: &str = "DELETE FROM tenure_journal WHERE id IN
             (SELECT id FROM tenure_journal WHERE expires <= now() LIMIT 20 FOR UPDATE SKIP LOCKED)";
         // The standbys need not confirm this change. So we use `read`, which runs any statement without checking their confirmation.
-        let _ = self.0.read(async |client| client.execute(DELETE_SOME_EXPIRED, &[]).await).await;
+        let _ = self.0.read(async |client| client.execute_typed(DELETE_SOME_EXPIRED, &[]).await).await;
     }
 }
 
@@ -105,7 +111,7 @@ fn entry_from_row(row: &Row) -> Entry {
 impl Journal for PostgresJournal {
     async fn load(&self, id: &str) -> Result<Option<Entry>> {
         let load = format!("{SELECT_ENTRIES} WHERE id = $1 AND (expires IS NULL OR expires > now())");
-        let rows = self.0.read(async |client| client.query(&load, &[&id]).await).await?;
+        let rows = self.0.read(async |client| client.query_typed(&load, &[(&id, Type::TEXT)]).await).await?;
         let entries = self.entries_once_replicated(&rows).await?;
         Ok(entries.into_iter().next())
     }
@@ -126,13 +132,16 @@ impl Journal for PostgresJournal {
             // The time is capped, because Postgres refuses a date that is extremely far away.
             Keep::For(time) => Some(time.min(LONGEST_KEEP).as_secs_f64()),
         };
-        let write = async |client: &Client| match expected {
-            None => client.query_opt(INSERT_IF_ABSENT, &[&id, &value, &keep_seconds]).await,
-            Some(version) => {
-                client.query_opt(UPDATE_IF_VERSION_MATCHES, &[&id, &value, &keep_seconds, &(version as i64)]).await
-            }
-        };
-        let row = self.0.write(write).await?;
+        let expected = expected.map(|version| version as i64);
+        let mut statement = INSERT_IF_ABSENT;
+        let mut params: Vec<(&(dyn ToSql + Sync), Type)> =
+            vec![(&id, Type::TEXT), (&value, Type::BYTEA), (&keep_seconds, Type::FLOAT8)];
+        if let Some(version) = &expected {
+            statement = UPDATE_IF_VERSION_MATCHES;
+            params.push((version, Type::INT8));
+        }
+
+        let row = self.0.write(async |client| client.query_typed_opt(statement, &params).await).await?;
         // Each write of an expiring entry cleans up some entries that have expired.
         if keep_seconds.is_some() {
             self.delete_some_expired().await;
@@ -145,21 +154,28 @@ impl Journal for PostgresJournal {
 
     async fn forget(&self, id: &str, expected: u64) -> Result<bool> {
         const FORGET: &str = "DELETE FROM tenure_journal WHERE id = $1 AND version = $2";
-        let count = self.0.write(async |client| client.execute(FORGET, &[&id, &(expected as i64)]).await).await?;
+        let count = self
+            .0
+            .write(async |client| {
+                client.execute_typed(FORGET, &[(&id, Type::TEXT), (&(expected as i64), Type::INT8)]).await
+            })
+            .await?;
         Ok(count == 1)
     }
 
     async fn list(&self) -> Result<Vec<Entry>> {
         const LIST: &str = "SELECT id, version, value FROM tenure_journal
             WHERE expires IS NULL OR expires > now() ORDER BY id COLLATE \"C\"";
-        let rows = self.0.read(async |client| client.query(LIST, &[]).await).await?;
+        let rows = self.0.read(async |client| client.query_typed(LIST, &[]).await).await?;
         Ok(rows.iter().map(entry_from_row).collect())
     }
 
     async fn unsettled(&self) -> Result<Vec<Entry>> {
-        let unsettled = format!("{SELECT_ENTRIES} WHERE expires IS NULL ORDER BY id COLLATE \"C\"");
-        let rows = self.0.read(async |client| client.query(&unsettled, &[]).await).await?;
-        self.entries_once_replicated(&rows).await
+        self.entries_once_replicated(&self.unsettled_rows().await?).await
+    }
+
+    async fn peek_unsettled(&self) -> Result<Vec<Entry>> {
+        Ok(self.unsettled_rows().await?.iter().map(entry_from_row).collect())
     }
 
     async fn require_durable(&self) -> Result<()> {

@@ -24,11 +24,15 @@ use tenure::{Fence, Result};
 
 #[cfg(feature = "postgres")]
 pub use self::postgres::PostgresParticipant;
+#[cfg(feature = "postgres")]
+#[doc(hidden)]
+pub use self::postgres::tenants::{PostgresTenants, Tenants};
 #[cfg(feature = "redis")]
 pub use self::redis::{RedisOp, RedisParticipant, RedisWork};
 #[cfg(feature = "postgres")]
 pub use self::sql_work::{Param, SqlWork, Statement};
 use crate::TransactionId;
+use crate::coordinator::Decision;
 
 /// A database, a folder or a service that takes part in two-phase transactions.
 ///
@@ -93,6 +97,34 @@ pub trait Participant: Debug + Send + Sync + 'static {
     async fn may_have_staged(&self, _lock: &str) -> Result<bool> {
         Ok(true)
     }
+
+    /// Where a prepare would work now. The coordinator stores it in the record of each transaction.
+    ///
+    /// A wrapper must forward this method and [`settle_at`](Self::settle_at), or recovery cannot tell tenants apart.
+    async fn site(&self) -> Result<Site> {
+        Ok(Site::default())
+    }
+
+    /// Commits or rolls back work that was prepared at this site. If the participant may be working somewhere else, it
+    /// changes nothing, and fails with [`Mismatch`](tenure::ErrorKind::Mismatch).
+    async fn settle_at(&self, _site: &Site, branch: &Branch, decision: Decision) -> Result<Ack> {
+        match decision {
+            Decision::Commit => self.commit(branch).await,
+            Decision::RollBack => self.rollback(branch).await,
+        }
+    }
+}
+
+/// What recovery must know of a participant besides its [location](Participant::location).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Site {
+    /// The schemas of its search path. `None` means unknown, and never the default schema.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub schemas: Option<Vec<String>>,
+    /// The name and port of each host, if it has several. The location only names the first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub hosts: Vec<(String, u16)>,
 }
 
 /// A transaction, as participants know it.

@@ -23,6 +23,8 @@ use super::Work;
 /// The statements of `commit` are tried at prepare and undone, so that impossible ones are refused there. If others change
 /// the data in between, the commit can still fail. Then the transaction stays committed but unfinished, and `tenure tx ls`
 /// shows it. Statements must not begin or end SQL transactions.
+///
+/// `SET LOCAL` lasts for one step, so repeat it in each step that needs it. A plain `SET` would stay on the connection.
 pub type SqlWork = Work<Statement>;
 
 /// An SQL statement with its parameters.

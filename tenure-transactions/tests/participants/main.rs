@@ -18,6 +18,8 @@ use tenure_transactions::participant::{
 mod earlier;
 #[path = "../../examples/participant.rs"]
 mod files;
+mod long_hold;
+mod sessions;
 
 struct InFolder {
     folder: files::Folder,

@@ -54,6 +54,8 @@ pub enum On {
     Both,
     /// Sagas on Redis.
     Saga,
+    /// Two-phase transactions of two tenants, which book orders and use no accounts.
+    Tenants,
 }
 
 /// A bank, in a form that other processes can use too.
@@ -71,7 +73,7 @@ impl Bank {
     pub fn side(&self, n: u32) -> usize {
         match self.on {
             On::Redis | On::Saga => 0,
-            On::Postgres => 1,
+            On::Postgres | On::Tenants => 1,
             On::Both => n as usize % 2,
         }
     }

@@ -36,7 +36,8 @@ fn main() -> ExitCode {
     match words.as_slice() {
         ["soak", on, transfers, processes, kills] => {
             let number = |text: &str| text.parse::<u32>().expect("three numbers: transfers, processes, kills");
-            let (_, on) = BANKS.into_iter().find(|(name, _)| name == on).expect("redis, postgres, both or saga");
+            let (_, on) =
+                BANKS.into_iter().find(|(name, _)| name == on).expect("redis, postgres, both, saga or tenants");
             let (processes, kills) = (number(processes), number(kills));
             let size = soak::Size { transfers: number(transfers).into(), accounts: 100, processes, kills };
             println!("{}", soak::run(&arena::SERVERS, on, size));
@@ -46,8 +47,13 @@ fn main() -> ExitCode {
     }
 }
 
-const BANKS: [(&str, On); 4] =
-    [("redis", On::Redis), ("postgres", On::Postgres), ("both", On::Both), ("saga", On::Saga)];
+const BANKS: [(&str, On); 5] = [
+    ("redis", On::Redis),
+    ("postgres", On::Postgres),
+    ("both", On::Both),
+    ("saga", On::Saga),
+    ("tenants", On::Tenants),
+];
 
 /// With so few accounts, processes often compete for the same ones.
 const SMALL: soak::Size = soak::Size { transfers: 300, accounts: 12, processes: 6, kills: 6 };
@@ -64,7 +70,10 @@ fn tests() -> ExitCode {
     let lost = point::ALL.iter().map(|point| trial(format!("lost::{point}"), late::the_lock, point));
     let bank = |(name, on): (&str, On)| {
         Trial::test(format!("bank::{name}"), move || {
-            println!("{}", soak::run(&arena::SERVERS, on, SMALL));
+            // Checking each outcome is slow, and finds a fault sooner.
+            let size =
+                if on == On::Tenants { soak::Size { transfers: 120, processes: 3, kills: 3, ..SMALL } } else { SMALL };
+            println!("{}", soak::run(&arena::SERVERS, on, size));
             Ok(())
         })
         // Another weight gets another process, with its own journal. A bank ends by rolling back all that is running there.

@@ -9,6 +9,7 @@
 //!
 //! In the end, the balances must agree with the ledgers, the ledgers with the log files, and no transfer may be half
 //! done. `redis.rs`, `postgres.rs`, `both.rs` and `sagas.rs` are different ways to make a transfer.
+//! `tenants.rs` also compares each outcome with the data as soon as it is reported.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -29,6 +30,7 @@ mod both;
 mod postgres;
 mod redis;
 mod sagas;
+mod tenants;
 
 /// The number of transfers and of faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -93,6 +95,7 @@ pub fn teller(order: &str) {
             On::Redis => redis::work(&bank, &mut teller).await,
             On::Postgres => postgres::work(&bank, &mut teller).await,
             On::Both => both::work(&bank, &mut teller).await,
+            On::Tenants => tenants::work(&bank, &mut teller).await,
             On::Saga => sagas::work(&bank, &mut teller).await,
         }
     });
@@ -212,6 +215,9 @@ pub fn run(servers: &Servers, on: On, size: Size) -> String {
     let seed = std::env::var("TENURE_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(1);
     let Size { transfers, accounts, processes, kills } = size;
     let (bank, folder) = (servers.bank_on(on, &format!("soak-{on:?}"), accounts), tempfile::tempdir().unwrap());
+    if on == On::Tenants {
+        tenants::create(servers);
+    }
     let start = Instant::now();
     let launch = |number: u32| {
         let order = Order { bank: bank.clone(), folder: folder.path().to_owned(), number, seed, size };
@@ -230,6 +236,7 @@ pub fn run(servers: &Servers, on: On, size: Size) -> String {
         }
         std::thread::sleep(ms(random.random_range(0..20)));
         let n = random.random_range(0..tellers.len());
+        assert!(tellers[n].is_running() || tellers[n].wait().success(), "seed {seed}: a teller failed");
         // This drops the old teller, which kills it.
         tellers[n] = launch(number);
         (number, killed) = (number + 1, killed + 1);
@@ -240,15 +247,16 @@ pub fn run(servers: &Servers, on: On, size: Size) -> String {
     let elapsed = start.elapsed().as_secs_f64();
     let mut logged = read(folder.path());
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-    runtime.block_on(async {
+    let counts = runtime.block_on(async {
         match on {
+            On::Tenants => return tenants::finish(&bank, logged.values()).await,
             On::Redis => redis::finish(&bank, &mut logged).await,
             On::Postgres => {}
             On::Both => both::finish(&bank).await,
             On::Saga => sagas::finish(&bank, &mut logged).await,
         }
+        compare(servers, &bank, &logged, seed)
     });
-    let counts = compare(servers, &bank, &logged, seed);
     let rate = transfers as f64 / elapsed;
     format!(
         "{on:?}: {transfers} transfers by {processes} processes, {killed} of which were killed, in {elapsed:.1} s \

@@ -10,17 +10,23 @@
 //! * A *step* is one call of the coordinator, such as a prepare. Each step is one SQL transaction. The step returns an `End`, which
 //!   says whether to commit or roll back that SQL transaction, and contains the answer for the coordinator.
 
+mod schema;
+pub(super) mod tenants;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use async_trait::async_trait;
 use tenure::internals::{End, PostgresServer};
 use tenure::{Error, ErrorKind, Fence, Result};
-use tokio_postgres::types::ToSql;
+use tokio_postgres::error::SqlState;
+use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Row, Transaction};
 
+use self::schema::Origin;
 use super::sql_work::{SqlWork, Statement};
-use super::{Ack, Branch, HeuristicAction, Participant, Share, ShareState, Vote};
+use super::{Ack, Branch, HeuristicAction, Participant, Share, ShareState, Site, Vote};
+use crate::coordinator::Decision;
 use crate::{TransactionId, invalid};
 
 /// A Postgres database, 12 or newer, as a participant. Its work is an [`SqlWork`].
@@ -31,7 +37,7 @@ use crate::{TransactionId, invalid};
 /// The URL can ask for TLS, as that of a [journal](crate::journal::PostgresJournal#tls). Records contain it without these
 /// options, so pass `--participant NAME=URL` to `tenure tx recover` if you need them. Clones share up to eight connections.
 ///
-/// Connect to the server itself: a pooler in transaction mode would give the settings of these sessions to other programs.
+/// Behind a pooler in transaction mode, add `pgbouncer=true` to the URL. Otherwise its other clients get our settings.
 #[derive(Clone, Debug)]
 pub struct PostgresParticipant {
     name: String,
@@ -43,6 +49,9 @@ pub struct PostgresParticipant {
 /// One in this many calls of `forget` also deletes the rows of unused locks.
 const SWEEP_EVERY: u32 = 256;
 
+/// With their types, a statement needs no name, and so passes a pooler.
+type Params<'a> = [(&'a (dyn ToSql + Sync), Type)];
+
 /// What to store in the row of a share. Only a staged share has work.
 enum NewState<'a> {
     Staged { work: &'a [u8] },
@@ -52,7 +61,7 @@ enum NewState<'a> {
 
 impl PostgresParticipant {
     /// The SQL that creates the tables, if they do not exist.
-    pub const MIGRATION: &'static str = include_str!("postgres.sql");
+    pub const MIGRATION: &'static str = include_str!("../postgres.sql");
 
     /// Connects the participant `name` to `postgres://user:password@host:port/database`. [`migrate`](Self::migrate)
     /// creates its tables.
@@ -67,7 +76,7 @@ impl PostgresParticipant {
     ///
     /// Nothing is left behind.
     pub async fn connect(name: impl Into<String>, url: &str) -> Result<Self> {
-        let server = PostgresServer::connect(url).await?;
+        let server = PostgresServer::connect(url).await?.pinned().await?;
         server.require_fsync().await?;
         Ok(Self { name: name.into(), server, forget_calls: Arc::default() })
     }
@@ -99,7 +108,13 @@ impl PostgresParticipant {
             ON CONFLICT (participant, lock) DO UPDATE SET fence = GREATEST(f.fence, excluded.fence), used = now()
             RETURNING fence";
         let explain = |error| self.server.explain(error);
-        let row = tx.query_one(RAISE, &[&self.name, &lock, &(fence.get() as i64)]).await.map_err(explain)?;
+        let row = tx
+            .query_typed_one(
+                RAISE,
+                &[(&self.name, Type::TEXT), (&lock, Type::TEXT), (&(fence.get() as i64), Type::INT8)],
+            )
+            .await
+            .map_err(explain)?;
         Ok(fence_of_row(&row))
     }
 
@@ -107,7 +122,10 @@ impl PostgresParticipant {
     async fn find_share(&self, tx: &Transaction<'_>, branch: &Branch) -> Result<Option<(ShareState, SqlWork)>> {
         const FIND: &str = "SELECT state, work FROM tenure_share WHERE participant = $1 AND id = $2";
         let explain = |error| self.server.explain(error);
-        let found = tx.query_opt(FIND, &[&self.name, &branch.id.to_string()]).await.map_err(explain)?;
+        let found = tx
+            .query_typed_opt(FIND, &[(&self.name, Type::TEXT), (&branch.id.to_string(), Type::TEXT)])
+            .await
+            .map_err(explain)?;
         let Some(row) = found else { return Ok(None) };
         let work = match row.get::<_, Option<&[u8]>>("work") {
             Some(json) => self.parse_work(json)?,
@@ -134,7 +152,19 @@ impl PostgresParticipant {
         let id = branch.id.to_string();
         let fence = branch.fence.get() as i64;
         let explain = |error| self.server.explain(error);
-        tx.execute(PUT, &[&self.name, &id, &branch.lock, &fence, &state, &work]).await.map_err(explain)?;
+        tx.execute_typed(
+            PUT,
+            &[
+                (&self.name, Type::TEXT),
+                (&id, Type::TEXT),
+                (&branch.lock, Type::TEXT),
+                (&fence, Type::INT8),
+                (&state, Type::TEXT),
+                (&work, Type::BYTEA),
+            ],
+        )
+        .await
+        .map_err(explain)?;
         Ok(())
     }
 
@@ -163,19 +193,21 @@ impl PostgresParticipant {
             return refuse(Vote::Stale { newest });
         }
         let fence = branch.fence.get() as i64;
-        let staged_by_older_hold =
-            tx.query_opt(STAGED_BY_OLDER_HOLD, &[&self.name, &branch.lock, &fence]).await.map_err(explain)?;
+        let older_holds: &Params<'_> = &[(&self.name, Type::TEXT), (&branch.lock, Type::TEXT), (&fence, Type::INT8)];
+        let staged_by_older_hold = tx.query_typed_opt(STAGED_BY_OLDER_HOLD, older_holds).await.map_err(explain)?;
         if let Some(row) = staged_by_older_hold {
             return refuse(Vote::InDoubt { id: transaction_id_of_row(&row)? });
         }
+
+        // Our own statements come first, because the work may change the role or the search path.
+        self.put_share(tx, branch, NewState::Staged { work }).await?;
+        tx.execute_typed(DELETE_FINISHED_OF_OLDER_HOLDS, older_holds).await.map_err(explain)?;
         match self.reserve_and_dry_run(tx, work).await {
             Ok(()) => {}
             // The coordinator retries after a transient error. Any other error means that the work is impossible.
             Err(error) if error.is_transient() => return Err(error),
             Err(error) => return refuse(Vote::Unable(error.to_string())),
         }
-        self.put_share(tx, branch, NewState::Staged { work }).await?;
-        tx.execute(DELETE_FINISHED_OF_OLDER_HOLDS, &[&self.name, &branch.lock, &fence]).await.map_err(explain)?;
         Ok(End::Commit(Vote::Prepared))
     }
 
@@ -184,12 +216,21 @@ impl PostgresParticipant {
     async fn reserve_and_dry_run(&self, tx: &Transaction<'_>, work: &[u8]) -> Result<()> {
         let explain = |error| self.server.explain(error);
         let work = self.parse_work(work)?;
+
+        // The real commit or rollback will not see what the reservation has `SET LOCAL`, so its trial must not either.
+        let mut begin_trial = "SAVEPOINT tenure_trial;".to_owned();
+        if !work.reserve.is_empty() {
+            // A pooler sets the encoding by `SET`, so the `RESET` undoes it.
+            begin_trial += "RESET ALL; SET LOCAL client_encoding = 'UTF8';";
+            begin_trial += self.server.local_settings();
+        }
+
         self.run_statements(tx, &work.reserve).await?;
         for statements in [&work.commit, &work.rollback] {
             if statements.is_empty() {
                 continue;
             }
-            tx.batch_execute("SAVEPOINT tenure_trial").await.map_err(explain)?;
+            tx.batch_execute(&begin_trial).await.map_err(explain)?;
             self.run_statements(tx, statements).await?;
             // This checks the deferred constraints now. Otherwise Postgres would first check them in the real commit or rollback,
             // when it is too late to refuse.
@@ -202,16 +243,17 @@ impl PostgresParticipant {
 
     /// Runs the user's statements, and checks that each affects as many rows as the user expects.
     async fn run_statements(&self, tx: &Transaction<'_>, statements: &[Statement]) -> Result<()> {
-        let explain = |error| self.server.explain(error);
         for statement in statements {
-            let prepared = tx.prepare(&statement.sql).await.map_err(explain)?;
-            let params: Vec<_> = statement.params.iter().map(|param| param as &(dyn ToSql + Sync)).collect();
-            let given = params.len();
-            let needed = prepared.params().len();
-            if given != needed {
-                return Err(invalid(format!("{:?} needs {needed} parameters, but has {given}", statement.sql)));
-            }
-            let count = tx.execute(&prepared, &params).await.map_err(explain)?;
+            // The server infers the type of an `UNKNOWN` parameter from the statement.
+            let params: Vec<_> =
+                statement.params.iter().map(|param| (param as &(dyn ToSql + Sync), Type::UNKNOWN)).collect();
+            let count = tx.execute_typed(&statement.sql, &params).await.map_err(|error| {
+                if lacks_parameters(&error) {
+                    invalid(format!("{:?} needs more parameters than its {}", statement.sql, params.len()))
+                } else {
+                    self.server.explain(error)
+                }
+            })?;
             // `rows` is `None` if the user accepts any number of affected rows.
             if let Some(expected) = statement.rows
                 && count != expected
@@ -222,6 +264,56 @@ impl PostgresParticipant {
         }
         Ok(())
     }
+
+    /// The step of a commit or a rollback. `End::Commit` commits the step's own SQL transaction in both cases.
+    async fn settle(&self, origin: Origin<'_>, branch: &Branch, decision: Decision) -> Result<Ack> {
+        let step = async |tx: &Transaction<'_>| {
+            self.check_schema(tx, origin, branch).await?;
+            let newest_fence = self.lock_fence_row(tx, &branch.lock).await?;
+
+            let Some((state, work)) = self.find_share(tx, branch).await? else {
+                if decision == Decision::Commit {
+                    return Ok(cannot_follow_decision(HeuristicAction::Lose));
+                }
+                // The prepare may still arrive. A newer fence refuses it, or else this tombstone.
+                if newest_fence <= branch.fence {
+                    self.put_share(tx, branch, NewState::RolledBack).await?;
+                }
+                return Ok(End::Commit(Ack::Done));
+            };
+            let (new_state, statements) = match (state, decision) {
+                (ShareState::Staged, Decision::Commit) => (NewState::Committed, &work.commit),
+                (ShareState::Staged, Decision::RollBack) => (NewState::RolledBack, &work.rollback),
+                (ShareState::Committed, Decision::RollBack) => {
+                    return Ok(cannot_follow_decision(HeuristicAction::Commit));
+                }
+                (ShareState::RolledBack, Decision::Commit) => {
+                    return Ok(cannot_follow_decision(HeuristicAction::RollBack));
+                }
+                // This step is a repetition.
+                (ShareState::Committed, Decision::Commit) | (ShareState::RolledBack, Decision::RollBack) => {
+                    return Ok(End::Commit(Ack::Done));
+                }
+            };
+            if let Origin::Unknown = origin {
+                // Only the error matters: it fails if the statements could mean the tables of another tenant.
+                self.schemas_of_work(tx, branch, statements).await?;
+            }
+
+            // Our own statement comes first, because the work may change the role or the search path.
+            self.put_share(tx, branch, new_state).await?;
+            self.run_statements(tx, statements).await?;
+            Ok(End::Commit(Ack::Done))
+        };
+        self.server.transact(step).await
+    }
+}
+
+/// Postgres reports too few parameters with the code that a pooler uses for a lost server, which would be retried.
+fn lacks_parameters(error: &tokio_postgres::Error) -> bool {
+    error.as_db_error().is_some_and(|error| {
+        *error.code() == SqlState::PROTOCOL_VIOLATION && error.routine() == Some("exec_bind_message")
+    })
 }
 
 /// Ends a step without any change. Tells the coordinator that its decision cannot be followed, and what has happened to the work instead.
@@ -268,44 +360,24 @@ impl Participant for PostgresParticipant {
     }
 
     async fn commit(&self, branch: &Branch) -> Result<Ack> {
-        // `End::Commit` commits this step's own SQL transaction. The `Ack` inside is the answer for the coordinator.
-        let step = async |tx: &Transaction<'_>| {
-            self.lock_fence_row(tx, &branch.lock).await?;
-            match self.find_share(tx, branch).await? {
-                Some((ShareState::Staged, work)) => {
-                    self.run_statements(tx, &work.commit).await?;
-                    self.put_share(tx, branch, NewState::Committed).await?;
-                    Ok(End::Commit(Ack::Done))
-                }
-                // This commit is a repetition.
-                Some((ShareState::Committed, _)) => Ok(End::Commit(Ack::Done)),
-                Some((ShareState::RolledBack, _)) => Ok(cannot_follow_decision(HeuristicAction::RollBack)),
-                // The share is missing. `Lose` reports that the staged work was lost.
-                None => Ok(cannot_follow_decision(HeuristicAction::Lose)),
-            }
-        };
-        self.server.transact(step).await
+        self.settle(Origin::Here, branch, Decision::Commit).await
     }
 
     async fn rollback(&self, branch: &Branch) -> Result<Ack> {
-        // `End::Commit` commits this step's own SQL transaction. So a successful rollback of the share ends with `End::Commit`.
-        let step = async |tx: &Transaction<'_>| {
-            let newest_fence = self.lock_fence_row(tx, &branch.lock).await?;
-            match self.find_share(tx, branch).await? {
-                Some((ShareState::Staged, work)) => self.run_statements(tx, &work.rollback).await?,
-                // This rollback is a repetition.
-                Some((ShareState::RolledBack, _)) => return Ok(End::Commit(Ack::Done)),
-                Some((ShareState::Committed, _)) => return Ok(cannot_follow_decision(HeuristicAction::Commit)),
-                // Nothing is staged, but the prepare may still arrive. It will be refused for its stale fence, so no row is needed.
-                None if newest_fence > branch.fence => return Ok(End::Commit(Ack::Done)),
-                // Nothing is staged, and a late prepare would pass the check of its fence. The rolled-back share that is stored
-                // below makes that prepare fail.
-                None => {}
-            }
-            self.put_share(tx, branch, NewState::RolledBack).await?;
-            Ok(End::Commit(Ack::Done))
+        self.settle(Origin::Here, branch, Decision::RollBack).await
+    }
+
+    async fn site(&self) -> Result<Site> {
+        let schemas = self.server.read(async |client| schema::search_path(client).await).await?;
+        let hosts = match self.server.addresses().as_slice() {
+            [_] => Vec::new(),
+            several => several.iter().map(|&(name, port)| (name.to_owned(), port)).collect(),
         };
-        self.server.transact(step).await
+        Ok(Site { schemas: Some(schemas), hosts })
+    }
+
+    async fn settle_at(&self, site: &Site, branch: &Branch, decision: Decision) -> Result<Ack> {
+        self.settle(site.schemas.as_deref().map_or(Origin::Unknown, Origin::Recorded), branch, decision).await
     }
 
     async fn forget(&self, branch: &Branch) -> Result<()> {
@@ -328,8 +400,13 @@ impl Participant for PostgresParticipant {
             let newest_fence_as_bigint = newest_fence.get() as i64;
             let id = branch.id.to_string();
             let explain = |error| self.server.explain(error);
-            tx.execute(DELETE_IF_OLDER, &[&self.name, &id, &newest_fence_as_bigint]).await.map_err(explain)?;
-            tx.execute(MARK_FINISHED, &[&self.name, &id]).await.map_err(explain)?;
+            tx.execute_typed(
+                DELETE_IF_OLDER,
+                &[(&self.name, Type::TEXT), (&id, Type::TEXT), (&newest_fence_as_bigint, Type::INT8)],
+            )
+            .await
+            .map_err(explain)?;
+            tx.execute_typed(MARK_FINISHED, &[(&self.name, Type::TEXT), (&id, Type::TEXT)]).await.map_err(explain)?;
             Ok(End::Commit(()))
         };
         self.server.transact(step).await?;
@@ -338,7 +415,10 @@ impl Participant for PostgresParticipant {
         if earlier_calls.is_multiple_of(SWEEP_EVERY) {
             // The cleanup may fail or be lost without harm, so its result is ignored. It uses `read` although it deletes rows,
             // because `read` does not require that the standbys confirm the change.
-            let _ = self.server.read(async |client| client.execute(DELETE_UNUSED_LOCKS, &[&self.name]).await).await;
+            let _ = self
+                .server
+                .read(async |client| client.execute_typed(DELETE_UNUSED_LOCKS, &[(&self.name, Type::TEXT)]).await)
+                .await;
         }
         Ok(())
     }
@@ -347,7 +427,10 @@ impl Participant for PostgresParticipant {
         // If `lock` is `None`, `$2` is NULL, and the `COALESCE` lets every lock match.
         const LIST: &str = "SELECT id, lock, fence, state FROM tenure_share
             WHERE participant = $1 AND finished IS NULL AND lock = COALESCE($2, lock) ORDER BY fence, id";
-        let rows = self.server.read(async |client| client.query(LIST, &[&self.name, &lock]).await).await?;
+        let rows = self
+            .server
+            .read(async |client| client.query_typed(LIST, &[(&self.name, Type::TEXT), (&lock, Type::TEXT)]).await)
+            .await?;
         let mut shares = Vec::new();
         for row in &rows {
             let branch = Branch { id: transaction_id_of_row(row)?, lock: row.get("lock"), fence: fence_of_row(row) };

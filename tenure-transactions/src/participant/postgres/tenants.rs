@@ -1,0 +1,142 @@
+//! One participant for all tenants of a database. It is only meant for `tenure tx recover`, and no stable API.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use tenure::internals::{End, Mutex};
+use tenure::{Fence, Result};
+use tokio_postgres::Transaction;
+
+use super::PostgresParticipant;
+use super::schema::{Origin, search_path, share_tables};
+use crate::coordinator::Decision;
+use crate::participant::{Ack, Branch, Participant, Share, Site, Vote};
+use crate::{TransactionId, invalid};
+
+/// The schemas in which a recovery may work.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub enum Tenants {
+    /// Only those of the URL. The operator vouches for them in this transaction, whose record names none.
+    OfUrl(Option<TransactionId>),
+    /// Those of each transaction. Shares are listed under these search paths, where `None` is an unknown one.
+    OfRecords(BTreeSet<Option<Vec<String>>>),
+}
+
+/// Settles each transaction under the search path of its prepare.
+#[derive(Clone, Debug)]
+pub struct PostgresTenants {
+    base: PostgresParticipant,
+    tenants: Tenants,
+    /// Where each share was listed or settled, so that `forget` touches no other tenant.
+    found: Arc<Mutex<BTreeMap<TransactionId, PostgresParticipant>>>,
+}
+
+impl PostgresTenants {
+    /// All tenants share the connections of `base`.
+    pub fn new(base: PostgresParticipant, tenants: Tenants) -> Self {
+        Self { base, tenants, found: Arc::default() }
+    }
+
+    fn in_schemas(&self, schemas: &[String]) -> PostgresParticipant {
+        PostgresParticipant { server: self.base.server.in_schemas(schemas), ..self.base.clone() }
+    }
+
+    /// Proposes a search path for a record without one. The step itself checks it again.
+    async fn infer_search_path(&self, branch: &Branch, decision: Decision) -> Result<Vec<String>> {
+        let base = &self.base;
+        let table = base.server.transact(async |tx| base.only_table(tx, branch).await.map(End::RollBack)).await?;
+        let mut path: Vec<String> = table.into_iter().map(|table| table.schema).collect();
+
+        let read_work = async |tx: &Transaction<'_>| {
+            let work = base.find_share(tx, branch).await?.map(|(_, work)| work).unwrap_or_default();
+            let statements = if decision == Decision::Commit { &work.commit } else { &work.rollback };
+            base.schemas_of_work(tx, branch, statements).await.map(End::RollBack)
+        };
+        path.extend(base.server.in_schemas(&path).transact(read_work).await?);
+        // The usual path may have types and operators that the work needs.
+        path.extend(base.server.read(async |client| search_path(client).await).await?);
+        Ok(path)
+    }
+
+    /// One participant for each table of shares that the records lead to. Other tables may belong to other journals.
+    async fn listed_tenants(&self) -> Result<Vec<PostgresParticipant>> {
+        let Tenants::OfRecords(paths) = &self.tenants else { return Ok(vec![self.base.clone()]) };
+        let tables = self.base.server.read(async |client| share_tables(client).await).await?;
+        let default_table = tables.iter().find(|table| table.is_ours);
+
+        let mut schemas = BTreeSet::new();
+        for path in paths {
+            match (path, default_table) {
+                (Some(path), _) => {
+                    schemas.extend(path.iter().find(|name| tables.iter().any(|table| table.schema == **name)))
+                }
+                (None, Some(table)) => schemas.extend([&table.schema]),
+                // Listing then fails, and says that the table is missing.
+                (None, None) if tables.is_empty() => return Ok(vec![self.base.clone()]),
+                (None, None) => schemas.extend(tables.iter().map(|table| &table.schema)),
+            }
+        }
+        Ok(schemas.into_iter().map(|schema| self.in_schemas(std::slice::from_ref(schema))).collect())
+    }
+}
+
+#[async_trait]
+impl Participant for PostgresTenants {
+    fn name(&self) -> &str {
+        self.base.name()
+    }
+
+    fn location(&self) -> String {
+        self.base.location()
+    }
+
+    async fn learn_fence(&self, _: &str, _: Fence) -> Result<()> {
+        Err(invalid("a hold belongs to one tenant: use a PostgresParticipant"))
+    }
+
+    async fn prepare(&self, _: &Branch, _: &[u8]) -> Result<Vote> {
+        Err(invalid("new work belongs to one tenant: use a PostgresParticipant"))
+    }
+
+    async fn commit(&self, branch: &Branch) -> Result<Ack> {
+        self.settle_at(&Site::default(), branch, Decision::Commit).await
+    }
+
+    async fn rollback(&self, branch: &Branch) -> Result<Ack> {
+        self.settle_at(&Site::default(), branch, Decision::RollBack).await
+    }
+
+    async fn settle_at(&self, site: &Site, branch: &Branch, decision: Decision) -> Result<Ack> {
+        let (tenant, origin) = match (&self.tenants, &site.schemas) {
+            (Tenants::OfUrl(_), Some(path)) => (self.base.clone(), Origin::Recorded(path)),
+            (Tenants::OfUrl(vouched), None) if *vouched == Some(branch.id) => (self.base.clone(), Origin::Claimed),
+            (Tenants::OfUrl(_), None) => (self.base.clone(), Origin::Unknown),
+            (Tenants::OfRecords(_), Some(path)) => (self.in_schemas(path), Origin::Recorded(path)),
+            (Tenants::OfRecords(_), None) => {
+                (self.in_schemas(&self.infer_search_path(branch, decision).await?), Origin::Unknown)
+            }
+        };
+        let ack = tenant.settle(origin, branch, decision).await?;
+        self.found.lock().insert(branch.id, tenant);
+        Ok(ack)
+    }
+
+    async fn forget(&self, branch: &Branch) -> Result<()> {
+        let Some(tenant) = self.found.lock().get(&branch.id).cloned() else { return Ok(()) };
+        tenant.forget(branch).await
+    }
+
+    async fn list(&self, lock: Option<&str>) -> Result<Vec<Share>> {
+        let mut shares = Vec::new();
+        for tenant in self.listed_tenants().await? {
+            for share in tenant.list(lock).await? {
+                self.found.lock().insert(share.branch.id, tenant.clone());
+                shares.push(share);
+            }
+        }
+        shares.sort_by_key(|share| (share.branch.fence, share.branch.id));
+        Ok(shares)
+    }
+}
