@@ -7,6 +7,7 @@ use async_trait::async_trait;
 use serde_json::Value;
 use tenure_transactions::journal::{Keep, PostgresJournal, open_journal};
 use tenure_transactions::participant::{Ack, Branch, Participant, RedisOp, RedisParticipant, RedisWork, Share, Vote};
+use tenure_transactions::participant::{PostgresParticipant, SqlWork, Statement};
 use tenure_transactions::{Coordinator, TransactionId};
 use tokio::sync::Notify;
 
@@ -185,6 +186,9 @@ async fn a_heuristic_decision_is_shown_until_it_is_forgotten() {
     assert_eq!(listed[0]["state"], "committed");
     let shown = scene.tx(&["show", &id]);
     assert!(text(&shown.stdout).contains("stock lost the staged work, but the transaction is committed"), "{shown:?}");
+    for command in [&["recover"][..], &["recover", &id]] {
+        assert_eq!(scene.tx(command).status.code(), Some(69), "the data is still wrong");
+    }
     assert!(scene.tx(&["forget", &id]).status.success());
     assert_eq!(scene.list(&[]), Vec::<Value>::new());
 }
@@ -334,4 +338,174 @@ fn the_migration_locks_no_table_that_is_up_to_date() {
     server.psql(&format!("CREATE SCHEMA second; SET search_path = second, public; {migration}"));
     let indexes = "SELECT count(*) FROM pg_indexes WHERE schemaname IN ('public', 'second') GROUP BY schemaname";
     assert_eq!(server.psql(indexes), "9\n9");
+}
+
+#[tokio::test]
+async fn a_decision_on_forgotten_work_needs_every_participant() {
+    let scene = Scene::new();
+    let id = scene.leave("prepare").await.to_string();
+    assert!(scene.tx(&["forget", "--force", &id]).status.success());
+
+    let wrong = format!("files={}", scene.redis.url());
+    for (options, says, stock) in [
+        (&["commit"][..], "may not have prepared", "7"),
+        (&["commit", "--participant", &wrong], "has not prepared", "7"),
+        (&["roll-back"], "cannot reach it", "10"),
+        (&["roll-back", "--participant", &wrong], "check the URL", "10"),
+    ] {
+        let output = scene.tx(&[&["recover", &id, "--decision"], options].concat());
+        assert_eq!((output.status.code(), &*scene.stock()), (Some(69), stock), "{output:?}");
+        assert!(text(&output.stderr).contains(says), "{output:?}");
+    }
+}
+
+#[test]
+fn replicas_in_a_url_cause_a_warning() {
+    let server = testkit::Redis::start_durable();
+    let url = format!("{}?replicas=1", server.url());
+    let output =
+        Store::sqlite().output(&["tx", "--journal", &url, "recover", "--participant", &format!("stock={url}")]);
+    assert!(output.status.success(), "{output:?}");
+    assert_eq!(text(&output.stderr).matches("ignores replicas=").count(), 2, "{output:?}");
+}
+
+/// `public` and `own` have tables of tenure, and `guest` uses those of `public`. All three have an account.
+struct Tenants {
+    server: testkit::Postgres,
+    store: Store,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Schema {
+    Recorded,
+    /// As in a record that version 0.1.5 has written.
+    Missing,
+}
+
+const CREDIT: &str = "UPDATE account SET cents = cents + 1";
+
+impl Tenants {
+    fn new() -> Self {
+        let server = testkit::Postgres::start();
+        let shares = PostgresParticipant::MIGRATION;
+        server.psql(&format!(
+            "{} {shares} CREATE SCHEMA own; CREATE SCHEMA guest; CREATE TABLE account AS SELECT 0 AS cents;
+             CREATE TABLE own.account AS TABLE account; CREATE TABLE guest.account AS TABLE account;
+             CREATE VIEW guest.wallet AS TABLE guest.account;
+             CREATE FUNCTION credit() RETURNS void LANGUAGE sql AS '{CREDIT}'; SET search_path = own; {shares}",
+            PostgresJournal::MIGRATION
+        ));
+        Self { server, store: Store::sqlite() }
+    }
+
+    fn url(&self, search_path: &str) -> String {
+        format!("{}&search_path={search_path}", testkit::patient(&self.server.url()))
+    }
+
+    /// Leaves a transaction whose coordinator has died after its decision to commit.
+    async fn leave(&self, url: &str, sql: &str, schema: Schema) -> String {
+        let journal = open_journal(&self.url("public")).await.unwrap();
+        let id = format!("{:032x}", journal.list().await.unwrap().len());
+        let shop = PostgresParticipant::connect("shop", url).await.unwrap();
+        let branch = Branch { id: id.parse().unwrap(), lock: "order".into(), fence: tenure::Fence::new(1) };
+        let work = Vec::from(SqlWork::new().commit(Statement::new(sql)));
+        assert_eq!(shop.prepare(&branch, &work).await.unwrap(), Vote::Prepared);
+
+        let mut record = serde_json::json!({
+            "kind": "two-phase", "format": 1, "id": id, "lock": branch.lock, "fence": branch.fence, "since": 1,
+            "decision": "commit", "done": false, "participants": { "shop": shop.location() },
+        });
+        if schema == Schema::Recorded {
+            record["sites"] = serde_json::json!({ "shop": shop.site().await.unwrap() });
+        }
+        journal.write(&id, None, record.to_string().as_bytes(), Keep::UntilForgotten).await.unwrap();
+        id
+    }
+
+    /// Checks the exit code, and then the accounts of `public`, `own` and `guest`. Returns the messages.
+    #[track_caller]
+    fn expect(&self, args: &[&str], code: i32, accounts: &str) -> String {
+        let mut command = self.store.tenure(&[&["tx", "--journal", &self.url("public")], args].concat());
+        command.env("PGUSER", "postgres").env("PGPASSWORD", self.server.password()).env("PGCONNECT_TIMEOUT", "60");
+        let output = command.output().unwrap();
+        let found = self.server.psql("SELECT (TABLE public.account), (TABLE own.account), (TABLE guest.account)");
+        assert_eq!((output.status.code(), &*found), (Some(code), accounts), "{output:?}");
+        text(&output.stderr)
+    }
+
+    async fn expect_public_to_refuse(&self) {
+        let shop = PostgresParticipant::connect("shop", &self.url("public")).await.unwrap();
+        let coordinator = Coordinator::new(open_journal(&self.url("public")).await.unwrap()).await.unwrap();
+        let recovered = coordinator.participant(shop).unwrap().recover_older(std::time::Duration::ZERO).await.unwrap();
+        for outcome in &recovered.outcomes {
+            assert!(format!("{outcome:?}").contains("was left alone"), "{outcome:?}");
+        }
+        assert!(!recovered.is_complete());
+    }
+}
+
+#[tokio::test]
+async fn recovery_works_in_the_schemas_and_at_the_hosts_of_the_prepare() {
+    let tenants = Tenants::new();
+    for path in ["own", "guest,public"] {
+        tenants.leave(&tenants.url(path), CREDIT, Schema::Recorded).await;
+    }
+    tenants.expect_public_to_refuse().await;
+    tenants.expect(&["recover", "--participant", &format!("shop={}", tenants.url("public"))], 69, "0|0|0");
+    tenants.expect(&["recover"], 0, "0|1|1");
+
+    let first_host = testkit::Link::to(tenants.server.port());
+    let both_hosts = tenants.url("own").replace('@', &format!("@127.0.0.1:{},", first_host.port()));
+    tenants.leave(&both_hosts, CREDIT, Schema::Recorded).await;
+    first_host.refuse_new();
+    tenants.expect(&["recover"], 0, "0|2|1");
+
+    // Postgres skips a schema that is gone, and would find `public.account`.
+    tenants.server.psql("CREATE SCHEMA gone; CREATE TABLE gone.account AS TABLE account");
+    tenants.leave(&tenants.url("gone,public"), CREDIT, Schema::Recorded).await;
+    tenants.server.psql("ALTER SCHEMA gone RENAME TO archive");
+    tenants.expect(&["recover"], 69, "0|2|1");
+}
+
+#[tokio::test]
+async fn a_record_without_a_schema_needs_a_url_only_if_several_schemas_are_possible() {
+    let tenants = Tenants::new();
+    let guest = tenants.url("guest,public");
+    tenants.leave(&tenants.url("own"), "SELECT 1", Schema::Missing).await;
+    tenants.expect_public_to_refuse().await;
+    tenants.leave(&guest, "UPDATE wallet SET cents = 1", Schema::Missing).await;
+    tenants.leave(&guest, "UPDATE public.account SET cents = 1", Schema::Missing).await;
+    tenants.expect(&["recover"], 0, "1|0|1");
+
+    for (sql, before, after) in [(CREDIT, "1|0|1", "1|0|2"), ("SELECT credit()", "1|0|2", "1|0|3")] {
+        let id = tenants.leave(&guest, sql, Schema::Missing).await;
+        tenants.expect_public_to_refuse().await;
+        assert!(tenants.expect(&["recover"], 69, before).contains("account exists in guest, public"));
+        for wrong in [tenants.server.url(), tenants.url("own")] {
+            tenants.expect(&["recover", &id, "--participant", &format!("shop={wrong}")], 69, before);
+        }
+        tenants.expect(&["recover", &id, "--participant", &format!("shop={guest}")], 0, after);
+    }
+
+    // Where each tenant has its own tables of tenure, the share shows the schema.
+    tenants.server.psql(&format!("SET search_path = guest; {}", PostgresParticipant::MIGRATION));
+    tenants.leave(&tenants.url("own"), CREDIT, Schema::Missing).await;
+    tenants.expect(&["recover"], 0, "1|1|3");
+}
+
+#[tokio::test]
+async fn forgotten_work_is_reported_until_an_operator_decides() {
+    let tenants = Tenants::new();
+    for (decision, after) in [("roll-back", "0|0|0"), ("commit", "0|0|1")] {
+        let id = tenants.leave(&tenants.url("guest,public"), CREDIT, Schema::Recorded).await;
+        let decide = ["recover", &id, "--decision", decision];
+        tenants.expect(&decide, 64, "0|0|0");
+
+        for (command, code) in [(&["forget", "--force", &id][..], 0), (&["recover"], 69), (&["recover", &id], 69)] {
+            assert!(tenants.expect(command, code, "0|0|0").contains(&format!("recover {id} --decision")));
+        }
+        tenants.expect(&decide, 0, after);
+        tenants.expect(&["recover"], 0, after);
+        assert_eq!(tenants.server.psql("SELECT count(*) FROM tenure_share WHERE finished IS NULL"), "0");
+    }
 }

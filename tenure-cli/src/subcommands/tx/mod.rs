@@ -2,6 +2,8 @@
 //!
 //! The journal is a database with one entry for each transaction or saga. A participant is a system that a transaction changes.
 
+mod orphan;
+mod participants;
 mod recover;
 mod summary;
 
@@ -11,6 +13,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand, ValueEnum};
 use tenure::internals::shorten_for_message;
 use tenure_fence::FenceTable;
+use tenure_transactions::coordinator::{Decision, TransactionRecord};
 use tenure_transactions::journal::{Journal, PostgresJournal, open_journal};
 use tenure_transactions::participant::PostgresParticipant;
 use tenure_transactions::{Coordinator, TransactionId};
@@ -52,6 +55,9 @@ enum Action {
         /// Only this one, even if it is young
         #[arg(value_parser = transaction_id)]
         id: Option<TransactionId>,
+        /// Settle the staged work of this transaction, whose record is gone, as you decide
+        #[arg(long, requires = "id")]
+        decision: Option<Verdict>,
         /// Only those that began longer ago than this, because younger ones may still be running
         #[arg(long, value_name = "DUR", default_value = "1m", value_parser = duration::parse)]
         older: Duration,
@@ -66,7 +72,7 @@ enum Action {
     Forget {
         /// Its id; for a saga, `saga:NAME/ID`, with --force
         id: String,
-        /// Also if it is not done or cannot be read. Nobody can finish it afterwards
+        /// Also if it is not done or cannot be read. Its staged work stays until you `recover` it with --decision
         #[arg(long)]
         force: bool,
     },
@@ -89,13 +95,21 @@ enum Dialect {
     Sqlite,
 }
 
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Verdict {
+    Commit,
+    #[value(alias = "rollback")]
+    RollBack,
+}
+
 pub(crate) async fn tx(options: &Tx, out: Output) -> Result<u8> {
     let url = options.journal.as_deref();
     match &options.action {
         Action::Migration { dialect } => print(&migration(*dialect))?,
         Action::Ls { all } => {
-            let journal = open_chosen_journal(url).await?;
-            let mut found = summaries(&journal.list().await?);
+            let journal = open_chosen_journal(url, out).await?;
+            let entries = if *all { journal.list().await? } else { journal.peek_unsettled().await? };
+            let mut found = summaries(&entries);
             if !all {
                 // A summary is open if something is left to do.
                 found.retain(|summary| summary.open);
@@ -107,7 +121,7 @@ pub(crate) async fn tx(options: &Tx, out: Output) -> Result<u8> {
             }
         }
         Action::Show { id } => {
-            let journal = open_chosen_journal(url).await?;
+            let journal = open_chosen_journal(url, out).await?;
             let entry = journal.load(id).await?;
             // There is no summary if the entry is missing, or is neither a transaction nor a saga.
             let Some(summary) = entry.as_ref().and_then(Summary::of_entry) else {
@@ -115,27 +129,43 @@ pub(crate) async fn tx(options: &Tx, out: Output) -> Result<u8> {
             };
             out.print_json_or_text(&summary, &summary.details())?;
         }
-        Action::Recover { id, older, participant, moved } => {
-            let journal = open_chosen_journal(url).await?;
-            let recovery = Recovery { id: *id, older: *older, participants: participant, moved };
+        Action::Recover { id, decision, older, participant, moved } => {
+            let journal = open_chosen_journal(url, out).await?;
+            let decision = decision.map(|verdict| match verdict {
+                Verdict::Commit => Decision::Commit,
+                Verdict::RollBack => Decision::RollBack,
+            });
+            let recovery = Recovery { id: *id, decision, older: *older, participants: participant, moved };
             return recover(journal, recovery, out).await;
         }
         // The coordinator refuses to remove a transaction that is not done.
         Action::Forget { id, force: false } => {
             let transaction = transaction_id(id).map_err(|why| Failure::usage(format!("invalid id: {why}")))?;
-            let coordinator = Coordinator::new(open_chosen_journal(url).await?).await?;
+            let coordinator = Coordinator::new(open_chosen_journal(url, out).await?).await?;
             coordinator.remove(transaction).await?;
         }
         // With --force, we delete the entry from the journal itself, whatever its state is.
         Action::Forget { id, force: true } => {
-            let journal = open_chosen_journal(url).await?;
+            let journal = open_chosen_journal(url, out).await?;
             let entry = journal.load(id).await?;
             let entry = entry.ok_or_else(|| no_record(&*journal, id))?;
+            let unfinished = TransactionRecord::read(&entry).ok().flatten().filter(|record| !record.done);
+            if let Some(record) = &unfinished {
+                orphan::leave_note(&*journal, record.clone()).await?;
+            }
+
             let is_deleted = journal.forget(id, entry.version).await?;
             // Somebody else may have deleted it meanwhile, which is as good.
             if !is_deleted && journal.load(id).await?.is_some() {
                 let message = "the record was not deleted, because a coordinator has just changed it. Look at it again";
                 return Err(Failure::new(exit::STORE, message));
+            }
+            if let Some(TransactionRecord { branch, .. }) = unfinished {
+                out.say(&format!(
+                    "work that {id} has staged blocks the transactions of the lock {} until you run {}",
+                    branch.lock,
+                    orphan::way_out(branch.id)
+                ));
             }
         }
     }
@@ -161,7 +191,7 @@ fn no_record(journal: &dyn Journal, id: &str) -> Failure {
 /// Opens the journal that is `given` by --journal, or else by TENURE_JOURNAL.
 ///
 /// A SQLite file that does not exist is not created, because its path may be misspelt.
-async fn open_chosen_journal(given: Option<&str>) -> Result<Arc<dyn Journal>> {
+async fn open_chosen_journal(given: Option<&str>, out: Output) -> Result<Arc<dyn Journal>> {
     let variable = std::env::var("TENURE_JOURNAL").unwrap_or_default();
     let mut url = given.unwrap_or(&variable).to_owned();
     if url.is_empty() {
@@ -172,5 +202,18 @@ async fn open_chosen_journal(given: Option<&str>) -> Result<Arc<dyn Journal>> {
         let separator = if url.contains('?') { '&' } else { '?' };
         url += &format!("{separator}create=false");
     }
+    warn_of_replicas("the journal", &url, out);
     Ok(open_journal(&url).await?)
+}
+
+/// The command does not show the library's log, which has the same warning.
+fn warn_of_replicas(who: &str, url: &str, out: Output) {
+    if option_of(url, "replicas").is_some_and(|count| count != "0") {
+        out.say(&format!("{who} ignores replicas= and waits for no replica: use an address that never moves to one"));
+    }
+}
+
+fn option_of<'a>(url: &'a str, name: &str) -> Option<&'a str> {
+    let (_, options) = url.split_once('?')?;
+    options.split('&').find_map(|option| option.strip_prefix(name)?.strip_prefix('='))
 }

@@ -3,16 +3,17 @@
 //! A participant is a system that a transaction changes. The journal has a record of each transaction, with the names and URLs of its
 //! participants. To settle a transaction, the coordinator rolls it back if nothing was decided, and tells the participants the decision.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tenure::internals::Layout;
-use tenure_transactions::coordinator::{Recovered, TransactionOutcome};
+use tenure_transactions::coordinator::{Decision, Recovered, TransactionOutcome, TransactionRecord};
 use tenure_transactions::journal::Journal;
-use tenure_transactions::participant::{PostgresParticipant, RedisParticipant};
+use tenure_transactions::participant::ShareState;
 use tenure_transactions::{Coordinator, TransactionId};
 
+use super::orphan;
+use super::participants::{Connected, name_and_url};
 use super::summary::{Summary, summary_table};
 use crate::shared::exit::{Failure, Result, STORE};
 use crate::shared::output::Output;
@@ -21,6 +22,8 @@ use crate::shared::output::Output;
 pub(super) struct Recovery<'a> {
     /// The only transaction to settle.
     pub(super) id: Option<TransactionId>,
+    /// The operator's decision on that transaction, which has no record.
+    pub(super) decision: Option<Decision>,
     /// Without an `id`, we settle the transactions that began longer ago than this.
     pub(super) older: Duration,
     /// The values of --participant, each `NAME=URL`.
@@ -31,124 +34,115 @@ pub(super) struct Recovery<'a> {
 
 /// Settles the transactions, prints the results, and returns the exit code. That is [`STORE`] if something is still unsettled.
 pub(super) async fn recover(journal: Arc<dyn Journal>, options: Recovery<'_>, out: Output) -> Result<u8> {
-    let mut coordinator = Coordinator::new(journal).await?;
-    let participants = find_participants(&coordinator, options.id, options.participants).await?;
-    coordinator = with_participants(coordinator, participants, out).await;
+    let coordinator = Coordinator::new(journal.clone()).await?;
+    let records = read_records(&*journal, &options).await?;
+    let mut connected = Connected::to(coordinator, &records, options.id, options.participants, out).await?;
     // If a record has another URL for a participant, it may mean another service's participant of the same name. So the coordinator
     // does not send that record's decision, unless --moved says that the participant has moved from that URL.
     for text in options.moved {
         let (name, former_url) = name_and_url(text, "--moved")?;
-        coordinator = coordinator.moved(name, former_url);
+        connected.coordinator = connected.coordinator.moved(name, former_url);
     }
-    let recovered = match options.id {
-        Some(id) => {
-            // `resolve` settles one transaction. We put its outcome into the same type that the recovery of many returns.
-            let mut recovered = Recovered::default();
-            recovered.outcomes.push(coordinator.resolve(id).await?);
-            recovered
+
+    let mut recovered = Recovered::default();
+    match (options.id, options.decision) {
+        (Some(id), Some(decision)) => {
+            recovered.outcomes.push(orphan::settle(&connected, id, records.first(), decision).await?)
         }
-        None => coordinator.recover_older(options.older).await?,
-    };
+        (Some(id), None) => {
+            recovered.outcomes.push(connected.coordinator.resolve(id).await?);
+            if let Some(record) = records.iter().find(|record| record.done) {
+                recovered.away = repeat_decision(&connected, record).await;
+            }
+        }
+        (None, _) => recovered = connected.coordinator.recover_older(options.older).await?,
+    }
+
     report(&recovered, out)?;
-    Ok(if recovered.is_complete() { 0 } else { STORE })
-}
-
-fn name_and_url<'a>(text: &'a str, option: &str) -> Result<(&'a str, &'a str)> {
-    match text.split_once('=') {
-        // If the user has left the name out, the first `=` may be in the URL's options. We refuse that, because our messages would
-        // show the URL's password as a part of the name.
-        Some((name, url)) if !name.contains("://") => Ok((name, url)),
-        _ => Err(Failure::usage(format!("{option} needs NAME=URL"))),
+    let heuristics = describe_heuristics(&records, &recovered);
+    for message in &heuristics {
+        out.error(message);
     }
-}
-
-/// For the name of each participant, the URLs at which it may be.
-type Participants = BTreeMap<String, BTreeSet<String>>;
-
-/// Connects to each participant, and adds it to the coordinator. It prints an error and leaves the participant out if the connection
-/// fails, or if the participant has several URLs.
-async fn with_participants(mut coordinator: Coordinator, participants: Participants, out: Output) -> Coordinator {
-    for (name, mut urls) in participants {
-        // Each participant has at least one URL. If there is a second one, we cannot tell which is right.
-        let url = urls.pop_first().unwrap_or_default();
-        if let Some(other_url) = urls.pop_first() {
-            let message = format!(
-                "{name} is at {url} in one record and at {other_url} in another, so none of them was asked: settle each \
-                 transaction with `tenure tx recover ID`, or choose one with --participant"
-            );
-            out.error(&message);
-            continue;
-        }
-        match with_participant(&coordinator, &name, &url).await {
-            Ok(extended) => coordinator = extended,
-            Err(error) => out.error(&format!("cannot reach {name}: {error}")),
+    if !recovered.is_complete() || !heuristics.is_empty() || connected.has_failed {
+        return Ok(STORE);
+    }
+    if recovered.outcomes.is_empty() && !out.json {
+        out.say("there is nothing to settle");
+        if connected.participants.is_empty() {
+            out.say("no participant was asked for work without a record: name them with --participant");
         }
     }
-    coordinator
+    Ok(0)
 }
 
-/// A copy of the coordinator that also has this participant, if it is in Redis or Postgres.
-async fn with_participant(coordinator: &Coordinator, name: &str, url: &str) -> tenure::Result<Coordinator> {
-    let has_known_scheme = ["redis", "valkey", "postgres"].iter().any(|scheme| url.starts_with(scheme));
-    match Layout::of(url) {
-        // The URL names a single Redis server.
-        Ok(Layout::Server(_)) => {
-            let participant = RedisParticipant::connect(name, url).await?;
-            coordinator.clone().participant(participant)
-        }
-        Ok(Layout::Postgres(_)) => {
-            let participant = PostgresParticipant::connect(name, url).await?;
-            coordinator.clone().participant(participant)
-        }
-        // The URL is meant for Redis or Postgres, but is invalid.
-        Err(error) if has_known_scheme => Err(error),
-        // Only the user's own program can reach a participant of any other kind, so we add nothing.
-        _ => Ok(coordinator.clone()),
-    }
+/// The records that tell where the participants are, including done and forgotten ones.
+async fn read_records(journal: &dyn Journal, options: &Recovery<'_>) -> Result<Vec<TransactionRecord>> {
+    let entries = match options.id {
+        None => journal.list().await?,
+        Some(id) => match (journal.load(&id.to_string()).await?, options.decision) {
+            (Some(entry), None) => vec![entry],
+            (None, Some(_)) => Vec::from_iter(journal.load(&orphan::note_id(id)).await?),
+            (Some(_), Some(_)) => {
+                return Err(Failure::usage(format!("{id} has a record, so the journal decides: leave --decision out")));
+            }
+            (None, None) => {
+                let message = format!(
+                    "{} has no record of the transaction {id}: it never began, or ended long ago. If the record was \
+                     deleted, run {}",
+                    journal.location(),
+                    orphan::way_out(id)
+                );
+                return Err(tenure::Error::new(tenure::ErrorKind::Missing, message).into());
+            }
+        },
+    };
+    // The coordinator reports unreadable records.
+    let read = |entry| TransactionRecord::read(&entry).ok()?.or_else(|| orphan::read_note(&entry));
+    Ok(entries.into_iter().filter_map(read).collect())
 }
 
-/// Collects the names and URLs of the participants of all records, or only of the record with that `id`.
-///
-/// A URL in the participant's environment variable replaces those of the records. `given` has the values of --participant, which
-/// replace both.
-async fn find_participants(
-    coordinator: &Coordinator,
-    id: Option<TransactionId>,
-    given: &[String],
-) -> Result<Participants> {
-    let mut records = coordinator.list().await?;
-    if let Some(id) = id {
-        // A record's `branch` identifies its transaction.
-        records.retain(|record| record.branch.id == id);
-    }
-    // A record is done when all its participants have acknowledged the decision.
-    let (done, undone): (Vec<_>, Vec<_>) = records.into_iter().partition(|record| record.done);
-
-    let mut participants = Participants::new();
-    for (name, url) in undone.into_iter().flat_map(|record| record.participants) {
-        participants.entry(name).or_default().insert(url);
-    }
-    // A done record may have an outdated URL, and a participant with two URLs would be left out. So a done record only adds its URL if
-    // the participant has none yet.
-    for (name, url) in done.into_iter().flat_map(|record| record.participants) {
-        participants.entry(name).or_insert(BTreeSet::from([url]));
-    }
-    for (name, urls) in &mut participants {
-        if let Ok(url) = std::env::var(variable_of(name)) {
-            *urls = BTreeSet::from([url]);
+/// Settles work that is staged although its record is done, as after a restored backup. Returns the failures.
+async fn repeat_decision(connected: &Connected, record: &TransactionRecord) -> Vec<(String, tenure::Error)> {
+    let mut failures = Vec::new();
+    for participant in &connected.participants {
+        let repeat = async {
+            let shares = participant.list(Some(&record.branch.lock)).await?;
+            let is_staged =
+                shares.iter().any(|share| share.branch == record.branch && share.state == ShareState::Staged);
+            if is_staged && let Some(decision) = record.decision {
+                let site = record.sites.get(participant.name()).cloned().unwrap_or_default();
+                participant.settle_at(&site, &record.branch, decision).await?;
+            }
+            Ok(())
+        };
+        if let Err(error) = repeat.await {
+            failures.push((participant.name().to_owned(), error));
         }
     }
-    for text in given {
-        let (name, url) = name_and_url(text, "--participant")?;
-        participants.insert(name.to_owned(), BTreeSet::from([url.to_owned()]));
-    }
-    Ok(participants)
+    failures
 }
 
-/// The variable for a participant's URL, such as `TENURE_PARTICIPANT_MY_SHOP` for `my-shop`.
-fn variable_of(name: &str) -> String {
-    let word = name.replace(|letter: char| !letter.is_ascii_alphanumeric(), "_");
-    format!("TENURE_PARTICIPANT_{}", word.to_ascii_uppercase())
+/// A message for each participant that has acted against a decision, in this recovery or before.
+fn describe_heuristics(records: &[TransactionRecord], recovered: &Recovered) -> Vec<String> {
+    let mut all: BTreeMap<_, _> = records.iter().map(|record| (record.branch.id, &record.heuristics)).collect();
+    for outcome in &recovered.outcomes {
+        if let TransactionOutcome::Committed { id, heuristics, .. }
+        | TransactionOutcome::RolledBack { id, heuristics, .. } = outcome
+        {
+            all.insert(*id, heuristics);
+        }
+    }
+
+    let mut messages = Vec::new();
+    for (id, heuristics) in all {
+        for (name, action) in heuristics {
+            messages.push(format!(
+                "{name} has {action}, against the decision on {id}: repair its data, and `tenure tx forget` the record \
+                 if there is one"
+            ));
+        }
+    }
+    messages
 }
 
 /// Prints the transactions that were settled, and an error for all that is left to do.
@@ -156,8 +150,6 @@ fn report(recovered: &Recovered, out: Output) -> Result<()> {
     let settled: Vec<Summary> = recovered.outcomes.iter().map(Summary::of_outcome).collect();
     if !settled.is_empty() || out.json {
         out.print_json_or_text(&settled, &summary_table(&settled))?;
-    } else if recovered.is_complete() {
-        out.say("there is nothing to settle");
     }
     for outcome in &recovered.outcomes {
         match outcome {
@@ -173,8 +165,11 @@ fn report(recovered: &Recovered, out: Output) -> Result<()> {
     // An orphan is work that a participant has prepared for a transaction of which this journal has no record.
     for (name, branch) in &recovered.orphans {
         let message = format!(
-            "{name} has work of {} under the lock {}, which another journal must have recorded",
-            branch.id, branch.lock
+            "{name} has work of {} under the lock {}, which blocks that lock's transactions and has no record here. \
+             Unless another journal has recorded it, run {}",
+            branch.id,
+            branch.lock,
+            orphan::way_out(branch.id)
         );
         out.error(&message);
     }

@@ -1,0 +1,129 @@
+//! Orphans: staged work whose transaction has no record. Only an operator may settle it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tenure::{Error, ErrorKind};
+use tenure_transactions::TransactionId;
+use tenure_transactions::coordinator::{Decision, TransactionOutcome, TransactionRecord};
+use tenure_transactions::journal::{Entry, Journal, Keep};
+use tenure_transactions::participant::Ack;
+
+use super::participants::Connected;
+use crate::shared::exit::{Failure, Result, STORE};
+
+/// What `forget --force` leaves of an unfinished record, so that `recover` still finds its participants and schemas.
+/// Coordinators of all versions skip an entry of this kind.
+#[derive(Serialize, Deserialize)]
+struct Note {
+    kind: String,
+    forgotten: TransactionRecord,
+}
+
+const NOTE_RETENTION: Duration = Duration::from_secs(30 * 86_400);
+
+pub(super) fn note_id(id: TransactionId) -> String {
+    format!("forgotten:{id}")
+}
+
+pub(super) async fn leave_note(journal: &dyn Journal, mut record: TransactionRecord) -> Result<()> {
+    // Like a done record, it only tells where to look.
+    record.done = true;
+    record.heuristics.clear();
+    let id = note_id(record.branch.id);
+    let note = serde_json::to_vec(&Note { kind: "forgotten".to_owned(), forgotten: record }).expect("it was JSON");
+    // After a conflict, the note of an earlier attempt is there.
+    journal.write(&id, None, &note, Keep::For(NOTE_RETENTION)).await?;
+    Ok(())
+}
+
+pub(super) fn read_note(entry: &Entry) -> Option<TransactionRecord> {
+    serde_json::from_slice::<Note>(&entry.value).ok().map(|note| note.forgotten)
+}
+
+pub(super) fn way_out(id: TransactionId) -> String {
+    format!("`tenure tx recover {id} --decision commit|roll-back`")
+}
+
+/// Carries out the operator's decision at all connected participants. `noted` is the forgotten record.
+pub(super) async fn settle(
+    connected: &Connected,
+    id: TransactionId,
+    noted: Option<&TransactionRecord>,
+    decision: Decision,
+) -> Result<TransactionOutcome> {
+    let mut pending = Vec::new();
+    for name in noted.iter().flat_map(|record| record.participants.keys()) {
+        if connected.participants.iter().all(|participant| participant.name() != name) {
+            let message =
+                "the command cannot reach it: give its URL with --participant, or settle it in its own program";
+            pending.push((name.clone(), Error::new(ErrorKind::Missing, message)));
+        }
+    }
+
+    // A rollback goes on, so that a participant that is gone for good does not keep the others blocked.
+    let was_committed = noted.is_some_and(|record| record.decision == Some(Decision::Commit));
+    let is_anybody_away = connected.has_failed || !pending.is_empty();
+    if is_anybody_away && decision == Decision::Commit && !was_committed {
+        return Err(Failure::new(
+            STORE,
+            "nothing was changed, because a participant that is away may not have prepared",
+        ));
+    }
+
+    let mut branch = None;
+    let mut without_share = Vec::new();
+    for participant in &connected.participants {
+        let shares = participant.list(noted.map(|record| record.branch.lock.as_str())).await?;
+        match shares.into_iter().find(|share| share.branch.id == id) {
+            Some(share) => branch = Some(share.branch),
+            None => without_share.push(participant.name()),
+        }
+    }
+    let Some(branch) = branch else {
+        let message = format!("found no work of {id}: name each of its participants with --participant NAME=URL");
+        return Err(Failure::new(STORE, message));
+    };
+    if decision == Decision::Commit && !without_share.is_empty() {
+        let message =
+            format!("{id} cannot commit, because {} has not prepared it: roll it back", without_share.join(", "));
+        return Err(Failure::new(STORE, message));
+    }
+
+    let mut heuristics = BTreeMap::new();
+    for participant in &connected.participants {
+        let name = participant.name().to_owned();
+        // A wrong server would acknowledge the rollback of work that it never had.
+        if let Some(location) = noted.and_then(|record| record.participants.get(&name))
+            && *location != participant.location()
+            && without_share.contains(&participant.name())
+        {
+            let message = format!("it was at {location}, and the given URL leads to no such work: check the URL");
+            pending.push((name, Error::new(ErrorKind::Mismatch, message)));
+            continue;
+        }
+
+        let site = noted.and_then(|record| record.sites.get(&name)).cloned().unwrap_or_default();
+        match participant.settle_at(&site, &branch, decision).await {
+            Ok(Ack::Done) => {}
+            Ok(Ack::Heuristic(action)) => heuristics.extend([(name, action)]),
+            Err(error) => pending.push((name, error)),
+        }
+    }
+
+    // Until all have answered, the shares are the only memory of the decision.
+    if pending.is_empty() && !connected.has_failed {
+        for participant in &connected.participants {
+            // A share that stays blocks nothing.
+            let _ = participant.forget(&branch).await;
+        }
+    }
+    Ok(match decision {
+        Decision::Commit => TransactionOutcome::Committed { id, pending, heuristics },
+        Decision::RollBack => {
+            let reason = Error::new(ErrorKind::RolledBack, "an operator has decided so");
+            TransactionOutcome::RolledBack { id, reason, pending, heuristics }
+        }
+    })
+}

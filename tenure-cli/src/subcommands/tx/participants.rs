@@ -1,0 +1,163 @@
+//! Finds the participants of a recovery in the journal, the environment and the options, and connects to them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use tenure::internals::Layout;
+use tenure_transactions::coordinator::TransactionRecord;
+use tenure_transactions::participant::{Participant, PostgresParticipant, PostgresTenants, RedisParticipant, Tenants};
+use tenure_transactions::{Coordinator, TransactionId};
+
+use super::{option_of, warn_of_replicas};
+use crate::shared::exit::{Failure, Result};
+use crate::shared::output::Output;
+
+/// The participants that have answered.
+pub(super) struct Connected {
+    pub(super) coordinator: Coordinator,
+    pub(super) participants: Vec<Box<dyn Participant>>,
+    /// A participant that the operator has asked for cannot be reached.
+    pub(super) has_failed: bool,
+}
+
+/// What is known about the participants of one name.
+#[derive(Default)]
+struct Known {
+    /// Each recorded location, with all its hosts if it has several.
+    locations: BTreeMap<String, Vec<(String, u16)>>,
+    search_paths: BTreeSet<Option<Vec<String>>>,
+    given_url: Option<String>,
+    is_given_by_option: bool,
+}
+
+pub(super) fn name_and_url<'a>(text: &'a str, option: &str) -> Result<(&'a str, &'a str)> {
+    match text.split_once('=') {
+        // If the user has left the name out, the first `=` may be in the URL's options. We refuse that, because our messages would
+        // show the URL's password as a part of the name.
+        Some((name, url)) if !name.contains("://") => Ok((name, url)),
+        _ => Err(Failure::usage(format!("{option} needs NAME=URL"))),
+    }
+}
+
+impl Connected {
+    /// Connects to the participants of `records`, and to those `given` by --participant. `id` is the only transaction to
+    /// settle. It prints an error and leaves a participant out if that cannot be reached, or has several locations.
+    pub(super) async fn to(
+        coordinator: Coordinator,
+        records: &[TransactionRecord],
+        id: Option<TransactionId>,
+        given: &[String],
+        out: Output,
+    ) -> Result<Self> {
+        let mut connected = Self { coordinator, participants: Vec::new(), has_failed: false };
+        for (name, known) in collect(records, given)? {
+            let url = match (&known.given_url, Vec::from_iter(&known.locations).as_slice()) {
+                (Some(url), _) => url.clone(),
+                (None, []) => continue,
+                (None, [(location, hosts)]) => recorded_url(location, hosts),
+                (None, [(url, _), (other_url, _), ..]) => {
+                    out.error(&format!(
+                        "{name} is at {url} in one record and at {other_url} in another, so none of them was asked: settle \
+                         each transaction with `tenure tx recover ID`, or choose one with --participant"
+                    ));
+                    continue;
+                }
+            };
+
+            warn_of_replicas(&name, &url, out);
+            if let Err(error) = connected.connect(&name, &url, known.tenants(id)).await {
+                out.error(&format!("cannot reach {name}: {error}"));
+                // Any other one is either pending in an outcome, or only named by records that need no recovery.
+                connected.has_failed |= id.is_some() || known.given_url.is_some();
+            }
+        }
+        Ok(connected)
+    }
+
+    async fn connect(&mut self, name: &str, url: &str, tenants: Tenants) -> tenure::Result<()> {
+        let has_known_scheme = ["redis", "valkey", "postgres"].iter().any(|scheme| url.starts_with(scheme));
+        match Layout::of(url) {
+            // The URL names a single Redis server.
+            Ok(Layout::Server(_)) => self.add(RedisParticipant::connect(name, url).await?),
+            Ok(Layout::Postgres(_)) => {
+                self.add(PostgresTenants::new(PostgresParticipant::connect(name, url).await?, tenants))
+            }
+            Err(error) if has_known_scheme => Err(error),
+            // Only the user's own program can reach a participant of any other kind.
+            _ => Ok(()),
+        }
+    }
+
+    fn add(&mut self, participant: impl Participant + Clone) -> tenure::Result<()> {
+        self.coordinator = self.coordinator.clone().participant(participant.clone())?;
+        self.participants.push(Box::new(participant));
+        Ok(())
+    }
+}
+
+impl Known {
+    fn tenants(&self, id: Option<TransactionId>) -> Tenants {
+        // A URL without a schema may only be there for its password, so it does not mean `public`.
+        let url = self.given_url.as_deref().unwrap_or_default();
+        let names_schema = option_of(url, "schema").or(option_of(url, "search_path")).is_some()
+            || option_of(url, "options").is_some_and(|options| options.contains("search_path"));
+        if names_schema {
+            // A standing variable, or a run over all records, would vouch for the transactions of other tenants too.
+            return Tenants::OfUrl(id.filter(|_| self.is_given_by_option));
+        }
+        Tenants::OfRecords(if self.search_paths.is_empty() { [None].into() } else { self.search_paths.clone() })
+    }
+}
+
+/// A URL in a participant's environment variable replaces its recorded locations, and one in `given` replaces both.
+fn collect(records: &[TransactionRecord], given: &[String]) -> Result<BTreeMap<String, Known>> {
+    let mut records = Vec::from_iter(records);
+    records.sort_by_key(|record| (record.done, std::cmp::Reverse(record.since)));
+
+    let mut all = BTreeMap::<String, Known>::new();
+    for record in records {
+        for (name, location) in &record.participants {
+            let known = all.entry(name.clone()).or_default();
+            // A done record may have an outdated location, and a participant with two would be left out.
+            if record.done && !known.locations.is_empty() && !known.locations.contains_key(location) {
+                continue;
+            }
+
+            let site = record.sites.get(name).cloned().unwrap_or_default();
+            let hosts = known.locations.entry(location.clone()).or_default();
+            if hosts.is_empty() {
+                *hosts = site.hosts;
+            }
+            known.search_paths.insert(site.schemas);
+        }
+    }
+
+    for (name, known) in &mut all {
+        known.given_url = std::env::var(variable_of(name)).ok();
+    }
+    for text in given {
+        let (name, url) = name_and_url(text, "--participant")?;
+        let known = all.entry(name.to_owned()).or_default();
+        known.given_url = Some(url.to_owned());
+        known.is_given_by_option = true;
+    }
+    Ok(all)
+}
+
+/// The variable for a participant's URL, such as `TENURE_PARTICIPANT_MY_SHOP` for `my-shop`.
+fn variable_of(name: &str) -> String {
+    let word = name.replace(|letter: char| !letter.is_ascii_alphanumeric(), "_");
+    format!("TENURE_PARTICIPANT_{}", word.to_ascii_uppercase())
+}
+
+fn recorded_url(location: &str, hosts: &[(String, u16)]) -> String {
+    let Some((first_host, database)) = location.strip_prefix("postgres://").and_then(|rest| rest.rsplit_once('/'))
+    else {
+        return location.to_owned();
+    };
+    let hosts: Vec<_> =
+        hosts.iter().map(|(name, port)| format!("{}:{port}", utf8_percent_encode(name, NON_ALPHANUMERIC))).collect();
+    let hosts = if hosts.is_empty() { first_host.to_owned() } else { hosts.join(",") };
+    // The location may be that of a pooler, and the option does no harm without one.
+    format!("postgres://{hosts}/{database}?pgbouncer=true")
+}
