@@ -1,6 +1,6 @@
 //! `cargo xtask bench`: runs the benchmarks and prints their results as one table.
 //!
-//! A benchmark is a program in `tenure/benches` or `tenure-cli/benches`. It starts the servers that it needs, and prints a line for
+//! A benchmark is a program in a crate's `benches` directory. It starts the servers that it needs, and prints a line for
 //! each result:
 //!
 //! ```text
@@ -19,7 +19,8 @@ pub(crate) const SELECTION: &str = "--package tenure --package tenure-cli --feat
 /// Runs all benchmarks, or those named.
 pub(crate) fn main(names: &[&str]) -> Outcome {
     let of_library = benchmarks("tenure/benches").map_err(|error| format!("tenure/benches cannot be read: {error}"))?;
-    let all = [of_library, benchmarks("tenure-cli/benches").unwrap_or_default()].concat();
+    let of_transactions = benchmarks("tenure-transactions/benches").unwrap_or_default();
+    let all = [of_library, benchmarks("tenure-cli/benches").unwrap_or_default(), of_transactions.clone()].concat();
     if let Some(other) = names.iter().find(|name| !all.iter().any(|known| known == *name)) {
         return Err(format!("there is no benchmark {other}; there are: {}", all.join(", ")));
     }
@@ -28,7 +29,16 @@ pub(crate) fn main(names: &[&str]) -> Outcome {
         servers::ensure_valgrind()?;
     }
     let chosen = all.iter().filter(|name| names.is_empty() || names.contains(&name.as_str()));
-    let each: Vec<String> = chosen.map(|name| format!("bench {SELECTION} --bench {name}")).collect();
+    let mut each = Vec::new();
+    for name in chosen {
+        if of_transactions.contains(name) {
+            // It runs the command, which Cargo only builds for the benchmarks of `tenure-cli`.
+            run(&mut cargo(&format!("build --profile bench {SELECTION} --bin tenure")))?;
+            each.push(format!("bench {SELECTION} --package tenure-transactions --bench {name}"));
+        } else {
+            each.push(format!("bench {SELECTION} --bench {name}"));
+        }
+    }
     for bench in &each {
         run(&mut cargo(&format!("{bench} --no-run")))?;
     }
