@@ -14,4 +14,6 @@ mod process;
 mod records;
 mod shop;
 mod simulate;
+#[cfg(all(feature = "postgres", target_os = "linux"))]
+mod tenants;
 mod world;
