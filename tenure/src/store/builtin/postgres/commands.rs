@@ -31,6 +31,9 @@ const SETTINGS: [&str; 4] = [
     "idle_in_transaction_session_timeout = '30s'",
 ];
 
+/// Another client of a pooler may have left its role or search path in the session.
+const IGNORE_SESSION: &str = "SET LOCAL role TO DEFAULT; SET LOCAL search_path TO DEFAULT;";
+
 /// The statements that apply [`SETTINGS`] and the search path to a `SESSION`, or `LOCAL`ly.
 fn settings(scope: &str, schemas: &[String]) -> String {
     SETTINGS.map(|setting| format!("SET {scope} {setting};")).concat() + &set_search_path(scope, schemas)
@@ -66,7 +69,7 @@ impl PostgresServer {
         options.drop_fallback_target();
         // A pooler would pass the settings of a session on to other programs, and run our next statement without them.
         let (session_settings, local_settings) = if options.is_pooler {
-            (String::new(), settings("LOCAL", &options.schemas))
+            (String::new(), IGNORE_SESSION.to_owned() + &settings("LOCAL", &options.schemas))
         } else {
             (settings("SESSION", &options.schemas), String::new())
         };
