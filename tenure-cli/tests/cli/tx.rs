@@ -5,9 +5,10 @@ use std::sync::Arc;
 use crate::support::{Store, text};
 use async_trait::async_trait;
 use serde_json::Value;
+use tenure_transactions::coordinator::Decision;
 use tenure_transactions::journal::{Keep, PostgresJournal, open_journal};
 use tenure_transactions::participant::{Ack, Branch, Participant, RedisOp, RedisParticipant, RedisWork, Share, Vote};
-use tenure_transactions::participant::{PostgresParticipant, SqlWork, Statement};
+use tenure_transactions::participant::{PostgresParticipant, Site, SqlWork, Statement};
 use tenure_transactions::{Coordinator, TransactionId};
 use tokio::sync::Notify;
 
@@ -405,7 +406,7 @@ impl Tenants {
     /// Leaves a transaction whose coordinator has died after its decision to commit.
     async fn leave(&self, url: &str, sql: &str, schema: Schema) -> String {
         let journal = open_journal(&self.url("public")).await.unwrap();
-        let id = format!("{:032x}", journal.list().await.unwrap().len());
+        let id = format!("{:0>32}", self.server.psql("SELECT txid_current()"));
         let shop = PostgresParticipant::connect("shop", url).await.unwrap();
         let branch = Branch { id: id.parse().unwrap(), lock: "order".into(), fence: tenure::Fence::new(1) };
         let work = Vec::from(SqlWork::new().commit(Statement::new(sql)));
@@ -420,6 +421,14 @@ impl Tenants {
         }
         journal.write(&id, None, record.to_string().as_bytes(), Keep::UntilForgotten).await.unwrap();
         id
+    }
+
+    async fn edit_record(&self, id: &str, field: &str, value: Value) {
+        let journal = open_journal(&self.url("public")).await.unwrap();
+        let entry = journal.load(id).await.unwrap().unwrap();
+        let mut record: Value = serde_json::from_slice(&entry.value).unwrap();
+        record[field] = value;
+        journal.write(id, Some(entry.version), record.to_string().as_bytes(), Keep::UntilForgotten).await.unwrap();
     }
 
     /// Checks the exit code, and then the accounts of `public`, `own` and `guest`. Returns the messages.
@@ -480,17 +489,101 @@ async fn a_record_without_a_schema_needs_a_url_only_if_several_schemas_are_possi
     for (sql, before, after) in [(CREDIT, "1|0|1", "1|0|2"), ("SELECT credit()", "1|0|2", "1|0|3")] {
         let id = tenants.leave(&guest, sql, Schema::Missing).await;
         tenants.expect_public_to_refuse().await;
-        assert!(tenants.expect(&["recover"], 69, before).contains("account exists in guest, public"));
+        assert!(tenants.expect(&["recover"], 69, before).contains("account exists in guest, own, public"));
         for wrong in [tenants.server.url(), tenants.url("own")] {
             tenants.expect(&["recover", &id, "--participant", &format!("shop={wrong}")], 69, before);
         }
         tenants.expect(&["recover", &id, "--participant", &format!("shop={guest}")], 0, after);
     }
+}
 
-    // Where each tenant has its own tables of tenure, the share shows the schema.
+#[tokio::test]
+async fn work_that_a_later_migration_hides_waits_until_its_row_is_moved() {
+    let tenants = Tenants::new();
+    let guest = tenants.url("guest,public");
+    let recorded = tenants.leave(&guest, CREDIT, Schema::Recorded).await;
+    let old = tenants.leave(&guest, CREDIT, Schema::Missing).await;
     tenants.server.psql(&format!("SET search_path = guest; {}", PostgresParticipant::MIGRATION));
-    tenants.leave(&tenants.url("own"), CREDIT, Schema::Missing).await;
-    tenants.expect(&["recover"], 0, "1|1|3");
+    tenants.expect(&["recover"], 69, "0|0|0");
+
+    let shop = format!("shop={guest}");
+    for (command, before, after) in [
+        (&["recover", &recorded][..], "0|0|0", "0|0|1"),
+        (&["recover", &old, "--participant", &shop], "0|0|1", "0|0|2"),
+    ] {
+        let message = tenants.expect(command, 69, before);
+        tenants.server.psql(message.split('`').find(|part| part.starts_with("WITH")).expect(&message));
+        tenants.expect(command, 0, after);
+    }
+}
+
+#[tokio::test]
+async fn staged_work_of_a_done_or_forgotten_record_is_found_in_any_schema() {
+    let tenants = Tenants::new();
+    let own = tenants.url("own");
+    let shop = format!("shop={own}");
+    let done = tenants.leave(&own, CREDIT, Schema::Missing).await;
+    tenants.edit_record(&done, "done", true.into()).await;
+    tenants.expect(&["recover"], 69, "0|0|0");
+    tenants.expect(&["recover", &done], 69, "0|0|0");
+    tenants.expect(&["recover", &done, "--participant", &shop], 0, "0|1|0");
+
+    let forgotten = tenants.leave(&own, CREDIT, Schema::Missing).await;
+    tenants.expect(&["forget", "--force", &forgotten], 0, "0|1|0");
+    tenants.expect(&["recover"], 69, "0|1|0");
+
+    // Without its note, the work could be another journal's, and its decision can be overruled.
+    tenants.expect(&["forget", "--force", &format!("forgotten:{forgotten}")], 0, "0|1|0");
+    tenants.expect(&["recover"], 0, "0|1|0");
+    tenants.expect(&["recover", &forgotten, "--decision", "roll-back", "--participant", &shop], 0, "0|1|0");
+}
+
+#[tokio::test]
+async fn a_tenants_own_user_can_roll_back_an_old_record_that_prepared_nothing() {
+    let tenants = Tenants::new();
+    let id = tenants.leave(&tenants.url("own"), CREDIT, Schema::Missing).await;
+    tenants.edit_record(&id, "decision", Value::Null).await;
+    tenants.server.psql(&format!(
+        "TRUNCATE own.tenure_share, own.tenure_share_fence; CREATE USER own PASSWORD '{}';
+         GRANT ALL ON SCHEMA own TO own; GRANT ALL ON ALL TABLES IN SCHEMA own TO own",
+        tenants.server.password()
+    ));
+
+    let shop = format!("shop={}", tenants.url("own").replace("//postgres:", "//own:"));
+    assert!(tenants.expect(&["recover", "--participant", &shop], 69, "0|0|0").contains("may not read public"));
+    tenants.expect(&["recover", &id, "--participant", &shop], 0, "0|0|0");
+}
+
+#[tokio::test]
+async fn a_participant_that_reports_no_schema_refuses_a_recorded_one() {
+    let files = Files { silent: "", asked: Arc::default() };
+    let branch = Branch { id: "0".repeat(32).parse().unwrap(), lock: "order".into(), fence: tenure::Fence::new(1) };
+    let mut site = Site::default();
+    assert_eq!(files.settle_at(&site, &branch, Decision::RollBack).await.unwrap(), Ack::Done);
+
+    site.schemas = Some(vec!["own".into()]);
+    let error = files.settle_at(&site, &branch, Decision::RollBack).await.unwrap_err();
+    assert_eq!(error.kind(), tenure::ErrorKind::Mismatch);
+}
+
+#[tokio::test]
+async fn a_forgotten_record_keeps_its_decision_and_participants_until_it_is_settled() {
+    let tenants = Tenants::new();
+    let link = testkit::Link::to(tenants.server.port());
+    let url = tenants.url("own").replace(&format!(":{}/", tenants.server.port()), &format!(":{}/", link.port()));
+    let id = tenants.leave(&url, CREDIT, Schema::Recorded).await;
+    for (command, code) in
+        [(&["forget", "--force", &id][..], 0), (&["recover"], 69), (&["recover", &id, "--decision", "roll-back"], 64)]
+    {
+        assert!(tenants.expect(command, code, "0|0|0").contains("--decision commit`"));
+    }
+
+    link.refuse_new();
+    assert!(tenants.expect(&["recover"], 69, "0|0|0").contains("may still have work"));
+    link.accept_new();
+    tenants.expect(&["recover", &id, "--decision", "commit"], 0, "0|1|0");
+    link.refuse_new();
+    tenants.expect(&["recover"], 0, "0|1|0");
 }
 
 #[tokio::test]
@@ -498,6 +591,7 @@ async fn forgotten_work_is_reported_until_an_operator_decides() {
     let tenants = Tenants::new();
     for (decision, after) in [("roll-back", "0|0|0"), ("commit", "0|0|1")] {
         let id = tenants.leave(&tenants.url("guest,public"), CREDIT, Schema::Recorded).await;
+        tenants.edit_record(&id, "decision", Value::Null).await;
         let decide = ["recover", &id, "--decision", decision];
         tenants.expect(&decide, 64, "0|0|0");
 

@@ -20,7 +20,7 @@ use std::fmt::{self, Debug};
 
 use async_trait::async_trait;
 use serde::{Deserialize, Serialize};
-use tenure::{Fence, Result};
+use tenure::{Error, ErrorKind, Fence, Result};
 
 #[cfg(feature = "postgres")]
 pub use self::postgres::PostgresParticipant;
@@ -106,8 +106,21 @@ pub trait Participant: Debug + Send + Sync + 'static {
     }
 
     /// Commits or rolls back work that was prepared at this site. If the participant may be working somewhere else, it
-    /// changes nothing, and fails with [`Mismatch`](tenure::ErrorKind::Mismatch).
-    async fn settle_at(&self, _site: &Site, branch: &Branch, decision: Decision) -> Result<Ack> {
+    /// changes nothing, and fails with [`Mismatch`](ErrorKind::Mismatch).
+    async fn settle_at(&self, site: &Site, branch: &Branch, decision: Decision) -> Result<Ack> {
+        if let Some(recorded) = &site.schemas
+            && !self.site().await?.schemas.is_some_and(|ours| ours.starts_with(recorded))
+        {
+            let message = format!(
+                "the participant {:?} was left alone, because the transaction {} needs the search path {}, and its \
+                 `site` reports another or none: run `tenure tx recover`. A wrapper must forward `site` and `settle_at`",
+                self.name(),
+                branch.id,
+                recorded.join(",")
+            );
+            return Err(Error::new(ErrorKind::Mismatch, message));
+        }
+
         match decision {
             Decision::Commit => self.commit(branch).await,
             Decision::RollBack => self.rollback(branch).await,

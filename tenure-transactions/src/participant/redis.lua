@@ -88,9 +88,9 @@ local function open(by)
 end
 
 -- One page of the hash, and the cursor of the next. A user who may not HSCAN gets all of it.
-local function page(cursor)
+local function page(cursor, size)
   if not redis.acl_check_cmd('HSCAN', key, cursor) then return redis.call('HGETALL', key), '0' end
-  local answer = redis.call('HSCAN', key, cursor, 'COUNT', 500)
+  local answer = redis.call('HSCAN', key, cursor, 'COUNT', size)
   return answer[2], answer[1]
 end
 
@@ -101,7 +101,8 @@ end
 
 -- Takes a cursor in place of the work. Returns the next cursor, and the open shares of one page.
 if step == 'list' then
-  local fields, cursor = page(work)
+  -- Each page costs a round trip, and all of them share one time limit.
+  local fields, cursor = page(work, 5000)
   local found = {}
   for i = 1, #fields, 2 do
     if #fields[i] == 32 and string.sub(fields[i + 1], 2, 2) == '0' then
@@ -131,7 +132,7 @@ if step == 'prepare' then
     -- An older share may be staged, and only the whole hash can rule that out.
     fields = redis.call('HGETALL', key)
   elseif is_first_of_hold or sweep then
-    fields, cursor = page(sweep or '0')
+    fields, cursor = page(sweep or '0', 500)
   end
   local old = {}
   for i = 1, #fields, 2 do

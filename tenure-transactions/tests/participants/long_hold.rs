@@ -25,7 +25,10 @@ async fn finished_shares_go_in_batches_and_hide_no_staged_one() {
 
         assert_eq!(stock.prepare(&branch(1, 2), &work).await.unwrap(), Vote::InDoubt { id: staged.id });
         for lock in [None, Some("l")] {
+            server.command(&["CONFIG", "RESETSTAT"]);
             assert_eq!(stock.list(lock).await.unwrap().len(), 1);
+            let stats = server.command(&["INFO", "commandstats"]);
+            assert!((1..=3).any(|trips| stats.contains(&format!("evalsha:calls={trips},"))), "{stats}");
         }
         stock.rollback(&staged).await.unwrap();
         stock.forget(&staged).await.unwrap();

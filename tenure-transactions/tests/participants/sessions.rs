@@ -46,6 +46,23 @@ async fn a_setting_in_the_work_lasts_for_its_step() {
         assert_eq!(participant.rollback(&branch(200 + n)).await.unwrap(), Ack::Done);
     }
     assert_eq!(server.psql("SELECT count(*) FROM tenant.paid"), "10");
+
+    // These statements would succeed without the setting, but perhaps on the wrong rows.
+    server.psql("CREATE TABLE paid (); CREATE ROLE admin SUPERUSER");
+    let cases = [
+        ("SET LOCAL search_path = tenant", "INSERT INTO paid SELECT", "repeat the SET LOCAL"),
+        ("SET LOCAL ROLE customer", "INSERT INTO tenant.paid SELECT", "repeat the SET LOCAL"),
+        ("SET LOCAL search_path = tenant, public", "INSERT INTO tenant.paid SELECT", "is prepared"),
+        ("SET LOCAL ROLE admin", "INSERT INTO paid SELECT", "is prepared"),
+    ];
+    for (n, (setting, insert, says)) in cases.into_iter().enumerate() {
+        let reserve = || SqlWork::new().reserve(Statement::new(setting));
+        let pay = || Statement::new(insert);
+        for (id, work) in [(300 + n, reserve().commit(pay())), (400 + n, reserve().rollback(pay()))] {
+            let vote = participant.prepare(&branch(id), &Vec::from(work)).await.unwrap();
+            assert!(vote.to_string().contains(says), "{setting}: {vote}");
+        }
+    }
 }
 
 #[tokio::test]
@@ -92,4 +109,22 @@ async fn transactions_pass_a_pooler_with_their_settings_and_leave_none() {
     assert_eq!(journal.peek_unsettled().await.unwrap().len(), 1);
     let error = participant.prepare(&branch(1), &Vec::from(SqlWork::new())).await.unwrap_err();
     assert!(error.to_string().contains("standby"), "{error}");
+}
+
+#[tokio::test]
+async fn the_role_and_search_path_of_a_poolers_other_client_are_ignored() {
+    let server = testkit::Postgres::start();
+    server.psql(&format!("{} CREATE SCHEMA other; CREATE ROLE stranger", PostgresJournal::MIGRATION));
+    let pooler = testkit::PgBouncer::start_with(&server, "default_pool_size = 1");
+    let (other, connection) = tokio_postgres::connect(&pooler.url(), NoTls).await.unwrap();
+    tokio::select! {
+        set = other.batch_execute("SET search_path = other; SET ROLE stranger") => set.unwrap(),
+        ended = connection => panic!("{ended:?}"),
+    }
+
+    let url = testkit::patient(&pooler.url()) + "&pgbouncer=true";
+    let participant = PostgresParticipant::connect("shop", &url).await.unwrap();
+    assert_eq!(participant.site().await.unwrap().schemas.unwrap(), ["public"]);
+    let journal = PostgresJournal::connect(&url).await.unwrap();
+    journal.write("ours", None, b"", Keep::UntilForgotten).await.unwrap();
 }

@@ -8,7 +8,7 @@ use futures_util::future::BoxFuture;
 use tenure::{Fence, Result};
 use tenure_transactions::journal::{Entry, Journal, Keep, Written};
 use tenure_transactions::participant::Participant;
-use tenure_transactions::participant::{Ack, Branch, Share, Vote};
+use tenure_transactions::participant::{Ack, Branch, Share, Site, Vote};
 
 /// The calls of a transaction that commits, in order. Those in one line happen at the same time.
 #[rustfmt::skip]
@@ -157,5 +157,9 @@ impl<P: Participant + Clone> Participant for Hooked<P> {
 
     async fn list(&self, lock: Option<&str>) -> Result<Vec<Share>> {
         self.inner.list(lock).await
+    }
+
+    async fn site(&self) -> Result<Site> {
+        self.inner.site().await
     }
 }

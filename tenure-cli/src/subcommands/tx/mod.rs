@@ -160,11 +160,11 @@ pub(crate) async fn tx(options: &Tx, out: Output) -> Result<u8> {
                 let message = "the record was not deleted, because a coordinator has just changed it. Look at it again";
                 return Err(Failure::new(exit::STORE, message));
             }
-            if let Some(TransactionRecord { branch, .. }) = unfinished {
+            if let Some(TransactionRecord { branch, decision, .. }) = unfinished {
                 out.say(&format!(
                     "work that {id} has staged blocks the transactions of the lock {} until you run {}",
                     branch.lock,
-                    orphan::way_out(branch.id)
+                    orphan::way_out(branch.id, decision)
                 ));
             }
         }

@@ -33,8 +33,9 @@ pub(super) async fn leave_note(journal: &dyn Journal, mut record: TransactionRec
     record.heuristics.clear();
     let id = note_id(record.branch.id);
     let note = serde_json::to_vec(&Note { kind: "forgotten".to_owned(), forgotten: record }).expect("it was JSON");
-    // After a conflict, the note of an earlier attempt is there.
-    journal.write(&id, None, &note, Keep::For(NOTE_RETENTION)).await?;
+    // The note of an earlier attempt may lack the decision. After a conflict, a concurrent attempt has written one.
+    let earlier = journal.load(&id).await?.map(|entry| entry.version);
+    journal.write(&id, earlier, &note, Keep::For(NOTE_RETENTION)).await?;
     Ok(())
 }
 
@@ -42,17 +43,35 @@ pub(super) fn read_note(entry: &Entry) -> Option<TransactionRecord> {
     serde_json::from_slice::<Note>(&entry.value).ok().map(|note| note.forgotten)
 }
 
-pub(super) fn way_out(id: TransactionId) -> String {
-    format!("`tenure tx recover {id} --decision commit|roll-back`")
+/// The command that settles an orphan. `decided` is the decision of its forgotten record.
+pub(super) fn way_out(id: TransactionId, decided: Option<Decision>) -> String {
+    let decision = match decided {
+        Some(Decision::Commit) => "commit",
+        Some(Decision::RollBack) => "roll-back",
+        None => "commit|roll-back",
+    };
+    format!("`tenure tx recover {id} --decision {decision}`")
 }
 
 /// Carries out the operator's decision at all connected participants. `noted` is the forgotten record.
 pub(super) async fn settle(
+    journal: &dyn Journal,
     connected: &Connected,
     id: TransactionId,
     noted: Option<&TransactionRecord>,
     decision: Decision,
 ) -> Result<TransactionOutcome> {
+    let decided = noted.and_then(|record| record.decision);
+    if decided.is_some_and(|decided| decided != decision) {
+        return Err(Failure::usage(format!(
+            "nothing was changed, because the opposite was decided for {id}, and its program may have reported that: \
+             run {}. To overrule it, run `tenure tx forget --force {}` first, and name each participant with \
+             --participant",
+            way_out(id, decided),
+            note_id(id)
+        )));
+    }
+
     let mut pending = Vec::new();
     for name in noted.iter().flat_map(|record| record.participants.keys()) {
         if connected.participants.iter().all(|participant| participant.name() != name) {
@@ -63,7 +82,7 @@ pub(super) async fn settle(
     }
 
     // A rollback goes on, so that a participant that is gone for good does not keep the others blocked.
-    let was_committed = noted.is_some_and(|record| record.decision == Some(Decision::Commit));
+    let was_committed = decided == Some(Decision::Commit);
     let is_anybody_away = connected.has_failed || !pending.is_empty();
     if is_anybody_away && decision == Decision::Commit && !was_committed {
         return Err(Failure::new(
@@ -85,7 +104,7 @@ pub(super) async fn settle(
         let message = format!("found no work of {id}: name each of its participants with --participant NAME=URL");
         return Err(Failure::new(STORE, message));
     };
-    if decision == Decision::Commit && !without_share.is_empty() {
+    if decision == Decision::Commit && !was_committed && !without_share.is_empty() {
         let message =
             format!("{id} cannot commit, because {} has not prepared it: roll it back", without_share.join(", "));
         return Err(Failure::new(STORE, message));
@@ -117,6 +136,9 @@ pub(super) async fn settle(
         for participant in &connected.participants {
             // A share that stays blocks nothing.
             let _ = participant.forget(&branch).await;
+        }
+        if let Some(note) = journal.load(&note_id(id)).await? {
+            journal.forget(&note.id, note.version).await?;
         }
     }
     Ok(match decision {

@@ -18,6 +18,8 @@ pub(super) struct Connected {
     pub(super) participants: Vec<Box<dyn Participant>>,
     /// A participant that the operator has asked for cannot be reached.
     pub(super) has_failed: bool,
+    /// The names of all whose connection has failed.
+    pub(super) unreachable: BTreeSet<String>,
 }
 
 /// What is known about the participants of one name.
@@ -26,6 +28,7 @@ struct Known {
     /// Each recorded location, with all its hosts if it has several.
     locations: BTreeMap<String, Vec<(String, u16)>>,
     search_paths: BTreeSet<Option<Vec<String>>>,
+    ids: BTreeSet<TransactionId>,
     given_url: Option<String>,
     is_given_by_option: bool,
 }
@@ -49,7 +52,8 @@ impl Connected {
         given: &[String],
         out: Output,
     ) -> Result<Self> {
-        let mut connected = Self { coordinator, participants: Vec::new(), has_failed: false };
+        let mut connected =
+            Self { coordinator, participants: Vec::new(), has_failed: false, unreachable: BTreeSet::new() };
         for (name, known) in collect(records, given)? {
             let url = match (&known.given_url, Vec::from_iter(&known.locations).as_slice()) {
                 (Some(url), _) => url.clone(),
@@ -67,8 +71,9 @@ impl Connected {
             warn_of_replicas(&name, &url, out);
             if let Err(error) = connected.connect(&name, &url, known.tenants(id)).await {
                 out.error(&format!("cannot reach {name}: {error}"));
-                // Any other one is either pending in an outcome, or only named by records that need no recovery.
+                // Any other one is pending in an outcome, named by a note, or needs no recovery.
                 connected.has_failed |= id.is_some() || known.given_url.is_some();
+                connected.unreachable.insert(name);
             }
         }
         Ok(connected)
@@ -105,7 +110,8 @@ impl Known {
             // A standing variable, or a run over all records, would vouch for the transactions of other tenants too.
             return Tenants::OfUrl(id.filter(|_| self.is_given_by_option));
         }
-        Tenants::OfRecords(if self.search_paths.is_empty() { [None].into() } else { self.search_paths.clone() })
+        let paths = if self.search_paths.is_empty() { [None].into() } else { self.search_paths.clone() };
+        Tenants::OfRecords { paths, ids: self.ids.iter().copied().chain(id).collect() }
     }
 }
 
@@ -118,6 +124,7 @@ fn collect(records: &[TransactionRecord], given: &[String]) -> Result<BTreeMap<S
     for record in records {
         for (name, location) in &record.participants {
             let known = all.entry(name.clone()).or_default();
+            known.ids.insert(record.branch.id);
             // A done record may have an outdated location, and a participant with two would be left out.
             if record.done && !known.locations.is_empty() && !known.locations.contains_key(location) {
                 continue;

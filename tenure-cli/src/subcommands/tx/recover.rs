@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tenure_transactions::coordinator::{Decision, Recovered, TransactionOutcome, TransactionRecord};
-use tenure_transactions::journal::Journal;
+use tenure_transactions::journal::{Entry, Journal};
 use tenure_transactions::participant::ShareState;
 use tenure_transactions::{Coordinator, TransactionId};
 
@@ -35,7 +35,12 @@ pub(super) struct Recovery<'a> {
 /// Settles the transactions, prints the results, and returns the exit code. That is [`STORE`] if something is still unsettled.
 pub(super) async fn recover(journal: Arc<dyn Journal>, options: Recovery<'_>, out: Output) -> Result<u8> {
     let coordinator = Coordinator::new(journal.clone()).await?;
-    let records = read_records(&*journal, &options).await?;
+    let entries = read_entries(&*journal, &options).await?;
+    let notes: Vec<_> = entries.iter().filter_map(orphan::read_note).collect();
+    // The coordinator reports unreadable records.
+    let readable = entries.into_iter().filter_map(|entry| TransactionRecord::read(&entry).ok().flatten());
+    let records: Vec<_> = readable.chain(notes.iter().cloned()).collect();
+
     let mut connected = Connected::to(coordinator, &records, options.id, options.participants, out).await?;
     // If a record has another URL for a participant, it may mean another service's participant of the same name. So the coordinator
     // does not send that record's decision, unless --moved says that the participant has moved from that URL.
@@ -47,7 +52,7 @@ pub(super) async fn recover(journal: Arc<dyn Journal>, options: Recovery<'_>, ou
     let mut recovered = Recovered::default();
     match (options.id, options.decision) {
         (Some(id), Some(decision)) => {
-            recovered.outcomes.push(orphan::settle(&connected, id, records.first(), decision).await?)
+            recovered.outcomes.push(orphan::settle(&*journal, &connected, id, notes.first(), decision).await?)
         }
         (Some(id), None) => {
             recovered.outcomes.push(connected.coordinator.resolve(id).await?);
@@ -58,12 +63,12 @@ pub(super) async fn recover(journal: Arc<dyn Journal>, options: Recovery<'_>, ou
         (None, _) => recovered = connected.coordinator.recover_older(options.older).await?,
     }
 
-    report(&recovered, out)?;
-    let heuristics = describe_heuristics(&records, &recovered);
-    for message in &heuristics {
+    report(&recovered, &notes, out)?;
+    let problems = [describe_heuristics(&records, &recovered), describe_unchecked(&notes, &connected)].concat();
+    for message in &problems {
         out.error(message);
     }
-    if !recovered.is_complete() || !heuristics.is_empty() || connected.has_failed {
+    if !recovered.is_complete() || !problems.is_empty() || connected.has_failed {
         return Ok(STORE);
     }
     if recovered.outcomes.is_empty() && !out.json {
@@ -76,7 +81,7 @@ pub(super) async fn recover(journal: Arc<dyn Journal>, options: Recovery<'_>, ou
 }
 
 /// The records that tell where the participants are, including done and forgotten ones.
-async fn read_records(journal: &dyn Journal, options: &Recovery<'_>) -> Result<Vec<TransactionRecord>> {
+async fn read_entries(journal: &dyn Journal, options: &Recovery<'_>) -> Result<Vec<Entry>> {
     let entries = match options.id {
         None => journal.list().await?,
         Some(id) => match (journal.load(&id.to_string()).await?, options.decision) {
@@ -90,15 +95,13 @@ async fn read_records(journal: &dyn Journal, options: &Recovery<'_>) -> Result<V
                     "{} has no record of the transaction {id}: it never began, or ended long ago. If the record was \
                      deleted, run {}",
                     journal.location(),
-                    orphan::way_out(id)
+                    orphan::way_out(id, None)
                 );
                 return Err(tenure::Error::new(tenure::ErrorKind::Missing, message).into());
             }
         },
     };
-    // The coordinator reports unreadable records.
-    let read = |entry| TransactionRecord::read(&entry).ok()?.or_else(|| orphan::read_note(&entry));
-    Ok(entries.into_iter().filter_map(read).collect())
+    Ok(entries)
 }
 
 /// Settles work that is staged although its record is done, as after a restored backup. Returns the failures.
@@ -145,8 +148,24 @@ fn describe_heuristics(records: &[TransactionRecord], recovered: &Recovered) -> 
     messages
 }
 
+/// A message for each unreachable participant that may have an orphan.
+fn describe_unchecked(notes: &[TransactionRecord], connected: &Connected) -> Vec<String> {
+    let mut messages = Vec::new();
+    for note in notes {
+        let id = note.branch.id;
+        for name in note.participants.keys().filter(|name| connected.unreachable.contains(*name)) {
+            messages.push(format!(
+                "{name} may still have work of the forgotten transaction {id}: recover when it can be reached. If it \
+                 is gone for good, run `tenure tx forget --force {}`",
+                orphan::note_id(id)
+            ));
+        }
+    }
+    messages
+}
+
 /// Prints the transactions that were settled, and an error for all that is left to do.
-fn report(recovered: &Recovered, out: Output) -> Result<()> {
+fn report(recovered: &Recovered, notes: &[TransactionRecord], out: Output) -> Result<()> {
     let settled: Vec<Summary> = recovered.outcomes.iter().map(Summary::of_outcome).collect();
     if !settled.is_empty() || out.json {
         out.print_json_or_text(&settled, &summary_table(&settled))?;
@@ -164,12 +183,13 @@ fn report(recovered: &Recovered, out: Output) -> Result<()> {
     }
     // An orphan is work that a participant has prepared for a transaction of which this journal has no record.
     for (name, branch) in &recovered.orphans {
+        let decided = notes.iter().find(|note| note.branch.id == branch.id).and_then(|note| note.decision);
         let message = format!(
             "{name} has work of {} under the lock {}, which blocks that lock's transactions and has no record here. \
              Unless another journal has recorded it, run {}",
             branch.id,
             branch.lock,
-            orphan::way_out(branch.id)
+            orphan::way_out(branch.id, decided)
         );
         out.error(&message);
     }

@@ -11,6 +11,7 @@
 //!   says whether to commit or roll back that SQL transaction, and contains the answer for the coordinator.
 
 mod schema;
+mod scope;
 pub(super) mod tenants;
 
 use std::sync::Arc;
@@ -24,6 +25,7 @@ use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Row, Transaction};
 
 use self::schema::Origin;
+use self::scope::{Departure, Scope};
 use super::sql_work::{SqlWork, Statement};
 use super::{Ack, Branch, HeuristicAction, Participant, Share, ShareState, Site, Vote};
 use crate::coordinator::Decision;
@@ -219,19 +221,26 @@ impl PostgresParticipant {
 
         // The real commit or rollback will not see what the reservation has `SET LOCAL`, so its trial must not either.
         let mut begin_trial = "SAVEPOINT tenure_trial;".to_owned();
+        let mut departure = None;
         if !work.reserve.is_empty() {
             // A pooler sets the encoding by `SET`, so the `RESET` undoes it.
             begin_trial += "RESET ALL; SET LOCAL client_encoding = 'UTF8';";
             begin_trial += self.server.local_settings();
+
+            let before = Scope::read(tx).await.map_err(explain)?;
+            self.run_statements(tx, &work.reserve).await?;
+            departure = Departure::between(before, Scope::read(tx).await.map_err(explain)?);
         }
 
-        self.run_statements(tx, &work.reserve).await?;
-        for statements in [&work.commit, &work.rollback] {
+        for (step, statements) in [("commit", &work.commit), ("rollback", &work.rollback)] {
             if statements.is_empty() {
                 continue;
             }
             tx.batch_execute(&begin_trial).await.map_err(explain)?;
             self.run_statements(tx, statements).await?;
+            if let Some(departure) = &departure {
+                departure.check(step, &Scope::read(tx).await.map_err(explain)?)?;
+            }
             // This checks the deferred constraints now. Otherwise Postgres would first check them in the real commit or rollback,
             // when it is too late to refuse.
             tx.batch_execute("SET CONSTRAINTS ALL IMMEDIATE").await.map_err(explain)?;
@@ -272,6 +281,7 @@ impl PostgresParticipant {
             let newest_fence = self.lock_fence_row(tx, &branch.lock).await?;
 
             let Some((state, work)) = self.find_share(tx, branch).await? else {
+                self.check_no_share_is_hidden(tx, branch).await?;
                 if decision == Decision::Commit {
                     return Ok(cannot_follow_decision(HeuristicAction::Lose));
                 }

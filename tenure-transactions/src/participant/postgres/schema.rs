@@ -18,7 +18,7 @@ pub(super) enum Origin<'a> {
     /// The caller has prepared with this participant.
     Here,
     Recorded(&'a [String]),
-    /// An operator says that it was this participant's. We only refuse if the share is elsewhere.
+    /// An operator says that it was this participant's. We only refuse if the work was prepared elsewhere.
     Claimed,
     Unknown,
 }
@@ -29,6 +29,7 @@ pub(super) struct ShareTable {
     /// Our search path leads to it.
     pub(super) is_ours: bool,
     pub(super) is_readable: bool,
+    is_on_path: bool,
 }
 
 /// What a schema has of a transaction, the weakest evidence first.
@@ -49,10 +50,19 @@ pub(super) async fn search_path(client: &Client) -> Result<Vec<String>, tokio_po
 
 pub(super) async fn share_tables(client: &Client) -> Result<Vec<ShareTable>, tokio_postgres::Error> {
     const TABLES: &str = "SELECT nspname::text, pg_table_is_visible(c.oid),
-            has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT')
+            has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT'),
+            nspname = ANY (current_schemas(false))
         FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE relname = 'tenure_share' ORDER BY 1";
     let rows = client.query_typed(TABLES, &[]).await?;
-    Ok(rows.iter().map(|row| ShareTable { schema: row.get(0), is_ours: row.get(1), is_readable: row.get(2) }).collect())
+    Ok(rows
+        .iter()
+        .map(|row| ShareTable {
+            schema: row.get(0),
+            is_ours: row.get(1),
+            is_readable: row.get(2),
+            is_on_path: row.get(3),
+        })
+        .collect())
 }
 
 impl PostgresParticipant {
@@ -66,39 +76,59 @@ impl PostgresParticipant {
                 if ours.starts_with(recorded) { Ok(()) } else { Err(self.elsewhere(branch, &recorded.join(","))) }
             }
             Origin::Claimed => {
-                let tables = self.possible_tables(tx, branch).await?;
-                match tables.first() {
-                    Some(other) if !tables.iter().any(|table| table.is_ours) => {
-                        Err(self.elsewhere(branch, &other.schema))
-                    }
-                    _ => Ok(()),
+                let (evidence, tables) = self.possible_tables(tx, branch).await?;
+                if evidence < Evidence::Prepared || tables.iter().any(|table| table.is_ours) {
+                    return Ok(());
                 }
+                self.check_no_share_is_hidden(tx, branch).await?;
+                Err(self.ambiguous(branch, &format!("its work is in {}.tenure_share", tables[0].schema)))
             }
             Origin::Unknown => match self.only_table(tx, branch).await? {
-                Some(table) if !table.is_ours => Err(self.elsewhere(branch, &table.schema)),
+                Some(table) if !table.is_ours => {
+                    Err(self.ambiguous(branch, &format!("its work may be in {}.tenure_share", table.schema)))
+                }
                 _ => Ok(()),
             },
         }
     }
 
-    /// The table that has or would get the share, or `None` if the database has none. Fails if several are possible.
-    pub(super) async fn only_table(&self, tx: &Transaction<'_>, branch: &Branch) -> Result<Option<ShareTable>> {
-        let mut tables = self.possible_tables(tx, branch).await?;
-        if tables.len() > 1 {
-            let schemas: Vec<_> = tables.into_iter().map(|table| table.schema).collect();
-            return Err(self.ambiguous(branch, "tenure_share", &schemas));
+    /// Fails if the share is further down the search path, because our table was created after the prepare.
+    pub(super) async fn check_no_share_is_hidden(&self, tx: &Transaction<'_>, branch: &Branch) -> Result<()> {
+        let tables = share_tables(tx.client()).await.map_err(|error| self.server.explain(error))?;
+        let Some(ours) = tables.iter().find(|table| table.is_ours) else { return Ok(()) };
+
+        for other in tables.iter().filter(|table| table.is_on_path && !table.is_ours) {
+            if self.evidence(tx, other, branch).await? == Evidence::Prepared {
+                return Err(self.hidden(branch, other, ours));
+            }
         }
-        Ok(tables.pop())
+        Ok(())
     }
 
-    /// The tables with the strongest evidence of the transaction.
-    async fn possible_tables(&self, tx: &Transaction<'_>, branch: &Branch) -> Result<Vec<ShareTable>> {
+    /// The table that has or would get the share, or `None` if the database has none. Fails if several are possible.
+    pub(super) async fn only_table(&self, tx: &Transaction<'_>, branch: &Branch) -> Result<Option<ShareTable>> {
+        let (_, mut tables) = self.possible_tables(tx, branch).await?;
+        match tables.as_slice() {
+            [table] if !table.is_readable && !table.is_ours => {
+                Err(self.ambiguous(branch, &format!("this user may not read {}.tenure_share", table.schema)))
+            }
+            [] | [_] => Ok(tables.pop()),
+            several => {
+                let schemas: Vec<_> = several.iter().map(|table| table.schema.as_str()).collect();
+                Err(self.ambiguous(branch, &format!("tenure_share exists in {}", schemas.join(", "))))
+            }
+        }
+    }
+
+    /// The strongest evidence of the transaction, and the tables that have it.
+    async fn possible_tables(&self, tx: &Transaction<'_>, branch: &Branch) -> Result<(Evidence, Vec<ShareTable>)> {
         let mut tables = Vec::new();
         for table in share_tables(tx.client()).await.map_err(|error| self.server.explain(error))? {
             tables.push((self.evidence(tx, &table, branch).await?, table));
         }
-        let strongest = tables.iter().map(|(evidence, _)| *evidence).max();
-        Ok(tables.into_iter().filter(|(evidence, _)| Some(*evidence) == strongest).map(|(_, table)| table).collect())
+        let strongest = tables.iter().map(|(evidence, _)| *evidence).max().unwrap_or(Evidence::Nothing);
+        tables.retain(|(evidence, _)| *evidence == strongest);
+        Ok((strongest, tables.into_iter().map(|(_, table)| table).collect()))
     }
 
     async fn evidence(&self, tx: &Transaction<'_>, table: &ShareTable, branch: &Branch) -> Result<Evidence> {
@@ -106,10 +136,10 @@ impl PostgresParticipant {
             return Ok(Evidence::Possible);
         }
 
-        let schema = table.schema.replace('"', r#""""#);
+        let schema = quoted(&table.schema);
         let find = format!(
-            r#"SELECT (SELECT state FROM "{schema}".tenure_share WHERE participant = $1 AND id = $2),
-                EXISTS (SELECT FROM "{schema}".tenure_share_fence WHERE participant = $1 AND lock = $3) AS knows_lock"#
+            "SELECT (SELECT state FROM {schema}.tenure_share WHERE participant = $1 AND id = $2),
+                EXISTS (SELECT FROM {schema}.tenure_share_fence WHERE participant = $1 AND lock = $3) AS knows_lock"
         );
         let id = branch.id.to_string();
         let params: &Params<'_> = &[(&self.name, Type::TEXT), (&id, Type::TEXT), (&branch.lock, Type::TEXT)];
@@ -138,8 +168,6 @@ impl PostgresParticipant {
             JOIN pg_namespace n ON n.oid = namespace
             WHERE name = ANY ($1::name[]) AND nspname !~ '^pg_' AND nspname <> 'information_schema' GROUP BY name";
         let explain = |error| self.server.explain(error);
-        let tables = share_tables(tx.client()).await.map_err(explain)?;
-        let table_in = |schema: &String| tables.iter().find(|table| table.schema == *schema);
 
         let mut found = BTreeSet::new();
         let mut seen = BTreeSet::new();
@@ -148,13 +176,11 @@ impl PostgresParticipant {
             let rows = tx.query_typed(OBJECTS, &[(&names, Type::TEXT_ARRAY)]).await.map_err(explain)?;
             seen.extend(names.drain(..));
             for row in rows {
-                let mut schemas: Vec<String> = row.get("schemas");
-                // A schema with shares of its own cannot have come before ours, or it would have got this share.
-                if schemas.iter().filter_map(table_in).any(|table| table.is_ours) {
-                    schemas.retain(|schema| table_in(schema).is_none_or(|table| table.is_ours));
-                }
+                // The share's schema proves nothing: an earlier one of the path may have got its `tenure_share` later.
+                let schemas: Vec<String> = row.get("schemas");
                 if schemas.len() > 1 {
-                    return Err(self.ambiguous(branch, row.get("name"), &schemas));
+                    let name: &str = row.get("name");
+                    return Err(self.ambiguous(branch, &format!("{name} exists in {}", schemas.join(", "))));
                 }
                 found.extend(schemas);
                 names.extend(unqualified_names(row.get("code")).into_iter().filter(|name| !seen.contains(name)));
@@ -172,18 +198,37 @@ impl PostgresParticipant {
         Error::new(ErrorKind::Mismatch, message)
     }
 
-    fn ambiguous(&self, branch: &Branch, object: &str, schemas: &[String]) -> Error {
+    fn hidden(&self, branch: &Branch, other: &ShareTable, ours: &ShareTable) -> Error {
         let message = format!(
-            "the participant {name:?} was left alone, because no schema is recorded for the transaction, and {object} \
-             exists in {}: run `tenure tx recover {} --participant '{name}={}?search_path=…'` with the search path of \
-             the program that began it",
-            schemas.join(", "),
+            "the participant {:?} was left alone, because the work is in {other}.tenure_share, which \
+             {ours}.tenure_share hides. If the transaction began with this search path, move the row and recover \
+             again: `WITH moved AS (DELETE FROM {other}.tenure_share WHERE participant = '{}' AND id = '{}' \
+             RETURNING *) INSERT INTO {ours}.tenure_share TABLE moved ON CONFLICT (participant, id) \
+             DO UPDATE SET state = excluded.state, work = excluded.work, finished = NULL`",
+            self.name,
+            self.name.replace('\'', "''"),
+            branch.id,
+            other = quoted(&other.schema),
+            ours = quoted(&ours.schema),
+        );
+        Error::new(ErrorKind::Mismatch, message)
+    }
+
+    fn ambiguous(&self, branch: &Branch, doubt: &str) -> Error {
+        let message = format!(
+            "the participant {name:?} was left alone, because no schema is recorded for the transaction, and {doubt}: \
+             run `tenure tx recover {} --participant '{name}={}?search_path=…'` with the search path of the program \
+             that began it",
             branch.id,
             self.server.location(),
             name = self.name,
         );
         Error::new(ErrorKind::Mismatch, message)
     }
+}
+
+fn quoted(name: &str) -> String {
+    format!("\"{}\"", name.replace('"', "\"\""))
 }
 
 /// Each word of the SQL that the search path might resolve.

@@ -20,8 +20,13 @@ use crate::{TransactionId, invalid};
 pub enum Tenants {
     /// Only those of the URL. The operator vouches for them in this transaction, whose record names none.
     OfUrl(Option<TransactionId>),
-    /// Those of each transaction. Shares are listed under these search paths, where `None` is an unknown one.
-    OfRecords(BTreeSet<Option<Vec<String>>>),
+    /// Those of each transaction.
+    OfRecords {
+        /// All shares are listed under these search paths, where `None` is an unknown one.
+        paths: BTreeSet<Option<Vec<String>>>,
+        /// The shares of these transactions are listed in every readable schema.
+        ids: BTreeSet<TransactionId>,
+    },
 }
 
 /// Settles each transaction under the search path of its prepare.
@@ -60,9 +65,10 @@ impl PostgresTenants {
         Ok(path)
     }
 
-    /// One participant for each table of shares that the records lead to. Other tables may belong to other journals.
-    async fn listed_tenants(&self) -> Result<Vec<PostgresParticipant>> {
-        let Tenants::OfRecords(paths) = &self.tenants else { return Ok(vec![self.base.clone()]) };
+    /// One participant for each table of shares. A table that no record leads to may belong to another journal, so it
+    /// comes with the only ids that count there.
+    async fn listed_tenants(&self) -> Result<Vec<(PostgresParticipant, Option<&BTreeSet<TransactionId>>)>> {
+        let Tenants::OfRecords { paths, ids } = &self.tenants else { return Ok(vec![(self.base.clone(), None)]) };
         let tables = self.base.server.read(async |client| share_tables(client).await).await?;
         let default_table = tables.iter().find(|table| table.is_ours);
 
@@ -74,11 +80,21 @@ impl PostgresTenants {
                 }
                 (None, Some(table)) => schemas.extend([&table.schema]),
                 // Listing then fails, and says that the table is missing.
-                (None, None) if tables.is_empty() => return Ok(vec![self.base.clone()]),
+                (None, None) if tables.is_empty() => return Ok(vec![(self.base.clone(), None)]),
                 (None, None) => schemas.extend(tables.iter().map(|table| &table.schema)),
             }
         }
-        Ok(schemas.into_iter().map(|schema| self.in_schemas(std::slice::from_ref(schema))).collect())
+
+        let mut tenants = Vec::new();
+        for table in &tables {
+            let tenant = self.in_schemas(std::slice::from_ref(&table.schema));
+            if schemas.contains(&table.schema) {
+                tenants.push((tenant, None));
+            } else if table.is_readable {
+                tenants.push((tenant, Some(ids)));
+            }
+        }
+        Ok(tenants)
     }
 }
 
@@ -113,8 +129,8 @@ impl Participant for PostgresTenants {
             (Tenants::OfUrl(_), Some(path)) => (self.base.clone(), Origin::Recorded(path)),
             (Tenants::OfUrl(vouched), None) if *vouched == Some(branch.id) => (self.base.clone(), Origin::Claimed),
             (Tenants::OfUrl(_), None) => (self.base.clone(), Origin::Unknown),
-            (Tenants::OfRecords(_), Some(path)) => (self.in_schemas(path), Origin::Recorded(path)),
-            (Tenants::OfRecords(_), None) => {
+            (Tenants::OfRecords { .. }, Some(path)) => (self.in_schemas(path), Origin::Recorded(path)),
+            (Tenants::OfRecords { .. }, None) => {
                 (self.in_schemas(&self.infer_search_path(branch, decision).await?), Origin::Unknown)
             }
         };
@@ -130,8 +146,11 @@ impl Participant for PostgresTenants {
 
     async fn list(&self, lock: Option<&str>) -> Result<Vec<Share>> {
         let mut shares = Vec::new();
-        for tenant in self.listed_tenants().await? {
+        for (tenant, only_ids) in self.listed_tenants().await? {
             for share in tenant.list(lock).await? {
+                if only_ids.is_some_and(|ids| !ids.contains(&share.branch.id)) {
+                    continue;
+                }
                 self.found.lock().insert(share.branch.id, tenant.clone());
                 shares.push(share);
             }
