@@ -1,5 +1,6 @@
 //! A shop with two tenants and one lock for each order, on Postgres or behind PgBouncer in transaction mode.
-//! Wherever you kill it, a job finishes each order as paid and shipped, or as refunded.
+//! Wherever you kill it, a job finishes each order as paid and shipped, or as refunded. An order that is killed
+//! before its first write to the journal has not begun, and nothing is charged.
 //!
 //! ```text
 //! tenant_shop URL migrate               creates the schemas and tables
@@ -136,6 +137,7 @@ impl Shop {
     }
 
     /// Finishes what dead processes have left. An error goes into the job's history, and raises its alert.
+    /// A stuck saga fails at most one run, and is not retried: watch `tenure tx ls`, and call `Saga::retry`.
     pub(crate) async fn recover(&self) -> Result<(), WorkError> {
         let (sagas, transactions) = tokio::join!(
             self.orders.resume_abandoned(|status| Some(self.client.lock(status.lock.as_str()))),
@@ -150,7 +152,7 @@ impl Shop {
             println!("{status}");
         }
         if !transactions?.is_complete() {
-            return Err("some transactions are not settled: see `tenure tx ls`".into());
+            return Err("some transactions are not settled: run `tenure tx recover`".into());
         }
         Ok(())
     }

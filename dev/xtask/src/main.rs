@@ -84,7 +84,7 @@ cargo xtask: tests, checks and benchmarks of tenure
       --minutes shares that time among the faults of each topology.
   cargo xtask chaos --bugs [NAME…]
       Plants the bugs of tenure/tests/chaos/bugs, one after the other. The runs must find each.
-  cargo xtask tx-soak [--on redis|postgres|both|saga] [--transfers N] [--processes P] [--kills K]
+  cargo xtask tx-soak [--on redis|postgres|both|saga|tenants] [--transfers N] [--processes P] [--kills K]
       Transfers money between accounts N times (100000) by P processes (16), of which K are killed (200), and then checks
       every account.
   cargo xtask package

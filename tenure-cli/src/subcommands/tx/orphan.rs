@@ -101,7 +101,10 @@ pub(super) async fn settle(
         }
     }
     let Some(branch) = branch else {
-        let message = format!("found no work of {id}: name each of its participants with --participant NAME=URL");
+        let message = format!(
+            "found no work of {id}, which may be settled already or in another schema: name each of its participants \
+             with --participant NAME=URL"
+        );
         return Err(Failure::new(STORE, message));
     };
     if decision == Decision::Commit && !was_committed && !without_share.is_empty() {
