@@ -127,7 +127,9 @@ async fn repeat_decision(connected: &Connected, record: &TransactionRecord) -> V
 
 /// A message for each participant that has acted against a decision, in this recovery or before.
 fn describe_heuristics(records: &[TransactionRecord], recovered: &Recovered) -> Vec<String> {
-    let mut all: BTreeMap<_, _> = records.iter().map(|record| (record.branch.id, &record.heuristics)).collect();
+    // A note has the id of its record, and must not hide that record's heuristic decisions.
+    let affected = records.iter().filter(|record| !record.heuristics.is_empty());
+    let mut all: BTreeMap<_, _> = affected.map(|record| (record.branch.id, &record.heuristics)).collect();
     for outcome in &recovered.outcomes {
         if let TransactionOutcome::Committed { id, heuristics, .. }
         | TransactionOutcome::RolledBack { id, heuristics, .. } = outcome
