@@ -37,8 +37,8 @@ use crate::store::ask;
 use crate::store::attempt::Purpose;
 use crate::telemetry::event::EventKind;
 
-/// A grant whose answer took longer than this is renewed once. That renewal is awaited for the same time at most.
-const LATE_GRANT: Duration = Duration::from_secs(1);
+/// How long the renewal of an overdue grant is awaited. On a store that stays slow, the lease loses this time.
+const WAIT_FOR_RENEWAL: Duration = Duration::from_secs(1);
 
 /// A lock that is held for a term, also after this value and its process are gone. Another process resumes it with its
 /// [ticket](Self::ticket).
@@ -332,12 +332,13 @@ async fn renew_late_grant(held: &HeldLock) {
     let env = &held.client.store.env;
     let hold = &held.hold.shared;
     let remaining = held.hold.remaining(env.now());
-    if remaining.is_zero() || remaining + LATE_GRANT >= certain_for(hold.terms.ttl) {
+    let was_overdue = remaining + hold.terms.op_timeout < certain_for(hold.terms.ttl);
+    if remaining.is_zero() || !was_overdue {
         return;
     }
 
     // A store that is always slow must still grant. So without an answer, the lease keeps what is left.
-    let longest_wait = LATE_GRANT.min(remaining / 4);
+    let longest_wait = WAIT_FOR_RENEWAL.min(remaining / 4);
     env.timeout(longest_wait, renewing::refresh(&held.client.holds, hold).boxed()).await;
 }
 

@@ -37,13 +37,14 @@ async fn a_late_answer_grants_a_wait_and_the_ttl_counts_from_its_request() {
 
 #[tokio::test(start_paused = true)]
 async fn a_late_lease_gets_its_whole_term_unless_the_store_stays_slow() {
-    let stall = ms(1_900);
-    for (later_answers_take, missing) in [(Duration::ZERO, Duration::ZERO), (SLOW, stall + ms(1_000))] {
+    for (stall, later_answers_take, missing) in
+        [(SLOW, Duration::ZERO, Duration::ZERO), (SLOW, SLOW, SLOW + ms(1_000)), (ms(1_900), SLOW, ms(1_900))]
+    {
         let (ours, theirs, store) = slow_and_quick_client();
         let whole = theirs.lock("b").await.unwrap().remaining();
         store.answer_after(stall);
         let wait = tokio::spawn(mutex(&ours).lease(TTL).into_future());
-        sleep(ms(1)).await;
+        sleep(stall - ms(1)).await;
         store.answer_after(later_answers_take);
         assert_eq!(wait.await.unwrap().unwrap().remaining(), whole - missing);
     }
