@@ -1,6 +1,4 @@
 //! The nodes and the options of a quorum.
-//!
-//! In a *quorum*, a majority of the nodes decides about each lock. In a *ring*, each lock has one node.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -22,8 +20,8 @@ use crate::base::error::{Result, invalid};
 use crate::base::sync::Mutex;
 use crate::store::shared::{Hub, Store};
 
-/// The nodes and the options of a [`Quorum`]. Every client has to use the same names, weights, `longest_ttl`, `members_ttl` and
-/// `retention`. The nodes store them, and a client with others is refused.
+/// The nodes and the options of a [`Quorum`]. Every client has to use the same names, weights, `longest_ttl`,
+/// `members_ttl` and `retention`. The nodes store them, and a client with others is refused.
 #[derive(Clone)]
 #[must_use = "nothing is made before `build`"]
 pub struct QuorumBuilder {
@@ -64,8 +62,8 @@ impl QuorumBuilder {
         Self { is_ring: true, ..Self::for_quorum() }
     }
 
-    /// Adds a node. No two nodes may share their data. The store must not read from a replica, because the quorum reads its
-    /// members through it: use [`replica`](Self::replica) for that.
+    /// Adds a node. No two nodes may share their data. The store must not read from a replica, because the quorum reads
+    /// its members through it: use [`replica`](Self::replica) for that.
     pub fn node(mut self, name: impl Into<String>, store: Arc<dyn Store>) -> Self {
         self.nodes.push((name.into(), Some(store)));
         self
@@ -78,11 +76,10 @@ impl QuorumBuilder {
         self.node(name, store)
     }
 
-    /// A store that answers `info` and `list` for the node of that name, and may lag behind it. If it fails, the node answers.
+    /// A store that answers `info` and `list` for the node of that name, and may lag behind it. If it fails, the node
+    /// answers.
     pub fn replica(mut self, node: impl Into<String>, store: Arc<dyn Store>) -> Self {
         let node = node.into();
-        // One function finds the replicas of all nodes by their names. Each call of this method wraps it in a new function, which
-        // returns `store` for this node, and asks the earlier function about all other nodes.
         let earlier_finder = self.find_replica.take();
         self.find_replica = Some(Arc::new(move |name| {
             if name == node {
@@ -96,8 +93,8 @@ impl QuorumBuilder {
         self
     }
 
-    /// How many nodes of a quorum have to grant and renew a lock: a majority by default, and no fewer. With more, a hold survives
-    /// more nodes that lose it unnoticed, and fewer nodes may be down.
+    /// How many nodes of a quorum have to grant and renew a lock: a majority by default, and no fewer. With more, a
+    /// hold survives more nodes that lose it unnoticed, and fewer nodes may be down.
     pub fn votes(mut self, votes: usize) -> Self {
         self.votes = Some(votes);
         self
@@ -109,15 +106,15 @@ impl QuorumBuilder {
         self
     }
 
-    /// The longest ttl that any client may ask for: 60 s by default, 1 ms to 24 h. A node that lost its data has no vote for as
-    /// long.
+    /// The longest ttl that any client may ask for: 60 s by default, 1 ms to 24 h. A node that lost its data has no
+    /// vote for as long.
     pub fn longest_ttl(mut self, ttl: Duration) -> Self {
         self.longest_ttl = ttl;
         self
     }
 
-    /// How long the nodes remember the last fence of a free lock: 60 s by default, at most 24 h. It has to be longer than their
-    /// clocks may differ.
+    /// How long the nodes remember the last fence of a free lock: 60 s by default, at most 24 h. It has to be longer
+    /// than their clocks may differ.
     pub fn retention(mut self, retention: Duration) -> Self {
         self.retention = retention;
         self
@@ -138,7 +135,7 @@ impl QuorumBuilder {
         let open = Arc::new(open);
         self.opener = Some(Arc::new(move |name| {
             let open = open.clone();
-            // `open` is the user's code, and may block. `run_user_callback` keeps it off tenure's background thread.
+            // `open` is the user's code and may block, so it must stay off tenure's thread.
             Box::pin(run_user_callback(async move { open(name).await }))
         }));
         self
@@ -155,8 +152,8 @@ impl QuorumBuilder {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) without a node, with two nodes of one name, or for an option out of its
-    /// range.
+    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) without a node, with two nodes of one name, or for an option
+    /// out of its range.
     pub fn build(self) -> Result<Quorum> {
         self.check_nodes()?;
         self.check_votes()?;
@@ -165,21 +162,19 @@ impl QuorumBuilder {
 
         let executor = self.executor();
         let names = self.nodes.iter().map(|(name, _)| name.clone()).collect();
-        // While the members change, there are two groups: the old members and the new ones. At the start there is only one.
         let groups_of_names = vec![names];
-        // The rest of the code names a node by its number, which is its index in `nodes`.
         let numbers = (0..self.nodes.len()).collect();
         let groups_of_numbers = vec![numbers];
-        // The epoch is a number that rises with each change of the members.
         let membership = Membership::new(Membership::FIRST_EPOCH, groups_of_names, self.weights);
-        // The view is what this client knows about the members. It assumes a new quorum until it finds members stored on a node.
+        // The client assumes a new quorum until it finds members stored on a node.
         let view = View { is_new: true, ..View::new(membership, groups_of_numbers) };
-        // A node that is opened later passes its notifications to this hub, which delivers them to the quorum's listeners.
+
         let listeners = Hub::new();
         let mut nodes = Vec::new();
         for (name, store) in self.nodes {
             nodes.push(Arc::new(Node::new(&name, store, self.opener.clone(), listeners.clone(), executor)));
         }
+
         Ok(Quorum(Arc::new(Inner {
             nodes: RwLock::new(nodes),
             view: RwLock::new(Arc::new(view)),
@@ -187,7 +182,6 @@ impl QuorumBuilder {
             opener: self.opener,
             place_of: self.place_of,
             replicas: Replicas::new(self.find_replica),
-            // Zero means that the option is not set, so that a majority is enough.
             least_votes: self.votes.unwrap_or(0),
             is_ring: self.is_ring,
             node_timeout: self.node_timeout,
@@ -212,11 +206,11 @@ impl QuorumBuilder {
         if all_use_thread && !self.env.is_simulated() { Executor::OwnThread } else { Executor::Caller }
     }
 
-    /// Fails without nodes, if two nodes have the same name, or if a store does not notice when its server lost data.
     fn check_nodes(&self) -> Result<()> {
         if self.nodes.is_empty() {
             return Err(invalid("a quorum needs nodes. Give three or five"));
         }
+
         for (index, (name, store)) in self.nodes.iter().enumerate() {
             if let Some(store) = store {
                 check_node(name, store)?;
@@ -236,6 +230,7 @@ impl QuorumBuilder {
         if self.is_ring {
             return Err(invalid("a ring has no votes, because each lock has one node. Use a quorum"));
         }
+
         let count = self.nodes.len();
         let majority = count / 2 + 1;
         if votes < majority {

@@ -1,4 +1,5 @@
-//! The drivers of a quorum and a ring. Their URLs list Redis servers, so they have the dialect and the feature of Redis.
+//! The drivers of a quorum and a ring. Their URLs list Redis servers, so they have the dialect and the feature of
+//! Redis.
 
 use crate::base::env::Executor;
 use crate::store::builtin::driver::{Code, Driver};
@@ -68,7 +69,6 @@ const CODE: Result<Code, &str> = Err("redis");
 const INSTEAD_OF_COMMITS: &str =
     "Take the lock in the Redis that has the data, or check the fence in SQL with `FenceTable` of tenure-fence";
 
-/// Checks the URL of the quorum, and the URL of each node.
 #[cfg(feature = "redis")]
 fn check(url: &str) -> crate::base::error::Result<()> {
     let (nodes, _longest_ttl) = super::url::quorum_nodes(url)?;

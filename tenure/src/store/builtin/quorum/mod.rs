@@ -6,17 +6,19 @@
 //!                    └──▶ c   (no answer)           the background asks c until it has the hold as well
 //! ```
 //!
-//! * **The fence is a ballot number.** The client proposes a fence: its clock, or one more than the latest that it has seen. A
-//!   node grants the lock under that fence only if it is later than the node's last one. A majority for one fence makes it the
-//!   lock's. Two majorities share a node, which grants the later fence after the earlier one.
-//! * **One common queue.** All clients prefer the same node for a lock, its *home*, and wait in the queue there. A request that is
-//!   granted at its home asks the others. So waiters do not compete. The order is the home's, the decision the majority's.
-//! * **Late operations do no harm.** After a failed attempt, the client releases the request at each node until the node confirms it.
+//! * **The fence is a ballot number.** The client proposes a fence: its clock, or one more than the latest that it has
+//!   seen. A node grants the lock under that fence only if it is later than the node's last one. A majority for one
+//!   fence makes it the lock's. Two majorities share a node, which grants the later fence after the earlier one.
+//! * **One common queue.** All clients prefer the same node for a lock, its *home*, and wait in the queue there. A
+//!   request that is granted at its home asks the others. So waiters do not compete. The order is the home's, the
+//!   decision the majority's.
+//! * **Late operations do no harm.** After a failed attempt, the client releases the request at each node until the
+//!   node confirms it.
 //! * **Only a majority vouches for a lease.** A node that still has an ended lease cannot bring it back.
 //! * **A node that lost its data has no vote** for the longest ttl, because somebody may hold a lock that it forgot.
 //!
-//! A ring is a quorum of one node for each key: the node that the key prefers. While the members change, a key that moves needs
-//! both its old and its new node, as any quorum does.
+//! A ring is a quorum of one node for each key: the node that the key prefers. While the members change, a key that
+//! moves needs both its old and its new node, as any quorum does.
 //!
 //! | | |
 //! | --- | --- |
@@ -26,10 +28,6 @@
 //! | `builder.rs`, `url.rs` | making a quorum from stores, or from a URL |
 //! | `node.rs`, `replica.rs` | one node and its health, and the replicas of the nodes |
 //! | `voters.rs` | which nodes decide about a lock; pure functions |
-//!
-//! A *view* is the list of members as this client last read it. It has one *group* of members, or two while the members change:
-//! the old ones and the new ones. *Voters* are groups that each say how many of their members have to agree. A node is *well* if
-//! it has answered since it last failed. A node that failed *rests*: this client sends it no requests for a while.
 
 use std::cmp::Reverse;
 use std::fmt;
@@ -75,7 +73,8 @@ pub use self::members::change::{ChangeStep, Members};
 /// The default of the option `node_timeout`.
 const NODE_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// A store over several stores, of which a majority decides (Redlock), or that share the keys (a ring). Clones share it.
+/// A store over several stores, of which a majority decides (Redlock), or that share the keys (a ring). Clones share
+/// it.
 ///
 /// ```
 /// # fn main() -> tenure::Result<()> {
@@ -98,9 +97,9 @@ const NODE_TIMEOUT: Duration = Duration::from_millis(250);
 ///
 /// # URLs
 ///
-/// `redlock://[user[:password]@]host[:port],host[:port],…[/database][?option=value&…]`, where the options are those of `redis://`
-/// and the ones below; `redlocks://…` for TLS; or `redlock:?node=URL&node=URL` with percent-encoded URLs, for nodes of any kind,
-/// such as nodes behind Sentinels. The same with `ring` and `rings`.
+/// `redlock://[user[:password]@]host[:port],host[:port],…[/database][?option=value&…]`, where the options are those of
+/// `redis://` and the ones below; `redlocks://…` for TLS; or `redlock:?node=URL&node=URL` with percent-encoded URLs,
+/// for nodes of any kind, such as nodes behind Sentinels. The same with `ring` and `rings`.
 ///
 /// | option | meaning | default |
 /// | --- | --- | --- |
@@ -112,32 +111,37 @@ const NODE_TIMEOUT: Duration = Duration::from_millis(250);
 /// | `retention` | how long the nodes remember the last fence of a free lock | `60s` |
 /// | `longest_ttl` | the longest ttl that any client may ask for. A node that lost its data has no vote for as long | `60s` |
 ///
-/// The nodes store the last three, and a client with other values is refused. [`set_options`](Self::set_options) changes them.
+/// The nodes store the last three, and a client with other values is refused. [`set_options`](Self::set_options)
+/// changes them.
 ///
 /// # Guarantees of a quorum
 ///
-/// There is at most one holder, as long as the clocks of client and nodes run at rates that differ by less than a hundredth, and
-/// no node loses data without a restart that shows it. Fences rise strictly, whatever the clocks do, as long as a majority of the
-/// nodes keeps its data and remembers the lock's last fence: for `retention` after the last use. After that the
-/// clients' clocks decide, and must not differ by more.
+/// There is at most one holder, as long as the clocks of client and nodes run at rates that differ by less than a
+/// hundredth, and no node loses data without a restart that shows it. Fences rise strictly, whatever the clocks do, as
+/// long as a majority of the nodes keeps its data and remembers the lock's last fence: for `retention` after the last
+/// use. After that the clients' clocks decide, and must not differ by more.
 ///
-/// The user of a node needs the rights to `INFO` and `CONFIG GET`, besides those of [`Redis`](crate::store::Redis). Without them
-/// a client counts from its own connection how long a server has been running, and the node has no vote before `longest_ttl`.
+/// The user of a node needs the rights to `INFO` and `CONFIG GET`, besides those of [`Redis`](crate::store::Redis).
+/// Without them a client counts from its own connection how long a server has been running, and the node has no vote
+/// before `longest_ttl`.
 ///
-/// A semaphore of `k` permits over `n` nodes needs `⌊n·k/(k+1)⌋ + 1` of them: four of five for two permits, all five from four
-/// permits on. Waiters are served in the order of one node's queue while that node is up. This order is not guaranteed.
+/// A semaphore of `k` permits over `n` nodes needs `⌊n·k/(k+1)⌋ + 1` of them: four of five for two permits, all five
+/// from four permits on. Waiters are served in the order of one node's queue while that node is up. This order is not
+/// guaranteed.
 ///
 /// # Guarantees of a ring
 ///
-/// A key has the guarantees of its store. A store that is down stops its keys. The others go on while a majority of the stores
-/// answers, because the members are read from a majority.
+/// A key has the guarantees of its store. A store that is down stops its keys. The others go on while a majority of the
+/// stores answers, because the members are read from a majority.
 ///
-/// Keys are spread by rendezvous hashing. If a store is added to `n` others, `1/(n + 1)` of the keys move, all to the new one.
+/// Keys are spread by rendezvous hashing. If a store is added to `n` others, `1/(n + 1)` of the keys move, all to the
+/// new one.
 #[derive(Clone)]
 pub struct Quorum(Arc<Inner>);
 
 struct Inner {
-    /// All nodes that were ever a member. The rest of the code names a node by its index here, its *number*, which never changes.
+    /// All nodes that were ever a member. The rest of the code names a node by its index here, its *number*, which
+    /// never changes.
     nodes: RwLock<Vec<Arc<Node>>>,
     /// The members, as far as this client knows.
     view: RwLock<Arc<View>>,
@@ -187,6 +191,7 @@ impl Quorum {
         if self.0.is_ring {
             return 1;
         }
+
         let members = self.0.view().old_members().len();
         let majority = members / 2 + 1;
         self.0.least_votes.clamp(majority, members)
@@ -218,18 +223,19 @@ impl Inner {
         self.env.wall().min(1 << 52)
     }
 
-    /// The time that the nodes agree on: the median of the `times` on their clocks, or this machine's time if there are none.
+    /// The time that the nodes agree on: the median of the `times` on their clocks, or this machine's time if there are
+    /// none.
     ///
-    /// An even number of times has two in the middle. The result is then the one that is nearer to this machine's clock. So a single
-    /// node with a wrong clock is ignored, even if only two nodes have answered.
+    /// An even number of times has two in the middle. The result is then the one that is nearer to this machine's
+    /// clock. So a single node with a wrong clock is ignored, even if only two nodes have answered.
     fn agreed_clock(&self, times: impl Iterator<Item = Micros>) -> Micros {
         let mut times: Vec<Micros> = times.collect();
         let own_clock = self.env.wall();
         if times.is_empty() {
             return own_clock;
         }
+
         times.sort_unstable();
-        // With an odd number of times, these two are the same.
         let lower_middle = times[(times.len() - 1) / 2];
         let upper_middle = times[times.len() / 2];
         if lower_middle.abs_diff(own_clock) <= upper_middle.abs_diff(own_clock) { lower_middle } else { upper_middle }
@@ -251,16 +257,16 @@ impl Inner {
 
     /// How long a node may take to answer about a lock. `permits` returns how many permits that lock has.
     ///
-    /// The limit is `node_timeout`. A node that has been slow gets more time, but only if the quick nodes are too few without it.
+    /// The limit is `node_timeout`. A node that has been slow gets more time, but only if the quick nodes are too few
+    /// without it.
     fn time_limit_for_lock(&self, node: usize, permits: impl Fn() -> u32) -> Duration {
         let usual = self.node_timeout;
         let now = self.env.now();
-        // This limit is longer than the usual one if the node's recent answers were slow.
         let extended = self.node(node).health.grown_limit(usual, now);
         if extended == usual {
             return usual;
         }
-        // The node has been slow. The rest of this function finds out whether the quick nodes have enough votes without it.
+
         let votes_in_group = |group_size: usize| {
             if self.is_ring {
                 // In a ring no node can answer in place of another one, so every member is needed.
@@ -277,18 +283,19 @@ impl Inner {
         if quick_nodes_are_enough { usual } else { extended }
     }
 
-    /// Returns the larger of `votes` and the option `votes`. The option cannot ask for more votes than the group has `members`.
+    /// Returns the larger of `votes` and the option `votes`. The option cannot ask for more votes than the group has
+    /// `members`.
     fn raise_to_votes_option(&self, votes: usize, members: usize) -> usize {
         let least = self.least_votes.min(members);
         votes.max(least)
     }
 
-    /// Whether the node has a vote at that `time` on its own clock: it has then kept its data for so long that it knows all holds.
+    /// Whether the node has a vote at that `time` on its own clock: it has then kept its data for so long that it knows
+    /// all holds.
     fn has_vote_at(&self, node: usize, time: Micros) -> bool {
         self.node(node).has_kept_data_for(self.longest_ttl, time)
     }
 
-    /// The error of a node that has no vote.
     fn no_vote_error(&self, node: usize) -> Error {
         let ttl = self.longest_ttl;
         if self.node(node).is_cluster() {
@@ -302,10 +309,11 @@ impl Inner {
 
     /// The nodes that decide about a lock that has so many `permits`.
     fn voters(&self, view: &View, key: &Key, permits: u32) -> Voters {
-        // A reserved key names one of the quorum's own records, such as the members. These records need a majority, even in a ring.
+        // The quorum's own records need a majority, even in a ring.
         if !self.is_ring || is_reserved(key) {
             return view.voters(|members| votes_needed(members, permits));
         }
+
         // In a ring, the key prefers one node in each group. That node alone decides for its group.
         let preferred_node_alone = |group: &Vec<usize>| {
             let mut ranked = self.by_preference(view, key, group.clone());
@@ -320,18 +328,18 @@ impl Inner {
         self.voters(view, key, PERMITS_OF_MUTEX)
     }
 
-    /// The [voters](Self::voters) that can say whether a hold lasts. Usually these are all voters. During a change of members they are
-    /// only the old ones, because the new ones have not heard of earlier holds.
+    /// The [voters](Self::voters) that can say whether a hold lasts. Usually these are all voters. During a change of
+    /// members they are only the old ones, because the new ones have not heard of earlier holds.
     fn voters_that_know_all_holds(&self, view: &View, key: &Key, permits: u32) -> Voters {
         self.voters(view, key, permits).only_old_members()
     }
 
-    /// The nodes that must agree before this client gets or renews a lock: the [voters](Self::voters), with the option `votes`.
-    /// The option only binds this client. Other clients may need no more than a majority.
+    /// The nodes that must agree before this client gets or renews a lock: the [voters](Self::voters), with the option
+    /// `votes`. The option only binds this client. Other clients may need no more than a majority.
     fn voters_for_grant(&self, view: &View, key: &Key, permits: u32) -> Voters {
         let Voters(mut groups) = self.voters(view, key, permits);
-        // The option applies only to the locks of users. For the quorum's own records, which have reserved keys, a majority must
-        // stay enough, so that it can replace a dead member.
+        // The option applies only to the locks of users. For the quorum's own records, which have reserved keys, a
+        // majority must stay enough, so that it can replace a dead member.
         if !is_reserved(key) {
             for group in &mut groups {
                 group.votes = self.raise_to_votes_option(group.votes, group.members.len());
@@ -350,8 +358,8 @@ impl Inner {
         self.mutex_voters(&self.view(), key).nodes()
     }
 
-    /// Ends the rests of all voters if too few of them are well, so that they get requests again. A holder cannot wait until
-    /// those nodes have rested.
+    /// Ends the rests of all voters if too few of them are well, so that they get requests again. A holder cannot wait
+    /// until those nodes have rested.
     fn stop_skipping_failed_nodes_if_needed(&self, voters: &Voters) {
         let enough_are_well = voters.agree(|node| self.node(node).is_well());
         if !enough_are_well {
@@ -363,10 +371,8 @@ impl Inner {
 
     /// Sorts nodes so that the one that the key prefers comes first. All clients get the same order.
     fn by_preference(&self, view: &View, key: &Key, mut nodes: Vec<usize>) -> Vec<usize> {
-        // Only the nodes of a ring can have weights. The map leaves out the nodes whose weight is 1.
         let weights = &view.membership.weights;
         let score = |name: &str| {
-            // `preference` is a hash of the key and the node's name.
             let unweighted = preference(key.as_str(), name);
             if weights.is_empty() {
                 return unweighted;
@@ -400,10 +406,11 @@ impl Store for Quorum {
             Op::Renew(op) => self.0.renew(key, op).await,
             Op::Release(op) => self.0.release(key, op).await,
         };
+
         let a_node_has_hung_up = || self.0.view().nodes().into_iter().any(|node| self.0.node(node).has_hung_up(sent));
         match reply {
-            // A node has closed its connection during the operation, and a new connection may work. The cause `HungUp` makes the
-            // caller send the operation again at once.
+            // A node has closed its connection during the operation, and a new connection may work. The cause `HungUp`
+            // makes the caller send the operation again at once.
             Err(error) if error.is_transient() && a_node_has_hung_up() => Err(error.with_cause(Cause::HungUp)),
             reply => reply,
         }
@@ -416,16 +423,14 @@ impl Store for Quorum {
                 watches_at_nodes.add(node, || store.watch(key, id));
             }
         }
-        // This process has some state for each request, and keeps that state for as long as a task watches the request. So we need not
-        // ask `get_or_add` to keep it for any time.
+
+        // A request is kept anyway for as long as a task watches it.
         let keep_for = Duration::ZERO;
         let mut requests = self.0.requests.lock();
         let request = requests.get_or_add(id, self.0.env.now(), keep_for);
-        // The request has one entry for each earlier call of this function. We remove the entries whose `Watch` was dropped.
         request.watches.retain(|earlier| earlier.strong_count() > 0);
-        // We add an entry for this call, so that a node which is reached later can be added to `watches_at_nodes`.
+        // Through this entry, a node that is reached later is added to `watches_at_nodes`.
         request.watches.push(Arc::downgrade(&watches_at_nodes));
-        // The returned `Watch` wakes the waiter when any node notifies it. It stores the fence of a grant in `notified_fence`.
         Watch::over_several_stores(watches_at_nodes, request.notified_fence.clone())
     }
 
@@ -434,8 +439,7 @@ impl Store for Quorum {
     }
 
     async fn flush(&self) {
-        // A client calls `flush` when it closes, but other clients may still use this store. Each client is registered in `listeners`,
-        // so `listeners` knows whether any is left.
+        // A client calls `flush` when it closes, but other clients may still use this store.
         let all_clients_are_closed = self.0.listeners.are_all_clients_done();
         if all_clients_are_closed {
             // Nobody needs an overdue answer any more, and waiting for it would keep its connection open.
@@ -443,15 +447,18 @@ impl Store for Quorum {
                 self.0.node(node).late_answer_waiter.give_up();
             }
         }
+
         self.0.flush().await;
     }
 
-    /// Adds the listener to the stores of all nodes. Returns whether the store of any present member sends notifications.
+    /// Adds the listener to the stores of all nodes. Returns whether the store of any present member sends
+    /// notifications.
     fn listen(&self, listener: Weak<dyn HoldListener>) -> bool {
         // The nodes that are opened later reach the listener through this list.
         self.0.listeners.listen(listener.clone());
-        // The nodes that are open get it now. That includes former members, because they may become members again and are not
-        // opened a second time.
+
+        // The nodes that are open get it now. That includes former members, because they may become members again and
+        // are not opened a second time.
         let mut notifying_nodes = Vec::new();
         for node in 0..self.0.node_count() {
             if let Some(store) = self.0.node(node).store() {
@@ -461,11 +468,13 @@ impl Store for Quorum {
                 }
             }
         }
+
         self.0.view().nodes().iter().any(|member| notifying_nodes.contains(member))
     }
 
     async fn notify(&self, key: &Key, notification: Notification) {
-        // The notification is addressed to an inbox at one of the lock's nodes. It does not say at which, so all of them get it.
+        // The notification is addressed to an inbox at one of the lock's nodes. It does not say at which, so all of
+        // them get it.
         let notify = async |store: Arc<dyn Store>| {
             self.0.env.timeout(self.0.node_timeout, store.notify(key, notification.clone())).await;
         };
@@ -499,8 +508,8 @@ impl Store for Quorum {
         self.0.ping().await
     }
 
-    /// Returns 0, which stands for the whole store, or in a ring one more than the number of the key's node. A circuit breaker
-    /// tells the nodes apart by this value.
+    /// Returns 0, which stands for the whole store, or in a ring one more than the number of the key's node. A circuit
+    /// breaker tells the nodes apart by this value.
     fn node_of(&self, key: &Key) -> usize {
         if !self.0.is_ring {
             return 0;

@@ -1,8 +1,9 @@
 //! One node of a quorum: its store, and whether it is worth asking.
 //!
-//! A node that failed *rests*: it gets no requests for a while, which doubles with each further failure. Then one request
-//! tries it again, which is its *trial*. So a dead node costs its time limit once, and then nothing. A node that answers late
-//! gets more time, but only while the others are too few without it. Such an answer also ends its rest.
+//! A node that failed *rests*: it gets no requests for a while, which doubles with each further failure. Then one
+//! request tries it again, which is its *trial*. So a dead node costs its time limit once, and then nothing. A node
+//! that answers late gets more time, but only while the others are too few without it. Such an answer also ends its
+//! rest.
 //!
 //! A node is *well* if it has answered in time since it last failed. A node *hangs up* when it closes the connection.
 
@@ -107,12 +108,13 @@ impl Node {
 
     /// Returns the node's store, and opens it first if the node was never reached.
     ///
-    /// A task of its own opens the store, and goes on if the caller gives up, because a distant node takes longer to open than to
-    /// answer.
+    /// A task of its own opens the store, and goes on if the caller gives up, because a distant node takes longer to
+    /// open than to answer.
     pub(super) async fn open(self: &Arc<Self>) -> Result<Arc<dyn Store>> {
         if let Some(store) = self.store() {
             return Ok(store.clone());
         }
+
         let node = self.clone();
         let (sender, receiver) = oneshot::channel();
         self.executor.spawn(async move {
@@ -127,14 +129,16 @@ impl Node {
             let opener = self.opener.as_ref().ok_or_else(|| no_opener_error(&self.name))?;
             let store = opener(self.name.to_string()).await?;
             check_node(&self.name, &store)?;
-            // The store's notifications are passed on to all listeners of the quorum, also to those that are added later.
+            // The store's notifications are passed on to all listeners of the quorum, also to those that are added
+            // later.
             store.listen(self.listeners.as_hold_listener());
             Ok(store)
         };
+
         match self.store.get_or_try_init(open).await {
             Ok(store) => Ok(store.clone()),
-            // The server did not reply while it was opened. To the caller, `NoReply` would mean that its operation may have been
-            // carried out. But that operation was never sent, so the kind changes.
+            // The server did not reply while it was opened. To the caller, `NoReply` would mean that its operation may
+            // have been carried out. But that operation was never sent, so the kind changes.
             Err(error) if error.kind() == ErrorKind::NoReply => Err(error.with_kind(ErrorKind::Unavailable)),
             Err(error) => Err(error),
         }
@@ -155,7 +159,8 @@ impl Node {
         self.last_failure.lock().as_ref().is_some_and(|failure| failure.at >= since && failure.error.is_hang_up())
     }
 
-    /// Asks the node, and waits for the answer no longer than `limit`. A failure begins a rest, during which this fails at once.
+    /// Asks the node, and waits for the answer no longer than `limit`. A failure begins a rest, during which this fails
+    /// at once.
     ///
     /// This function is compiled anew for each caller, so it leaves the common steps to other functions.
     pub(super) async fn query<T, F: Future<Output = Result<T>>>(
@@ -175,8 +180,8 @@ impl Node {
         }
     }
 
-    /// Like [`query`](Self::query), with two differences. `limit` is called again during the wait, and may return a longer time
-    /// then. And an overdue answer is awaited in the background, where it still ends the node's rest.
+    /// Like [`query`](Self::query), with two differences. `limit` is called again during the wait, and may return a
+    /// longer time then. And an overdue answer is awaited in the background, where it still ends the node's rest.
     pub(super) async fn query_with_growing_limit<T: Send + 'static>(
         self: &Arc<Self>,
         env: &Env,
@@ -184,12 +189,12 @@ impl Node {
         ask: impl FnOnce(Arc<dyn Store>) -> BoxFuture<'static, Result<T>>,
     ) -> Result<T> {
         let Some(store) = self.store() else {
-            // The node must be opened first, which `Self::query` does.
             return Box::pin(self.query(env, limit(), ask)).await;
         };
+
         let sent = self.begin_query(env, limit())?;
-        // A background task may have to finish this future after the caller's runtime has ended. So the future uses the timers of the
-        // background runtime.
+        // A background task may have to finish this future after the caller's runtime has ended. So the future uses the
+        // timers of the background runtime.
         let future_answer = self.executor.with_own_timers(ask(store.clone()));
         let due = || sent + limit();
         let answer_in_time = match time_limit::wait(env, Some(&self.health), due, future_answer).await {
@@ -199,7 +204,8 @@ impl Node {
                 None
             }
         };
-        // If no answer came, the error below says how long we have waited. The limit may have grown meanwhile, so we ask for it again.
+
+        // The limit may have grown meanwhile, and the error says how long we have waited.
         let last_limit = limit();
         match answer_in_time {
             Some(answer) => self.end_query(env, sent, answer),
@@ -218,7 +224,8 @@ impl Node {
         });
     }
 
-    /// Returns the time at which the query is sent, or an error while the node rests. After a rest, it begins the node's trial.
+    /// Returns the time at which the query is sent, or an error while the node rests. After a rest, it begins the
+    /// node's trial.
     fn begin_query(&self, env: &Env, limit: Duration) -> Result<Moment> {
         let now = env.now();
         let rests_until = self.rests_until.load(Relaxed);
@@ -228,8 +235,9 @@ impl Node {
         if now < Moment(rests_until) {
             return Err(self.resting_error());
         }
-        // The rest is over, so this query becomes the trial. It moves `rests_until` to the end of the trial, which keeps other
-        // queries away.
+
+        // The rest is over, so this query becomes the trial. It moves `rests_until` to the end of the trial, which
+        // keeps other queries away.
         let Moment(trial_ends) = now + limit.min(TRIAL);
         match self.rests_until.compare_exchange(rests_until, trial_ends, Relaxed, Relaxed) {
             Ok(_) => Ok(now),
@@ -255,7 +263,8 @@ impl Node {
         self.end_rest();
     }
 
-    /// The node is not dead, so the next request tries it, and its rests are short again. It is only well once it answers in time.
+    /// The node is not dead, so the next request tries it, and its rests are short again. It is only well once it
+    /// answers in time.
     fn record_late_answer(&self, Moment(now): Moment) {
         self.failures.fetch_min(1, Relaxed);
         self.rests_until.fetch_min(now, Relaxed);
@@ -273,8 +282,8 @@ impl Node {
         with_node_name(&self.name, error)
     }
 
-    /// Counts the failure of a request that was sent at `sent`, and lets the node rest. A first failure that is a hang-up begins
-    /// no rest.
+    /// Counts the failure of a request that was sent at `sent`, and lets the node rest. A first failure that is a
+    /// hang-up begins no rest.
     fn begin_rest(&self, env: &Env, sent: Moment, error: &Error) {
         let mut last_failure = self.last_failure.lock();
         let now = env.now();
@@ -284,12 +293,12 @@ impl Node {
         if is_counted_already {
             return;
         }
+
         let earlier_failures = self.failures.fetch_add(1, Relaxed);
         if error.is_hang_up() && earlier_failures == 0 {
             // Perhaps the node has just closed an idle connection, so the next request may try it at once.
             self.end_rest();
         } else {
-            // Without earlier failures, this is the shortest rest. Each earlier failure doubles it.
             let rest = REST.after_failures(earlier_failures).next_delay();
             let Moment(rest_ends) = now + env.jitter(rest);
             self.rests_until.store(rest_ends, Relaxed);
@@ -301,13 +310,15 @@ impl Node {
         self.rests_until.store(NO_REST, Relaxed);
     }
 
-    /// The error for a request that is not sent because the node rests. The caller may see no other error, so this one repeats
-    /// why the node failed.
+    /// The error for a request that is not sent because the node rests. The caller may see no other error, so this one
+    /// repeats why the node failed.
     fn resting_error(&self) -> Error {
         let Some(Failure { error, .. }) = self.last_failure.lock().clone() else {
             return self.objection("failed a moment ago");
         };
-        // The cause "hung up" makes the caller send the request again at once. That is useless during a rest, so it is replaced.
+
+        // The cause "hung up" makes the caller send the request again at once. That is useless during a rest, so it is
+        // replaced.
         let cause = if error.is_hang_up() { Cause::Other } else { error.cause() };
         let message = format!("{} (a moment ago)", without_address(&self.name, &error));
         Error::with_source(ErrorKind::Unavailable, message, error).with_cause(cause).at_node(&self.name)
@@ -324,7 +335,8 @@ impl Node {
 
     /// How far an answer is to be trusted that the node gave at `now` by its own clock.
     ///
-    /// A hold that the node has forgotten may last for `longest_ttl`. Its fence must be remembered for `retention` after that.
+    /// A hold that the node has forgotten may last for `longest_ttl`. Its fence must be remembered for `retention`
+    /// after that.
     pub(super) fn trust(&self, now: Micros, longest_ttl: Duration, retention: Duration) -> Trust {
         let kept_for = self.data_kept_for(now);
         if kept_for < micros(longest_ttl) {
@@ -355,11 +367,12 @@ impl fmt::Debug for Node {
 
 /// Checks that a store notices when its server lost data. Otherwise it would never have a vote.
 pub(super) fn check_node(name: &str, store: &Arc<dyn Store>) -> Result<()> {
-    // `kept_since` is the time after which the store has lost no data. A store that does not know this time reports `u64::MAX`.
+    // A store that does not know since when it has kept its data reports `u64::MAX`.
     let notices_lost_data = store.capabilities().kept_since < u64::MAX;
     if notices_lost_data {
         return Ok(());
     }
+
     let kind = store.capabilities().kind;
     Err(invalid(format!(
         "{name:?} cannot be a node, because this {kind} store does not notice when its server lost data. Use a Redis or Postgres \
@@ -394,11 +407,11 @@ fn without_address(name: &str, error: &Error) -> String {
     }
 }
 
-/// The error "too few nodes of the quorum …", which ends with the verb phrase `did`, such as "answered". Each of the `errors`
-/// comes with the number of its node.
+/// The error "too few nodes of the quorum …", which ends with the verb phrase `did`, such as "answered". Each of the
+/// `errors` comes with the number of its node.
 ///
-/// The error is transient if the nodes without a lasting error are enough. Otherwise waiting cannot help, and the error has the
-/// kind and the cause of the first lasting error.
+/// The error is transient if the nodes without a lasting error are enough. Otherwise waiting cannot help, and the error
+/// has the kind and the cause of the first lasting error.
 pub(super) fn too_few_error(did: &str, voters: &Voters, errors: &[(usize, Error)]) -> Error {
     let what = format!("too few nodes of the quorum {did}");
     let summary = error_with_reasons(&what, errors.iter().map(|(_, error)| error));
@@ -409,9 +422,11 @@ pub(super) fn too_few_error(did: &str, voters: &Voters, errors: &[(usize, Error)
     if other_nodes_are_enough {
         return summary;
     }
+
     match lasting_errors().next() {
         Some((_, error)) => summary.with_kind(error.kind()).with_cause(error.cause()),
-        // This should not occur. Without a lasting error, the check above counts all nodes, and all nodes together are enough.
+        // This should not occur. Without a lasting error, the check above counts all nodes, and all nodes together are
+        // enough.
         None => summary,
     }
 }
@@ -433,6 +448,7 @@ pub(super) fn error_with_reasons<'a>(what: &str, errors: impl IntoIterator<Item 
             reasons[index].nodes.push(node_name);
         }
     }
+
     let texts: Vec<String> = reasons.iter().map(Reason::text).collect();
     let details = texts.join("; ");
     let message = if details.is_empty() { what.to_owned() } else { format!("{what}: {details}") };

@@ -1,14 +1,10 @@
-//! Notes: small values with a version that never expire, such as the state of a job. A note is stored at the nodes that decide
-//! about the lock of its name, which are its *voters*. To *raise* a note is to write it unless the node has that version or a
-//! higher one. The node answers with the note that it has afterwards.
+//! Notes: small values with a version that never expire, such as the state of a job. A note is stored at the nodes that
+//! decide about the lock of its name, which are its *voters*. To *raise* a note is to write it unless the node has that
+//! version or a higher one. The node answers with the note that it has afterwards.
 //!
-//! A node never replaces a note by another one of the same version. So at most one value of a version is ever at a majority, and
-//! only its writer gets its own note back. `get` takes the highest note of a majority, and writes it back
+//! A node never replaces a note by another one of the same version. So at most one value of a version is ever at a
+//! majority, and only its writer gets its own note back. `get` takes the highest note of a majority, and writes it back
 //! to the nodes that lack it. `peek` is for readers that only display the note, and writes nothing.
-//!
-//! A *view* lists the members: in one group, or in two while they change (the old and the new ones). The *home* of a key is the
-//! node that all clients ask first. In a *ring*, each key has one node instead of a majority. A node is *well* if it has answered
-//! since it last failed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -47,6 +43,7 @@ impl NoteStore for Quorum {
         let inner = &self.0;
         let voters = inner.voters_for_reading(key).await?;
         let answers = inner.ask_all(&voters, |store| async move { note_store_of(&*store)?.get(key).await }).await?;
+
         let answered = answers.len();
         let found = existing_notes(answers);
         let Some(note) = highest(&found) else { return Ok(None) };
@@ -54,7 +51,8 @@ impl NoteStore for Quorum {
         if all_have_it {
             return Ok(Some(note.clone()));
         }
-        // Some nodes lack the note, so it is written to all. Otherwise a later reader might find an earlier note.
+
+        // Without this write, a later reader might find an earlier note.
         let stored = inner.raise_at(&voters, key, note.clone()).await?;
         Ok(highest(&stored).cloned())
     }
@@ -68,18 +66,21 @@ impl NoteStore for Quorum {
     /// Writes the note, and returns it if it has won. If another writer's note has won, this returns that note.
     async fn raise(&self, key: &Key, note: &Note) -> Result<Note> {
         let inner = &self.0;
-        // The number of votes that a lock needs depends on its permits. A note needs as many votes as a mutex.
         let voters = inner.checked_voters(key, PERMITS_OF_MUTEX).await?;
-        // All writers ask the home first, and go on with the note that it keeps. So they all send the same note to the other nodes.
-        // Without an answer from the home, a writer goes on with its own note.
+
+        // All writers ask the home first, and go on with the note that it keeps. So they all send the same note to the
+        // other nodes. Without an answer from the home, a writer goes on with its own note.
         let proposal = inner.raise_at_home(&voters, key, note).await.unwrap_or_else(|| note.clone());
         let stored = inner.raise_at(&voters, key, proposal).await?;
+
         let enough_have_it = voters.agree(|node| stored.get(&node) == Some(note));
         if enough_have_it && highest(&stored) == Some(note) {
             return Ok(note.clone());
         }
-        // Our note has not won. We must not return it, because the caller would think that it has won. `highest` could still pick our
-        // note, if some nodes have ours and the rest have another note of the same version. So we pick among the other notes only.
+
+        // Our note has not won. We must not return it, because the caller would think that it has won. `highest` could
+        // still pick our note, if some nodes have ours and the rest have another note of the same version. So we pick
+        // among the other notes only.
         match highest_except(&stored, note) {
             Some(rival) => Ok(rival.clone()),
             None => Err(unsettled_error(key)),
@@ -92,6 +93,7 @@ impl NoteStore for Quorum {
         let list_at_node = |store: Arc<dyn Store>| async move { note_store_of(&*store)?.list().await };
         let keys_by_node =
             inner.ask_all_with_min_timeout(SCAN_TIMEOUT, &inner.voters_for_all_keys(), list_at_node).await?;
+
         let mut names = BTreeSet::new();
         for (node, keys) in keys_by_node {
             // A node of a ring keeps its copies of the notes that have moved to another node. Those do not count.
@@ -101,20 +103,22 @@ impl NoteStore for Quorum {
         Ok(names.into_iter().collect())
     }
 
-    /// Removes the note at all members, because a single copy would bring it back. While a member is down, this removes nothing.
+    /// Removes the note at all members, because a single copy would bring it back. While a member is down, this removes
+    /// nothing.
     async fn remove(&self, key: &Key) -> Result<()> {
         const NEEDS_ALL: &str = "a note is only removed if all members answer";
         let inner = &self.0;
         let view = inner.read_members().await?;
         view.options_agreement.fail_if_refused()?;
+
         let all = view.all_members();
-        // This client usually skips a node that has failed lately. Here every member has to be asked.
         inner.stop_skipping_failed_nodes_if_needed(&all);
         // Before anything is removed, a ping makes sure that all members answer.
         let pinged = inner.ask_all(&all, |store| async move { store.ping().await }).await;
         if let Err(error) = pinged {
             return Err(Error::with_source(error.kind(), format!("{NEEDS_ALL}: {error}"), error));
         }
+
         match inner.ask_all(&all, |store| async move { note_store_of(&*store)?.remove(key).await }).await {
             Ok(_) => Ok(()),
             Err(error) => Err(partly_written_error(NEEDS_ALL, error)),
@@ -141,18 +145,20 @@ impl Inner {
         Ok(existing_notes(answers))
     }
 
-    /// Writes the note at the key's home, and returns the note that the home has afterwards. Returns `None` if the key has only
-    /// one node, or no home that answers.
+    /// Writes the note at the key's home, and returns the note that the home has afterwards. Returns `None` if the key
+    /// has only one node, or no home that answers.
     async fn raise_at_home(&self, voters: &Voters, key: &Key, note: &Note) -> Option<Note> {
         if voters.nodes().len() <= 1 {
             return None;
         }
+
         let candidates = self.by_preference(&self.view(), key, voters.old_members().to_vec());
         let home = self.choose_home(candidates)?;
         self.query(home, |store| async move { note_store_of(&*store)?.raise(key, note).await }).await.ok()
     }
 
-    /// Writes the note, or a higher one that a node has, until enough nodes have the highest version. Returns what they have.
+    /// Writes the note, or a higher one that a node has, until enough nodes have the highest version. Returns what they
+    /// have.
     async fn raise_at(&self, voters: &Voters, key: &Key, mut note: Note) -> Result<NotesByNode> {
         for _ in 0..ROUNDS {
             let written = &note;
@@ -160,6 +166,7 @@ impl Inner {
                 self.ask_all(voters, |store| async move { note_store_of(&*store)?.raise(key, written).await }).await;
             let answers = answers.map_err(|error| partly_written_error("the note may not be stored", error))?;
             let stored = NotesByNode::from_iter(answers);
+
             // If a node has a higher note, the next round writes that one.
             if let Some(highest) = highest(&stored) {
                 note = highest.clone();
@@ -172,13 +179,12 @@ impl Inner {
         Err(unsettled_error(key))
     }
 
-    /// Deletes the notes at a node that is about to join. A former member may still have notes that the quorum has removed since,
-    /// and those would come back. Fails if the node has notes and was never a member of a quorum.
+    /// Deletes the notes at a node that is about to join. A former member may still have notes that the quorum has
+    /// removed since, and those would come back. Fails if the node has notes and was never a member of a quorum.
     pub(super) async fn clear_notes(self: &Arc<Self>, node: usize) -> Result<()> {
         let keys = self.node(node).query(&self.env, SCAN_TIMEOUT, list_if_any).await?;
         let Some(first) = keys.first() else { return Ok(()) };
-        // A quorum stores its list of members at each of its nodes, in a lock record with a reserved name. The list is encoded as an
-        // entry in that record's `holders`. If this node has such an entry, the node has belonged to a quorum.
+
         let members_record = self.read_record_at(node, &members_key()).await?.record;
         let was_member = members_record.holders.iter().any(|entry| Membership::from_entry(entry).is_some());
         if !was_member {
@@ -188,9 +194,10 @@ impl Inner {
                  an empty server, or run `tenure jobs forget` on that one"
             )));
         }
+
         for key in &keys {
-            // Check before each removal that the node is still no member. Another process may have added it while this one was
-            // held up, and then the node's notes are in use.
+            // Check before each removal that the node is still no member. Another process may have added it while this
+            // one was held up, and then the node's notes are in use.
             let is_member = self.fresh_view().await?.nodes().contains(&node);
             if is_member {
                 break;
@@ -200,20 +207,21 @@ impl Inner {
         Ok(())
     }
 
-    /// Copies all notes to the nodes that must have them after a change of members. The view `both` has the old and the new
-    /// members, and the view `after` only the new ones. Clients write to both groups meanwhile.
+    /// Copies all notes to the nodes that must have them after a change of members. The view `both` has the old and the
+    /// new members, and the view `after` only the new ones. Clients write to both groups meanwhile.
     pub(super) fn copy_notes<'a>(&'a self, both: &'a View, after: &'a View) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             // In a ring each note is at one node only, so all nodes have to be read.
             let sources = if self.is_ring { both.all_members() } else { both.majority() };
-            // This loop makes all attempts but the last one.
             for _ in 0..COPY_ATTEMPTS - 1 {
                 match self.copy_from(&sources, after).await {
                     Err(error) if error.is_transient() => self.env.sleep(COPY_PAUSE).await,
                     result => return result,
                 }
             }
-            // A dead node may have made those attempts fail. So in a ring, the last attempt skips each dead node that is not needed.
+
+            // A dead node may have made those attempts fail. So in a ring, the last attempt skips each dead node that
+            // is not needed.
             let last_sources = if self.is_ring { self.ring_without_dead_nodes(both, after) } else { sources };
             self.copy_from(&last_sources, after).await
         })
@@ -221,14 +229,17 @@ impl Inner {
 
     /// The nodes of a ring whose notes a change has to read. It logs a warning for each node that it leaves out.
     ///
-    /// All nodes that are well are needed. A dead node that leaves the ring is left out, because it must be possible to remove it.
-    /// A dead node that stays is needed only if other nodes join, because only then do some of its keys move.
+    /// All nodes that are well are needed. A dead node that leaves the ring is left out, because it must be possible to
+    /// remove it. A dead node that stays is needed only if other nodes join, because only then do some of its keys
+    /// move.
     fn ring_without_dead_nodes(&self, both: &View, after: &View) -> Voters {
         let members_after = after.nodes();
-        // `both` has two groups of members: the old and the new one. Usually `after` is the new group, but it is the old group if the
-        // change is being undone. In either case, a member of `after` joins the ring if the other group lacks it.
+        // `both` has two groups of members: the old and the new one. Usually `after` is the new group, but it is the
+        // old group if the change is being undone. In either case, a member of `after` joins the ring if the other
+        // group lacks it.
         let joins = |member: &usize| both.groups.iter().any(|group| !group.contains(member));
         let some_node_joins = members_after.iter().any(joins);
+
         let mut needed = Vec::new();
         for node in both.nodes() {
             let passes_keys_on = some_node_joins && members_after.contains(&node);
@@ -251,7 +262,7 @@ impl Inner {
                 nodes_by_key.entry(key).or_default().push(node);
             }
         }
-        // Copy the notes in batches. The copies of one batch run at the same time.
+
         while !nodes_by_key.is_empty() {
             let mut copies = Vec::new();
             while copies.len() < COPIES_AT_ONCE {
@@ -307,7 +318,6 @@ fn highest_except<'a>(notes: &'a NotesByNode, excluded: &Note) -> Option<&'a Not
     others.max_by_key(|note| (note.version, count_copies(notes, note)))
 }
 
-/// How many nodes have that note.
 fn count_copies(notes: &NotesByNode, note: &Note) -> usize {
     notes.values().filter(|other| *other == note).count()
 }

@@ -15,8 +15,8 @@ use crate::store::shared::Store;
 /// Opens a replica of the node with that name, if it has one.
 pub(super) type Finder = Arc<dyn Fn(String) -> BoxFuture<'static, Option<Arc<dyn Store>>> + Send + Sync>;
 
-/// After this time the client looks for a node's replica again. The replica may have stopped following the node, or a new one
-/// may have started.
+/// After this time the client looks for a node's replica again. The replica may have stopped following the node, or a
+/// new one may have started.
 const LOOK_AGAIN: Duration = Duration::from_secs(30);
 
 pub(super) struct Replicas {
@@ -62,6 +62,7 @@ impl Inner {
             // The replica has failed or is too slow, so nobody asks it until the next search.
             self.replicas.remember(node, Found { at: self.env.now(), store: None });
         }
+
         self.node(node).query(&self.env, limit, query).await
     }
 
@@ -74,11 +75,12 @@ impl Inner {
         {
             return found.store.clone();
         }
-        // Record "no replica" for the time of the search. Other tasks then ask the node itself, and begin no search of their own.
+
+        // Record "no replica" for the time of the search. Other tasks then ask the node itself, and begin no search of
+        // their own.
         self.replicas.remember(node, Found { at: now, store: None });
         let search = find(self.node(node).name.to_string());
         let search_limit = 2 * self.node_timeout;
-        // `store` is `None` if the search has found no replica, and also if it has timed out.
         let store = self.env.timeout(search_limit, search).await.flatten();
         self.replicas.remember(node, Found { at: now, store: store.clone() });
         store

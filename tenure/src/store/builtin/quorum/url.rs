@@ -6,11 +6,9 @@
 //!   ring://…  rings://…  ring:?node=URL&…                                                 the same for a ring
 //! ```
 //!
-//! The name of a node is its host and port, or its URL without user, password and options. A node that becomes a member later
-//! is opened in the same way by its name: with the user, password and options of the others. In the second form that is only tried
-//! if the node refuses its name alone, and all nodes of its kind have the same login and options.
-//!
-//! The *place* of a node is the part of its server that has the locks, as options such as `prefix` and `db` choose it.
+//! The name of a node is its host and port, or its URL without user, password and options. A node that becomes a member
+//! later is opened in the same way by its name: with the user, password and options of the others. In the second form
+//! that is only tried if the node refuses its name alone, and all nodes of its kind have the same login and options.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -51,8 +49,8 @@ struct Nodes {
 }
 
 impl Quorum {
-    /// The quorum or ring at `url`. It returns as soon as a majority of the nodes has answered, or one node of a ring. The others
-    /// may come later.
+    /// The quorum or ring at `url`. It returns as soon as a majority of the nodes has answered, or one node of a ring.
+    /// The others may come later.
     ///
     /// # Errors
     ///
@@ -72,13 +70,15 @@ impl Quorum {
 impl Inner {
     /// Opens all nodes, and returns once enough of them were reached: a majority of a quorum, or one node of a ring.
     ///
-    /// If too few can be reached and a node has denied access, the error is that denial. Otherwise it lists the errors of the nodes.
+    /// If too few can be reached and a node has denied access, the error is that denial. Otherwise it lists the errors
+    /// of the nodes.
     async fn reach(&self) -> Result<()> {
         let node_numbers = self.view().nodes();
         let needed = if self.is_ring { 1 } else { node_numbers.len() / 2 + 1 };
         let open_node = |node: Arc<Node>| async move { (node.name.clone(), node.open().await) };
         let nodes = node_numbers.iter().map(|number| self.node(*number));
         let mut pending: FuturesUnordered<_> = nodes.map(open_node).collect();
+
         let mut reached = 0;
         let mut errors = Vec::new();
         let mut first_denial = None;
@@ -95,11 +95,13 @@ impl Inner {
                 // Any other error means that the URL is wrong, so further answers cannot help.
                 Err(error) => return Err(error),
             }
+
             let not_failed = node_numbers.len() - errors.len();
             if not_failed < needed {
                 return Err(first_denial.unwrap_or_else(|| error_with_reasons("too few nodes answer", &errors)));
             }
         }
+
         // The other nodes are opened in the background.
         self.executor.spawn(async move { while pending.next().await.is_some() {} });
         Ok(())
@@ -113,6 +115,7 @@ fn parse(text: &str) -> Result<(QuorumBuilder, UrlOf)> {
     let listed_urls = url.options.take_all("node");
     // Of any other option that is given twice, the last value counts. So a user can override an option by appending it.
     url.options.keep_last();
+
     let builder = if url.scheme.family.name() == "ring" { Quorum::ring() } else { Quorum::builder() };
     let mut builder = with_options(builder, &mut url.options)?;
     let weights = url.options.take_parsed("weights", "a number for each node, such as 1,1,2", parse_weights)?;
@@ -129,20 +132,24 @@ fn parse(text: &str) -> Result<(QuorumBuilder, UrlOf)> {
         }
         builder.weights = names.iter().cloned().zip(weights).collect();
     }
+
     let node_urls = names.iter().map(|name| NodeUrl::parse(&url_of(name))).collect::<Result<Vec<_>>>()?;
     if all_use_replicas || node_urls.iter().any(|node| node.uses_replica) {
         builder.find_replica = Some(replica_finder(url_of.clone(), all_use_replicas));
     }
-    // With a URL for each node, two clients could disagree on the place at just one node, for example on its `prefix`. That node would
-    // have a separate copy of a lock for each client, and could grant both copies. Then both clients could get a majority. So in this
-    // form of the URL, the builder gets `place_of`, with which the clients compare their places.
+
+    // With a URL for each node, two clients could disagree on the place at just one node, for example on its `prefix`.
+    // That node would have a separate copy of a lock for each client, and could grant both copies. Then both clients
+    // could get a majority. So in this form of the URL, the builder gets `place_of`, with which the clients compare
+    // their places.
     //
-    // With a list of hosts, all nodes have the same place. A client with another place then has a separate quorum, with separate locks.
+    // With a list of hosts, all nodes have the same place. A client with another place then has a separate quorum, with
+    // separate locks.
     if each_node_has_own_url {
         builder.place_of = Some(place_finder(url_of.clone()));
     }
+
     builder.opener = Some(opener(url_of.clone(), listed_urls));
-    // The nodes have no stores yet. The opener makes them.
     builder.nodes = names.into_iter().map(|name| (name, None)).collect();
     Ok((builder, url_of))
 }
@@ -154,14 +161,14 @@ fn with_options(mut builder: QuorumBuilder, options: &mut Options<'_>) -> Result
     let times: [(&str, Setter); 6] = [
         // This is the first release's name for `members_ttl`.
         ("view_lease", QuorumBuilder::members_ttl),
-        // This is the first release's name for `retention`. That release allowed zero, so old URLs may still have that value.
+        // This is the first release's name for `retention`. That release allowed zero, so old URLs may still have that
+        // value.
         ("token_memory", |builder, time| builder.retention(time.max(SHORTEST_RETENTION))),
         ("node_timeout", QuorumBuilder::node_timeout),
         ("longest_ttl", QuorumBuilder::longest_ttl),
         ("members_ttl", QuorumBuilder::members_ttl),
         ("retention", QuorumBuilder::retention),
     ];
-    // `take_parsed` returns `None` if the option is missing. Its second argument tells the user in an error what was expected.
     for (name, set) in times {
         if let Some(time) =
             options.take_parsed(name, "a time such as 500ms, 2s or 1m", |text| duration::parse(text).ok())?
@@ -169,6 +176,7 @@ fn with_options(mut builder: QuorumBuilder, options: &mut Options<'_>) -> Result
             builder = set(builder, time);
         }
     }
+
     if let Some(votes) = options.take_parsed("votes", "a number of nodes", |text| text.parse().ok())? {
         builder = builder.votes(votes);
     }
@@ -208,12 +216,14 @@ fn nodes_in(url: Url<'_>, listed_urls: &[String]) -> Result<Nodes> {
 /// Redis servers that share the rest of the URL.
 fn nodes_of_hosts(url: &Url<'_>, hosts: &str) -> Result<Nodes> {
     let hosts: Vec<&str> = hosts.split(',').filter(|host| !host.is_empty()).collect();
-    // An invalid host may be a piece of a password. So it must not become a node's name, and the error only gives its position.
+    // An invalid host may be a piece of a password. So it must not become a node's name, and the error only gives its
+    // position.
     if let Some(index) = hosts.iter().position(|host| Address::parse(host, DEFAULT_PORT).is_none()) {
         let position = index + 1;
         let scheme = url.scheme.name;
         return Err(invalid(format!("host {position} of the {scheme} URL is invalid: expected host:port,host:port")));
     }
+
     // The URL of a node is this URL with a Redis scheme, and with the node's name in place of the hosts.
     let scheme = if url.scheme.is_tls { "rediss" } else { "redis" };
     let before_host = format!("{scheme}://{}", login(url));
@@ -233,6 +243,7 @@ fn nodes_of_urls(urls: &[String]) -> Result<Nodes> {
         urls_by_name.insert(name.clone(), url.clone());
         names.push(name);
     }
+
     let url_of = move |name: &str| match urls_by_name.get(name) {
         Some(url) => url.clone(),
         // The URL did not list this node, so it became a member later. Its name is its URL without login and options.
@@ -258,12 +269,12 @@ fn place_finder(url_of: UrlOf) -> PlaceOf {
 
 /// Returns the function that opens a node by its name.
 ///
-/// A member that joined later is not among the `listed_urls`, so its login is unknown. If opening such a node fails with a lasting
-/// error, such as a rejected login, the function tries again with the login and the options of the listed nodes.
+/// A member that joined later is not among the `listed_urls`, so its login is unknown. If opening such a node fails
+/// with a lasting error, such as a rejected login, the function tries again with the login and the options of the
+/// listed nodes.
 fn opener(url_of: UrlOf, listed_urls: Vec<String>) -> Opener {
     Arc::new(move |name| {
         let node = NodeUrl::parse(&url_of(&name));
-        // This is `None` for a listed node, and if no login can be borrowed.
         let url_with_borrowed_login = url_like_listed_nodes(&listed_urls, &name);
         Box::pin(async move {
             let node = node?;
@@ -279,14 +290,14 @@ fn opener(url_of: UrlOf, listed_urls: Vec<String>) -> Opener {
 
 /// Builds a URL for the new member `name` with the login and the options of the listed nodes that have the same scheme.
 ///
-/// Returns `None` unless all those nodes have the same login and options, so that no server learns the password of another one.
+/// Returns `None` unless all those nodes have the same login and options, so that no server learns the password of
+/// another one.
 ///
-/// It also returns `None` if the options say where the locks are, as `prefix` does. Other clients may open the member by its name
-/// alone, without options. They would then look for the locks in another place than we do.
+/// It also returns `None` if the options say where the locks are, as `prefix` does. Other clients may open the member
+/// by its name alone, without options. They would then look for the locks in another place than we do.
 fn url_like_listed_nodes(listed_urls: &[String], name: &str) -> Option<String> {
     let member = parse_url(name).ok()?;
-    // Another client has stored `name`, and may have left a login or options in it. `name_of` strips both, so we compare its result
-    // with `name`.
+    // Another client has stored `name`, and may have left a login or options in it.
     let stripped_name = name_of(name).ok()?;
     let has_login_or_options = stripped_name != name;
     let is_listed = listed_urls.iter().any(|url| name_of(url).is_ok_and(|listed_name| listed_name == name));
@@ -303,6 +314,7 @@ fn url_like_listed_nodes(listed_urls: &[String], name: &str) -> Option<String> {
             candidates.push(rebuild(&with_path, member.hosts, NO_FURTHER_OPTION));
         }
     }
+
     let candidate = candidates.first()?;
     let all_are_equal = candidates.iter().all(|other| other == candidate);
     let adds_nothing = candidate == name;
@@ -318,9 +330,9 @@ fn url_like_listed_nodes(listed_urls: &[String], name: &str) -> Option<String> {
             return None;
         }
     }
+
     let NodeUrl { master_url, place, .. } = NodeUrl::parse(candidate).ok()?;
     let has_default_place = place.is_empty();
-    // `master_url` is the candidate without the option `read`.
     if has_default_place { Some(master_url) } else { None }
 }
 
@@ -339,10 +351,10 @@ impl NodeUrl {
         let mut url = parse_url(text)?;
         let all_options = url.options.not_taken_as_query();
         let uses_replica = take_read_option(&mut url.options)?;
-        // The master's URL must have neither `read=replica` nor `read=master`. That option has just been taken out of `url`, so a
-        // rebuilt text lacks it. A URL without the option stays exactly as the user has written it.
+        // A URL without the option `read` stays exactly as the user has written it.
         let had_read_option = url.options.not_taken_as_query() != all_options;
         let master_url = if had_read_option { rebuild(&url, url.hosts, NO_FURTHER_OPTION) } else { text.to_owned() };
+
         // The option `names` says how the store turns the name of a lock into its key.
         let key_formats = url.options.take_all("names");
         if key_formats.iter().any(|format| format.eq_ignore_ascii_case("plain")) {
@@ -351,10 +363,10 @@ impl NodeUrl {
                  others would take for a lock that is held",
             ));
         }
+
         let mut place = Vec::new();
         for (name, default) in PLACE_OPTIONS {
             let values = url.options.take_all(name);
-            // If an option is given twice, its last value counts.
             if let Some(value) = values.last()
                 && value != default
             {
@@ -394,7 +406,8 @@ fn login(url: &Url<'_>) -> String {
     url.login.map(|login| format!("{login}@")).unwrap_or_default()
 }
 
-/// The part of the URL after its hosts: the path, the options that nobody has taken, a further option, and the fragment.
+/// The part of the URL after its hosts: the path, the options that nobody has taken, a further option, and the
+/// fragment.
 fn after_hosts(url: &Url<'_>, further_option: &str) -> String {
     let options = format!("{}&{further_option}", url.options.not_taken_as_query());
     let options = options.trim_matches('&');
@@ -430,10 +443,11 @@ fn with_port(host: &str) -> String {
 /// A URL without its user, password and options. The nodes store this name, so its spelling must never change.
 fn name_of(text: &str) -> Result<String> {
     let url = parse_url(text)?;
-    // Two mistakes would put a part of the password into the name. The first is a `?` in the password: the parser takes it for
-    // the start of the options, so it finds no login, and the `@` ends up among the options.
+    // Two mistakes would put a part of the password into the name. The first is a `?` in the password: the parser takes
+    // it for the start of the options, so it finds no login, and the `@` ends up among the options.
     let is_password_cut = url.login.is_none() && url.options.not_taken_as_query().contains('@');
-    // The second is a missing `//`, which makes the login a part of the path. Only the URL of a file may have a path alone.
+    // The second is a missing `//`, which makes the login a part of the path. Only the URL of a file may have a path
+    // alone.
     let is_file = url.scheme.family.dialect.target == Target::File;
     let has_path_only = url.hosts.is_none() && !url.path.is_empty();
     let lacks_slashes = has_path_only && !is_file;
@@ -442,14 +456,17 @@ fn name_of(text: &str) -> Result<String> {
             "a `node` lacks its // or has an @ after a ?. In a password, write ? as %3F, and in an option, write @ as %40",
         ));
     }
+
     // `url.scheme.name` is normalized, for example to lower case. The node's name has to keep the user's spelling.
     let scheme_as_written = text.split(':').next().unwrap_or_default();
     let location = match url.hosts {
         Some(hosts) => format!("//{hosts}{}", url.path),
         None => url.path.to_owned(),
     };
-    // The path may still have an `@`, for example in the name of a file or of a Postgres database. The text before that `@` could
-    // be a login that the parser has not recognized. To be safe, the name leaves out everything between the `//` and the last `@`.
+
+    // The path may still have an `@`, for example in the name of a file or of a Postgres database. The text before that
+    // `@` could be a login that the parser has not recognized. To be safe, the name leaves out everything between the
+    // `//` and the last `@`.
     if let Some(after_slashes) = location.strip_prefix("//")
         && let Some((_login, after_login)) = after_slashes.rsplit_once('@')
     {

@@ -1,8 +1,9 @@
-//! Whose agreement decides about a lock, and which node a key prefers. Pure functions, which the crate `models` checks too.
+//! Whose agreement decides about a lock, and which node a key prefers. Pure functions, which the crate `models` checks
+//! too.
 //!
 //! Any two majorities have a node in common. A node does not grant a lock beside a hold that excludes the request, nor
-//! under a fence that is not later than its last one. So two holds never overlap, and of two fences that a majority granted
-//! the later fence belongs to the later grant.
+//! under a fence that is not later than its last one. So two holds never overlap, and of two fences that a majority
+//! granted the later fence belongs to the later grant.
 
 #![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports some of this"))]
 
@@ -12,7 +13,8 @@ use siphasher::sip::SipHasher13;
 
 use crate::record::Permits;
 
-/// How many permits a mutex has. A mutex is stored as a lock with the largest number of permits, of which its holder takes all.
+/// How many permits a mutex has. A mutex is stored as a lock with the largest number of permits, of which its holder
+/// takes all.
 pub(super) const PERMITS_OF_MUTEX: u32 = Permits::ALL;
 
 /// Nodes, by number, and how many of them have to agree.
@@ -25,7 +27,6 @@ pub struct Group {
 }
 
 impl Group {
-    /// For how many members the condition is true.
     pub(super) fn count(&self, condition: impl Fn(usize) -> bool) -> usize {
         self.members.iter().filter(|node| condition(**node)).count()
     }
@@ -98,8 +99,8 @@ pub(super) fn majority_of(nodes: usize) -> usize {
 
 /// How much a key prefers a node. The node with the highest number has the key, for all clients and in every version.
 ///
-/// This is rendezvous hashing (Thaler and Ravishankar, 1998): all nodes have the same share of the keys, and a node that comes
-/// or goes moves no key between the others.
+/// This is rendezvous hashing (Thaler and Ravishankar, 1998): all nodes have the same share of the keys, and a node
+/// that comes or goes moves no key between the others.
 pub(super) fn preference(key: &str, node: &str) -> u64 {
     let mut hasher = SipHasher13::new();
     hasher.write(node.as_bytes());
@@ -109,15 +110,16 @@ pub(super) fn preference(key: &str, node: &str) -> u64 {
     hasher.finish()
 }
 
-/// Turns the [`preference`] for a node into a score that gives the node a share of the keys in proportion to its `weight`.
-/// Nodes with equal weights keep their order.
+/// Turns the [`preference`] for a node into a score that gives the node a share of the keys in proportion to its
+/// `weight`. Nodes with equal weights keep their order.
 pub(super) fn weighted(preference: u64, weight: u32) -> u64 {
     /// How many bits a double holds exactly.
     const BITS: u32 = f64::MANTISSA_DIGITS;
     let highest_bits = preference >> (u64::BITS - BITS);
     // This maps the preference to a number between 0 and 1. Adding 0.5 keeps it above 0, which has no logarithm.
     let fraction = (highest_bits as f64 + 0.5) / (1_u64 << BITS) as f64;
-    // This is the formula of weighted rendezvous hashing. The logarithm of a fraction is negative, so the score is positive.
+    // This is the formula of weighted rendezvous hashing. The logarithm of a fraction is negative, so the score is
+    // positive.
     let score = -f64::from(weight) / fraction.ln();
     // Positive doubles have the same order as their bits.
     score.to_bits()

@@ -1,15 +1,13 @@
 //! Acquiring a lock: the request is queued at one node, its *home*, and granted by a vote of all.
 //!
-//! Each round asks the nodes for the lock under one fence (`round.rs`). A request that loses a round releases what it got. If it
-//! waits, it stays in the queue of its home, and votes again when it is granted there.
+//! Each round asks the nodes for the lock under one fence (`round.rs`). A request that loses a round releases what it
+//! got. If it waits, it stays in the queue of its home, and votes again when it is granted there.
 //!
-//! Readers and permits are granted side by side, so others may outbid a distant request in every round. After two rounds it
-//! therefore *renews* what the nodes have granted it, under a later fence that it draws (`drawn.rs`). A node always takes that.
+//! Readers and permits are granted side by side, so others may outbid a distant request in every round. After two
+//! rounds it therefore *renews* what the nodes have granted it, under a later fence that it draws (`drawn.rs`). A node
+//! always takes that.
 //!
-//! The client *calls* `acquire` again and again for a request that waits, and each call may have several rounds. A request is
-//! *outbid* if enough nodes grant it, but under different fences, because some have seen a later fence than the proposed one. It
-//! *defers* if it lets a holder go first whom only the home knows. To *give up* is to release what the nodes have of the request.
-//! A `Ballot` is the request together with the nodes that vote on it. A node is *well* if it has answered since it last failed.
+//! The client *calls* `acquire` again and again for a request that waits, and each call may have several rounds.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -95,12 +93,13 @@ enum Kept {
 }
 
 impl Inner {
-    /// Makes one call for a request. If an earlier call has queued the request at its home, this looks there first. Unless the
-    /// request has to go on waiting, the nodes then vote on it.
+    /// Makes one call for a request. If an earlier call has queued the request at its home, this looks there first.
+    /// Unless the request has to go on waiting, the nodes then vote on it.
     pub(crate) async fn acquire(self: &Arc<Self>, key: &Key, op: &Acquire) -> Result<Reply> {
         self.check_ttl(op.ttl)?;
         // The nodes have to remember the last fence for the quorum's retention, whatever the caller asks for.
         let op = &Acquire { retention: self.retention, ..op.clone() };
+
         // This process remembers the request for as long as a node may keep it, and for the time that the answers take.
         let keep_for = longest_stay_of(op) + 2 * self.node_timeout;
         let call_mutex = self.record_call_and_get_mutex(op, keep_for);
@@ -113,10 +112,10 @@ impl Inner {
             // The request was released meanwhile. No node has told us its clock, so `now` is 0.
             return Ok(Reply { outcome: Outcome::Refused(Refusal::AlreadyReleased), now: 0 });
         };
+
         let mut ballot = Ballot { key, op, voters, nodes, home: None };
         // The request may have a fence already, from an earlier grant or from the caller. Zero means that it has none.
         let own_fence = progress.granted_fence.max(op.fence);
-        // `fence` is what we propose to the nodes in the first round. A grant at the home replaces it below.
         let mut fence = if own_fence > 0 { own_fence } else { self.new_fence(&ballot) };
         if let Some(home) = progress.home {
             match self.return_to_home(&ballot, home, &progress).await? {
@@ -132,6 +131,7 @@ impl Inner {
         if ballot.home.is_none() {
             ballot.home = self.best_home(&ballot);
         }
+
         self.vote(&ballot, fence, own_fence).await
     }
 
@@ -147,7 +147,8 @@ impl Inner {
         )))
     }
 
-    /// Records that this process asks for the lock, and remembers the request for `keep_for`. Returns the mutex for the request's calls.
+    /// Records that this process asks for the lock, and remembers the request for `keep_for`. Returns the mutex for the
+    /// request's calls.
     fn record_call_and_get_mutex(&self, op: &Acquire, keep_for: Duration) -> Arc<tokio::sync::Mutex<()>> {
         let mut requests = self.requests.lock();
         let request = requests.get_or_add(op.id, self.env.now(), keep_for);
@@ -155,19 +156,22 @@ impl Inner {
         request.call_mutex.clone()
     }
 
-    /// Records that the request is about to be sent, and returns the progress of its earlier calls. A notified fence and a deferral
-    /// count for one call only, so this clears them. Returns `None` if the request was released meanwhile.
+    /// Records that the request is about to be sent, and returns the progress of its earlier calls. A notified fence
+    /// and a deferral count for one call only, so this clears them. Returns `None` if the request was released
+    /// meanwhile.
     fn mark_sent_and_take_progress(&self, op: &Acquire, keep_for: Duration) -> Option<Progress> {
         let mut requests = self.requests.lock();
         let request = requests.get_or_add(op.id, self.env.now(), keep_for);
         if request.is_over {
             return None;
         }
+
         request.is_unsent = false;
-        // The request has to remember its operation. After a grant, we use that operation to copy the hold to the nodes that lack it.
+        // After a grant, this operation copies the hold to the nodes that lack it.
         if request.acquire.is_none() {
             request.acquire = Some(op.clone());
         }
+
         Some(Progress {
             home: request.home,
             notified_fence: request.take_notified_fence(),
@@ -176,31 +180,34 @@ impl Inner {
         })
     }
 
-    /// The first proposal of a request that has no fence yet. A single node has nobody to agree with, so it chooses the fence itself.
+    /// The first proposal of a request that has no fence yet. A single node has nobody to agree with, so it chooses the
+    /// fence itself.
     fn new_fence(&self, ballot: &Ballot<'_>) -> u64 {
         if ballot.nodes.len() == 1 { ANY_FENCE } else { self.fence_clock() }
     }
 
     /// Finds out how a request goes on that an earlier call has queued at `home`.
     async fn return_to_home(self: &Arc<Self>, ballot: &Ballot<'_>, home: usize, progress: &Progress) -> Result<AtHome> {
-        // The request leaves the queue if it no longer wants to wait. It also leaves if its home is no longer a member, because
-        // nobody else waits there.
+        // The request leaves the queue if it no longer wants to wait. It also leaves if its home is no longer a member,
+        // because nobody else waits there.
         let stays_queued = ballot.may_wait() && ballot.nodes.contains(&home);
         if !stays_queued {
             self.give_up_and_wait(ballot.key, ballot.op.id).await;
             return Ok(AtHome::Left);
         }
+
         if let Some(fence) = progress.notified_fence {
             return Ok(AtHome::Granted { fence });
         }
         if progress.has_deferred {
             return Ok(AtHome::DeferredEnough);
         }
+
         let mut reply = match self.ask_home(ballot, home).await {
             Ok(reply) => reply,
-            // The home has failed, and it is the only node. There is no other queue to go to, so the request keeps its entry.
+            // The home has failed, and it is the only node. There is no other queue to go to, so the request keeps its
+            // entry.
             Err(error) if ballot.nodes.len() == 1 => return Err(error),
-            // The home has failed, so the request leaves it and begins again at another node.
             Err(_) => {
                 self.give_up(ballot.key, ballot.op.id);
                 return Ok(AtHome::Left);
@@ -209,11 +216,11 @@ impl Inner {
         if let Outcome::Held { fence, .. } = reply.outcome {
             return Ok(AtHome::Granted { fence });
         }
+
         let is_first_waiter = matches!(reply.outcome, Outcome::Busy { ahead: 0, .. });
         if is_first_waiter && self.would_win_without_home(ballot, home).await {
-            // The home says that the lock is held, but enough other nodes would grant it. So the holder at the home has no majority. It
-            // is either still collecting its votes, or left over from a hold that has ended. We give it the time `DEFERRAL` to finish:
-            // the caller comes back after that time, and its next call votes.
+            // The holder at the home has no majority: it is still collecting its votes, or left over from a hold that
+            // has ended. It gets `DEFERRAL` to finish, and then our next call votes.
             self.requests.lock().mark_deferred(ballot.op.id);
             reply.outcome = Outcome::Busy { ahead: 0, retry_in: DEFERRAL };
         }
@@ -229,7 +236,8 @@ impl Inner {
         self.apply_and_record(home, ballot.key, &Op::Acquire(Acquire { id, ..ballot.op.clone() })).await
     }
 
-    /// Whether enough nodes would grant the request without the home. The home alone may still have a hold that has ended.
+    /// Whether enough nodes would grant the request without the home. The home alone may still have a hold that has
+    /// ended.
     async fn would_win_without_home(&self, ballot: &Ballot<'_>, home: usize) -> bool {
         let others = ballot.nodes.iter().copied().filter(|node| *node != home && self.node(*node).is_well());
         let answers = join_all(others.map(|node| async move { (node, self.would_grant(ballot, node).await) })).await;
@@ -243,26 +251,26 @@ impl Inner {
         matches!(reply.outcome, Outcome::Held { .. })
     }
 
-    /// Runs rounds of voting until the request is granted or refused. `fence` is the proposal for the first round. `own_fence` is
-    /// the fence that the request had before this call, or zero.
+    /// Runs rounds of voting until the request is granted or refused. `fence` is the proposal for the first round.
+    /// `own_fence` is the fence that the request had before this call, or zero.
     async fn vote(self: &Arc<Self>, ballot: &Ballot<'_>, mut fence: u64, own_fence: u64) -> Result<Reply> {
-        // If a reader or a permit is outbid too often, it *draws* a fence: it gets one from a counter that gives it to nobody else.
-        // A node that has granted the request already always takes the drawn fence. Any other node may answer with a later fence,
-        // and we then need another round. That happens at most once at each node, because the node has granted the request from then
-        // on. So a request that may draw gets one more round for each node.
+        // A node that has granted the request already always takes a drawn fence. Any other node may answer with a
+        // later fence, which costs a round. That happens at most once at each node, because the node has granted the
+        // request from then on.
         let max_rounds = if ballot.may_draw() { ROUNDS + ballot.nodes.len() as u32 } else { ROUNDS };
         let mut round = 0;
         let mut times_outbid = 0;
         loop {
             round += 1;
-            // This counter is only a statistic.
             self.rounds.fetch_add(1, Relaxed);
+
             // A fence is a time on the wall clock, so `now` can also be proposed as a fence.
             let now = self.fence_clock();
             if self.is_too_old(ballot, fence, now) {
-                // The nodes may have forgotten later fences, and would then accept this outdated one. So we propose a new one.
+                // The nodes may have forgotten later fences, and would then accept this outdated one.
                 fence = now;
             }
+
             let should_draw = ballot.may_draw() && times_outbid >= OUTBID_BEFORE_DRAWING;
             let drawn_fence = if should_draw { self.draw_fence(ballot, fence).await } else { None };
             let bid = match drawn_fence {
@@ -270,7 +278,6 @@ impl Inner {
                 None if round == 1 => Bid::First,
                 None => Bid::Later,
             };
-            // If we have drawn no fence, we propose `fence`. But it must not be one of the fences that other requests may draw.
             fence = drawn_fence.unwrap_or_else(|| avoid_fences_for_drawing(ballot, fence, own_fence));
 
             let (decision, mut errors) = self.run_round(ballot, fence, bid).await;
@@ -282,11 +289,10 @@ impl Inner {
                 },
                 Decision::Outbid { latest_fence } if round < max_rounds => {
                     times_outbid += 1;
-                    // The next proposal must be later than every fence that the nodes have answered with. They may have granted
-                    // still later fences to others since, so the proposal also keeps up with the clock.
+                    // The next proposal must be later than every fence that the nodes have answered with. They may have
+                    // granted still later fences to others since, so the proposal also keeps up with the clock.
                     fence = now.max(latest_fence + 1);
                 }
-                // The request was outbid in its last round too.
                 Decision::Outbid { .. } => {
                     errors.push(unavailable(format!("the nodes granted it under different fences {max_rounds} times")));
                     return Err(self.give_up_with_error(ballot, &errors).await);
@@ -308,10 +314,10 @@ impl Inner {
         error_with_reasons("too few nodes of the quorum could vote", errors)
     }
 
-    /// Releases what a refused request has got, and decides whether it votes again. `round` counts the rounds of this call.
+    /// Releases what a refused request has got, and decides whether it votes again. `round` counts the rounds of this
+    /// call.
     async fn after_refusal(self: &Arc<Self>, ballot: &Ballot<'_>, refusal: Reply, round: u32) -> AfterRefusal {
-        // The request stays in the queue only if the lock is busy and the caller waits. In any other case the caller does not come
-        // back, so everything is released.
+        // The caller only comes back if it waits for a busy lock.
         let ahead = match refusal.outcome {
             Outcome::Busy { ahead, .. } if ballot.may_wait() => ahead,
             _ => {
@@ -319,47 +325,52 @@ impl Inner {
                 return AfterRefusal::Return(refusal);
             }
         };
+
         let loss = self.count_loss_and_release(ballot, HomeEntry::Keep).await;
         // A request that is queued at its home gets a notification when it is granted there.
         if loss.kept_at_home == Kept::EntryInQueue {
             return AfterRefusal::Return(refusal);
         }
-        // From here on the request is in no queue, so no notification will come. The caller has to ask again after a pause.
+
+        // From here on the request is in no queue, so no notification will come. The caller has to ask again after a
+        // pause.
         let retry_in = self.env.jitter(PAUSE.after_failures(loss.lost_rounds).next_delay());
         if matches!(loss.kept_at_home, Kept::Nothing | Kept::EarlierHold) {
             return AfterRefusal::Return(Reply { outcome: Outcome::Busy { ahead, retry_in }, ..refusal });
         }
 
-        // Only `Kept::Grant` is left: the home has granted the request, so nobody is ahead of it. But other nodes have refused it. Either
-        // the previous holder has not yet released the lock at those nodes, or a rival with another home has got their votes.
+        // Only `Kept::Grant` is left: the home has granted the request, so nobody is ahead of it. But other nodes have
+        // refused it. Either the previous holder has not yet released the lock at those nodes, or a rival with another
+        // home has got their votes.
         let busy = Reply { outcome: Outcome::Busy { ahead: 0, retry_in }, ..refusal };
-        // Rivals with different homes keep each other from a majority, so all requests for a lock prefer the same node as their home.
-        // We may have chosen another home while that node was down. If it is back, we give up our grant, so that the next call goes to
-        // the preferred node. We also give up after too many lost rounds.
+        // Rivals with different homes keep each other from a majority, so all requests for a lock prefer the same node
+        // as their home. We may have chosen another home while that node was down. If it is back, we give up our grant,
+        // so that the next call goes to the preferred node. We also give up after too many lost rounds.
         if self.has_better_home(ballot) || loss.lost_rounds >= MAX_LOST_ROUNDS_AT_HOME {
             self.give_up(ballot.key, ballot.op.id);
             return AfterRefusal::Return(busy);
         }
+
         if round >= ROUNDS {
             return AfterRefusal::Return(busy);
         }
-        // The second round follows at once, and each later one after a short pause.
         if round > 1 {
             self.env.sleep(self.env.jitter(SHORTEST_PAUSE)).await;
         }
         AfterRefusal::VoteAgain
     }
 
-    /// Counts a lost round, and releases what the nodes have of the request. With `HomeEntry::Keep`, a grant or an entry in the
-    /// queue of the home stays.
+    /// Counts a lost round, and releases what the nodes have of the request. With `HomeEntry::Keep`, a grant or an
+    /// entry in the queue of the home stays.
     async fn count_loss_and_release(self: &Arc<Self>, ballot: &Ballot<'_>, home_entry: HomeEntry) -> Loss {
         let mut loss = Loss { kept_at_home: Kept::Nothing, lost_rounds: 0 };
         if let Some(request) = self.requests.lock().get(ballot.op.id) {
             let earlier_call_has_won = request.held_until > self.env.now() && !request.is_over;
             if earlier_call_has_won {
-                // An earlier call for this request was granted, and the client may be using that hold. So nothing is released.
+                // The client may be using that hold, so nothing is released.
                 return Loss { kept_at_home: Kept::EarlierHold, lost_rounds: 0 };
             }
+
             request.lost_rounds += 1;
             loss.lost_rounds = request.lost_rounds;
             if home_entry == HomeEntry::Keep
@@ -372,6 +383,7 @@ impl Inner {
                 };
             }
         }
+
         if loss.kept_at_home == Kept::Nothing {
             // The caller might never come back, so wait for the releases, in order to leave nothing behind.
             self.give_up_and_wait(ballot.key, ballot.op.id).await;
@@ -393,22 +405,23 @@ impl Inner {
         self.choose_home(old).or_else(|| self.choose_home(new))
     }
 
-    /// Chooses the node in whose queue clients wait: the first of the candidates that is well and has a vote. The candidates must
-    /// be in order of preference, so that all clients that see the same nodes up choose the same one. A node that failed is tried
-    /// again by requests that need not wait for it.
+    /// Chooses the node in whose queue clients wait: the first of the candidates that is well and has a vote. The
+    /// candidates must be in order of preference, so that all clients that see the same nodes up choose the same one. A
+    /// node that failed is tried again by requests that need not wait for it.
     pub(crate) fn choose_home(&self, mut candidates: Vec<usize>) -> Option<usize> {
         let now = self.env.wall();
         let view = self.view();
-        // A home grants the lock to a waiter under a fence from its own clock. If that clock is far ahead, later fences would be
-        // lower once the nodes have forgotten this one. So such nodes come last: the sort is stable, and `false` comes first.
+        // A home grants the lock to a waiter under a fence from its own clock. If that clock is far ahead, later fences
+        // would be lower once the nodes have forgotten this one. So such nodes come last.
         let has_clock_ahead = |node: &usize| view.with_clock_ahead.contains(node);
         candidates.sort_by_key(has_clock_ahead);
         candidates.into_iter().find(|node| self.node(*node).is_well() && self.has_vote_at(*node, now))
     }
 }
 
-/// The fence to propose in place of `fence`. Some fences are set aside for drawing, and a new proposal must not take one of those.
-/// `own_fence` is the fence that the request had before this call. It is no new proposal, and has to stay as it is.
+/// The fence to propose in place of `fence`. Some fences are set aside for drawing, and a new proposal must not take
+/// one of those. `own_fence` is the fence that the request had before this call. It is no new proposal, and has to stay
+/// as it is.
 fn avoid_fences_for_drawing(ballot: &Ballot<'_>, fence: u64, own_fence: u64) -> u64 {
     let is_new_proposal = fence != own_fence;
     // Two fences in a row are never both set aside.

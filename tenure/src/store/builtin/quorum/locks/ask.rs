@@ -1,8 +1,5 @@
-//! Sending the operations of a request to the nodes. Answers that come after the decision count as well: if a node grants what
-//! nobody wants any more, that is released in the background.
-//!
-//! An *attempt* is one try of a request at one node, and has an id of its own. After a request has *given up* at a node, which
-//! releases it there, its next attempt at that node gets a new id. The *home* of a request is the node in whose queue it waits.
+//! Sending the operations of a request to the nodes. Answers that come after the decision count as well: if a node
+//! grants what nobody wants any more, that is released in the background.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -40,7 +37,6 @@ impl Pending {
         self.answers.next().await
     }
 
-    /// Waits until all nodes have answered.
     pub(crate) async fn all_answers(mut self) -> Vec<Answer> {
         let mut answers = Vec::new();
         while let Some(answer) = self.next().await {
@@ -49,12 +45,10 @@ impl Pending {
         answers
     }
 
-    /// Whether all nodes have answered.
     pub(crate) fn is_empty(&self) -> bool {
         self.answers.is_empty()
     }
 
-    /// Adds the operations of `other`.
     pub(crate) fn add(&mut self, mut other: Self) {
         self.answers.extend(std::mem::take(&mut other.answers));
     }
@@ -64,44 +58,42 @@ impl Drop for Pending {
     fn drop(&mut self) {
         let mut answers = std::mem::take(&mut self.answers);
         if !answers.is_empty() {
-            // A task drives the remaining operations to their end.
             self.executor.spawn(async move { while answers.next().await.is_some() {} });
         }
     }
 }
 
 impl Inner {
-    /// Returns the futures that send each node its operation. They start when the result is first polled, or when it is dropped.
+    /// Returns the futures that send each node its operation. They start when the result is first polled, or when it is
+    /// dropped.
     pub(super) fn send(self: &Arc<Self>, key: &Key, ops: impl IntoIterator<Item = (usize, Op)>) -> Pending {
         let answers = FuturesUnordered::new();
         for (node, op) in ops {
             let inner = self.clone();
             let key = key.clone();
-            // The operation counts as under way until this guard is dropped. Before the client closes, `flush` waits for that.
             let under_way = self.background.begin_operation();
             let answer = async move {
-                // This moves the guard into the future, so that it lasts until the node has answered.
+                // `flush` waits for this guard, so it must last until the node has answered.
                 let _under_way = under_way;
                 (node, inner.apply_and_record(node, &key, &op).await)
             };
-            // A background task may have to finish this future after the caller's runtime has ended. So the future uses the timers of
-            // the background runtime.
+            // A background task may have to finish this future after the caller's runtime has ended. So the future uses
+            // the timers of the background runtime.
             answers.push(self.executor.with_own_timers(answer).boxed());
         }
         Pending { answers, executor: self.executor }
     }
 
-    /// Like [`send`](Self::send), for releases. It also sends each node the unconfirmed releases of the request's earlier attempts.
-    /// The answer of a node is an error if the new release or one of the earlier releases fails.
+    /// Like [`send`](Self::send), for releases. It also sends each node the unconfirmed releases of the request's
+    /// earlier attempts. The answer of a node is an error if the new release or one of the earlier releases fails.
     pub(super) fn send_releases(self: &Arc<Self>, key: &Key, ops: Vec<(usize, Op)>) -> Pending {
         let answers = FuturesUnordered::new();
         for (node, op) in ops {
             let inner = self.clone();
             let key = key.clone();
-            // The operation counts as under way until this guard is dropped. Before the client closes, `flush` waits for that.
             let under_way = self.background.begin_operation();
             let answer = async move {
-                // This moves the guard into the future, so that it lasts until the node has answered.
+                // The guard and the timers are needed for the same reasons as in `send`.
                 let _under_way = under_way;
                 let release = inner.apply_and_record(node, &key, &op);
                 let earlier_releases = inner.release_earlier_attempts(node, op.id());
@@ -111,44 +103,42 @@ impl Inner {
                     _ => (node, reply),
                 }
             };
-            // A background task may have to finish this future after the caller's runtime has ended. So the future uses the timers of
-            // the background runtime.
             answers.push(self.executor.with_own_timers(answer).boxed());
         }
         Pending { answers, executor: self.executor }
     }
 
-    /// Carries out an operation at one node.
     pub(crate) async fn apply_at(&self, node: usize, key: &Key, op: &Op) -> Result<Reply> {
         self.query(node, |store| async move { store.apply(key, op).await }).await
     }
 
-    /// Reads a record at one node.
     pub(crate) async fn read_record_at(&self, node: usize, key: &Key) -> Result<Snapshot> {
         self.query(node, |store| async move { store.read(key).await }).await
     }
 
-    /// Carries out an operation for a request of this process at one node, and records the answer in the state of the request.
+    /// Carries out an operation for a request of this process at one node, and records the answer in the state of the
+    /// request.
     pub(crate) async fn apply_and_record(self: &Arc<Self>, node: usize, key: &Key, op: &Op) -> Result<Reply> {
         let watch_and_apply = |store: Arc<dyn Store>| {
-            // The node may queue the request. So the tasks that wait for the request must first listen to this node's notifications.
+            // The node may queue the request. So the tasks that wait for the request must first listen to this node's
+            // notifications.
             self.watch_at(node, &*store, key, op.id());
             let key = key.clone();
             let op = op.clone();
             async move { store.apply(&key, &op).await }.boxed()
         };
-        // The time limit below depends on the lock's permits, because they decide how many nodes the lock needs. If the quick nodes
-        // are too few, a slow node gets more time.
+
+        // The time limit below depends on the lock's permits, because they decide how many nodes the lock needs. If the
+        // quick nodes are too few, a slow node gets more time.
         let permits = || self.requests.lock().permits_of(op.id());
-        // The time limit is a function, because it may grow during the wait.
         let limit = || self.time_limit_for_lock(node, permits);
         let reply = self.node(node).query_with_growing_limit(&self.env, limit, watch_and_apply).await;
         self.record_reply(node, key, op, &reply);
         reply
     }
 
-    /// Records a reply in the state of its request, and starts a release in the background in two cases: the node may have granted
-    /// or queued an attempt that nobody wants any more, or a release has failed and must be repeated.
+    /// Records a reply in the state of its request, and starts a release in the background in two cases: the node may
+    /// have granted or queued an attempt that nobody wants any more, or a release has failed and must be repeated.
     fn record_reply(self: &Arc<Self>, node: usize, key: &Key, op: &Op, reply: &Result<Reply>) {
         let mut is_wanted = false;
         // Only a reply to the present attempt at that node is recorded. An earlier attempt is never wanted.
@@ -158,6 +148,7 @@ impl Inner {
             request.record_reply(node, op, reply);
             is_wanted = !request.is_over;
         }
+
         let release = match op {
             Op::Acquire(acquire) if !is_wanted => release_that_undoes(acquire, reply),
             Op::Release(release) if self.must_repeat(node, key, release, reply) => Some(release.clone()),
@@ -171,11 +162,13 @@ impl Inner {
     /// Whether the background has to begin repeating a release that got this reply.
     fn must_repeat(&self, node: usize, key: &Key, release: &Release, reply: &Result<Reply>) -> bool {
         let may_succeed_later = reply.as_ref().is_err_and(|error| error.is_transient());
-        // The client, too, repeats a release that too few nodes have answered. Not each of its attempts may start a further task.
+        // The client, too, repeats a release that too few nodes have answered. Not each of its attempts may start a
+        // further task.
         may_succeed_later && !self.background.is_repeating(node, key, release)
     }
 
-    /// Adds that node to the watches of a request. The node may have been reached, or have become a member, since they began.
+    /// Adds that node to the watches of a request. The node may have been reached, or have become a member, since they
+    /// began.
     fn watch_at(&self, node: usize, store: &dyn Store, key: &Key, id: RequestId) {
         let watches_of_tasks = match self.requests.lock().get(id) {
             Some(request) => request.watches.clone(),
@@ -186,15 +179,15 @@ impl Inner {
         }
     }
 
-    /// Ends the attempts of a request at all nodes, and releases in the background what they have of it. The returned task ends
-    /// when each of those nodes has been asked once.
+    /// Ends the attempts of a request at all nodes, and releases in the background what they have of it. The returned
+    /// task ends when each of those nodes has been asked once.
     pub(super) fn give_up(self: &Arc<Self>, key: &Key, id: RequestId) -> Option<JoinHandle<()>> {
         let no_home = None;
         self.give_up_except_at(key, id, no_home)
     }
 
-    /// Like [`give_up`](Self::give_up), but the request keeps its entry at `home`, and remembers that node as its home. With `None`
-    /// it keeps nothing, and has no home afterwards.
+    /// Like [`give_up`](Self::give_up), but the request keeps its entry at `home`, and remembers that node as its home.
+    /// With `None` it keeps nothing, and has no home afterwards.
     pub(super) fn give_up_except_at(
         self: &Arc<Self>,
         key: &Key,
@@ -213,6 +206,7 @@ impl Inner {
                 }
             }
         }
+
         self.release_later(key, releases)
     }
 

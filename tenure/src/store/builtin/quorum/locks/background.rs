@@ -1,9 +1,8 @@
 //! Releasing in the background, and finishing that before the process ends.
 //!
-//! A release or a refusal returns when a majority has answered, so a minority may still have the request. One such entry blocks
-//! nothing. But the entries of two requests at different nodes can leave no majority free, and they last for a whole ttl.
-//!
-//! An *attempt* is one try of a request at one node, and has an id of its own.
+//! A release or a refusal returns when a majority has answered, so a minority may still have the request. One such
+//! entry blocks nothing. But the entries of two requests at different nodes can leave no majority free, and they last
+//! for a whole ttl.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,7 +33,8 @@ struct Releases {
     last_serial: u64,
 }
 
-/// Names an unconfirmed release. The order of the fields makes the releases of one request at one node neighbours in the map.
+/// Names an unconfirmed release. The order of the fields makes the releases of one request at one node neighbours in
+/// the map.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct ReleaseId {
     node: usize,
@@ -64,9 +64,7 @@ impl Background {
         self.under_way.subscribe()
     }
 
-    /// Waits until no operation is under way.
     async fn until_idle(&self) {
-        // Each operation has a receiver of this channel, and a channel is closed while it has no receiver.
         self.under_way.closed().await;
     }
 
@@ -101,10 +99,11 @@ impl Background {
 }
 
 impl Inner {
-    /// Sends each node its release in the background. A release is repeated until its node confirms it, or until `longest_ttl` has
-    /// passed, after which the request has expired by itself.
+    /// Sends each node its release in the background. A release is repeated until its node confirms it, or until
+    /// `longest_ttl` has passed, after which the request has expired by itself.
     ///
-    /// The returned task ends when each node has been asked once. There is no task if there is nothing to release, or no runtime.
+    /// The returned task ends when each node has been asked once. There is no task if there is nothing to release, or
+    /// no runtime.
     pub(crate) fn release_later(
         self: &Arc<Self>,
         key: &Key,
@@ -113,19 +112,21 @@ impl Inner {
         if releases.is_empty() {
             return None;
         }
+
         // Each release stays in the list of unconfirmed ones until its node confirms it, so that `flush` can find it.
         let mut ids = Vec::with_capacity(releases.len());
         for (node, release) in releases {
             ids.push(self.background.add(node, key, release));
         }
+
         let inner = self.clone();
         self.executor.spawn(async move {
             join_all(ids.into_iter().map(|id| inner.begin_release(id))).await;
         })
     }
 
-    /// Sends the unconfirmed releases of a request's earlier attempts at that node now. An earlier attempt may hold the lock there,
-    /// and the node then granted this `attempt` beside it, because both have the same owner.
+    /// Sends the unconfirmed releases of a request's earlier attempts at that node now. An earlier attempt may hold the
+    /// lock there, and the node then granted this `attempt` beside it, because both have the same owner.
     pub(super) async fn release_earlier_attempts(&self, node: usize, attempt: RequestId) -> Result<()> {
         for id in self.background.other_attempts(node, attempt) {
             Box::pin(self.try_release(id)).await?;
@@ -133,20 +134,23 @@ impl Inner {
         Ok(())
     }
 
-    /// Waits for the answers that are still to come, and then sends each unconfirmed release once more. It does not retry,
-    /// because a node that is down must not keep the process from ending.
+    /// Waits for the answers that are still to come, and then sends each unconfirmed release once more. It does not
+    /// retry, because a node that is down must not keep the process from ending.
     pub(crate) async fn flush(&self) {
-        // An operation that is still under way may yet be granted at a node, and that grant then has to be released too. So we first
-        // wait for these operations. The timeout only ends the wait if the nodes are slow, or other clients keep them busy.
+        // An operation that is still under way may yet be granted at a node, and that grant then has to be released
+        // too. So we first wait for these operations. The timeout only ends the wait if the nodes are slow, or other
+        // clients keep them busy.
         self.env.timeout(2 * self.node_timeout, self.background.until_idle()).await;
+
         let ids: Vec<ReleaseId> = self.background.releases.lock().unconfirmed.keys().copied().collect();
         for id in &ids {
-            // A node that has failed lately *rests*: it gets no requests for a while. We end its rest, because the node may be back, and
-            // this is our last try.
+            // The node may be back, and this is our last try.
             self.node(id.node).end_rest();
         }
         join_all(ids.into_iter().map(|id| self.try_release(id))).await;
-        // The store of each node may have background work of its own, and the releases above may have added to that work.
+
+        // The store of each node may have background work of its own, and the releases above may have added to that
+        // work.
         let stores = self.opened_stores((0..self.node_count()).collect());
         join_all(stores.iter().map(|store| store.flush())).await;
     }
@@ -160,7 +164,8 @@ impl Inner {
         }
     }
 
-    /// Sends a release again and again, until its node confirms it or `give_up_at` has come. Then it forgets the release.
+    /// Sends a release again and again, until its node confirms it or `give_up_at` has come. Then it forgets the
+    /// release.
     async fn repeat_release(self: Arc<Self>, id: ReleaseId, give_up_at: Moment) {
         loop {
             self.env.sleep(self.env.jitter(2 * self.node_timeout)).await;

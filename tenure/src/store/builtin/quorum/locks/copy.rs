@@ -1,9 +1,8 @@
 //! Copying a hold to the nodes that lack it, in the background.
 //!
-//! A grant or a renewal returns as soon as enough nodes agree. If only a bare majority kept the hold, a single clock that jumps
-//! would let in a second holder. So the other nodes get a copy, under the same fence and for the same time.
-//!
-//! A *lease* is a hold that other processes may renew and release too.
+//! A grant or a renewal returns as soon as enough nodes agree. If only a bare majority kept the hold, a single clock
+//! that jumps would let in a second holder. So the other nodes get a *copy*: an acquisition under the same fence and
+//! for the same time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,8 +45,8 @@ struct Missing {
 }
 
 impl Inner {
-    /// Records that a majority holds the lock, and starts a task that copies the hold to the rest of the `nodes`. `pending` has the
-    /// operations of the grant or renewal that are still unanswered.
+    /// Records that a majority holds the lock, and starts a task that copies the hold to the rest of the `nodes`.
+    /// `pending` has the operations of the grant or renewal that are still unanswered.
     pub(super) fn record_and_copy_hold(
         self: &Arc<Self>,
         key: &Key,
@@ -62,39 +61,38 @@ impl Inner {
         if let Some(request) = self.requests.lock().get(id) {
             request.fence = grant.fence;
             request.held_until = until;
-            // `home` is the node in whose queue the request waits. The request has the lock now, so it waits nowhere.
             request.home = None;
-            // The request has won this round of votes, so the count of the rounds that it has lost starts again.
             request.lost_rounds = 0;
             request.first_copies_receiver = Some(first_copies_receiver);
         }
+
         let inner = self.clone();
         let hold = Hold { key: key.clone(), id, until, nodes };
         self.executor.spawn(async move {
-            // Yield, so that the caller gets its grant first. If the caller releases the lock at once, no copy has to be sent.
+            // Yield, so that the caller gets its grant first. If the caller releases the lock at once, no copy has to
+            // be sent.
             tokio::task::yield_now().await;
-            // Each remaining answer is recorded in the request as it comes. They show which nodes have the hold already.
+            // Each remaining answer is recorded in the request as it comes. They show which nodes have the hold
+            // already.
             while pending.next().await.is_some() {}
             inner.copy_until_done(&hold, first_copies_sender).await;
         });
     }
 
-    /// Sends copies until all nodes have the hold, or it is renewed, released or lost. It drops `first_copies_sender` when each node
-    /// has been asked once, which wakes a caller that waits for that.
+    /// Sends copies until all nodes have the hold, or it is renewed, released or lost. It drops `first_copies_sender`
+    /// when each node has been asked once, which wakes a caller that waits for that.
     async fn copy_until_done(self: &Arc<Self>, hold: &Hold, first_copies_sender: oneshot::Sender<()>) {
         let Some(missing) = self.missing_copies(hold, Attempt::First) else { return };
         self.send_copies(hold, missing.nodes, hold.until - self.env.now()).await;
         drop(first_copies_sender);
 
         let mut backoff = COPY_AGAIN;
-        // The second attempt follows at once.
         let mut pause = Duration::ZERO;
         loop {
             self.env.sleep(self.env.jitter(pause)).await;
             let Some(missing) = self.missing_copies(hold, Attempt::Later) else { return };
             let ttl = if missing.is_lease {
-                // Another process may have released the lease meanwhile, and a copy must not bring it back. So a copy only lasts for as
-                // long as a majority of the nodes still has the lease. If no majority confirms the lease, `ttl` is `None`.
+                // Another process may have released the lease meanwhile, and a copy must not bring it back.
                 self.ttl_for_copies(&hold.key, hold.id, &missing.nodes).await
             } else {
                 Some(hold.until - self.env.now())
@@ -106,7 +104,8 @@ impl Inner {
         }
     }
 
-    /// The copies that are still needed; `None` if all nodes have the hold, or it was renewed, was released or has expired.
+    /// The copies that are still needed; `None` if all nodes have the hold, or it was renewed, was released or has
+    /// expired.
     fn missing_copies(&self, hold: &Hold, attempt: Attempt) -> Option<Missing> {
         let mut requests = self.requests.lock();
         let request = requests.get(hold.id)?;
@@ -115,11 +114,13 @@ impl Inner {
         if request.is_over || was_renewed || self.env.now() >= hold.until {
             return None;
         }
+
         let needs_copy = |node: &usize| match request.state(*node) {
             State::Holder => false,
-            // The node has another holder, so an earlier copy waits in the node's queue, until that copy expires. An ordinary hold can
-            // let it expire, because the hold is renewed regularly, and a later renewal sends a new copy. A lease may never be renewed
-            // again. So the first attempt sends a new copy now, which extends the wait in the queue.
+            // The node has another holder, so an earlier copy waits in the node's queue, until that copy expires. An
+            // ordinary hold can let it expire, because the hold is renewed regularly, and a later renewal sends a new
+            // copy. A lease may never be renewed again. So the first attempt sends a new copy now, which extends the
+            // wait in the queue.
             State::Waiter => request.is_lease && attempt == Attempt::First,
             State::Absent | State::Asked | State::Unknown => true,
         };

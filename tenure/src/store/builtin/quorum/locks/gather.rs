@@ -1,6 +1,4 @@
 //! Asking all voters the same question, and waiting until enough of them have answered.
-//!
-//! *Voters* are nodes together with the number of them that is enough. A node is *well* if it has answered since it last failed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -34,7 +32,8 @@ impl Inner {
         self.ask_all_with_min_timeout(self.node_timeout, voters, query).await
     }
 
-    /// Like [`ask_all`](Self::ask_all), but each node gets at least the time `min_timeout`, even if its usual limit is shorter.
+    /// Like [`ask_all`](Self::ask_all), but each node gets at least the time `min_timeout`, even if its usual limit is
+    /// shorter.
     pub(crate) async fn ask_all_with_min_timeout<T, F: Future<Output = Result<T>>>(
         &self,
         min_timeout: Duration,
@@ -76,20 +75,21 @@ impl Inner {
             let answer = ask(node);
             pending.push(async move { (node, answer.await) });
         }
+
         let mut answers = Vec::new();
         let mut errors = Vec::new();
         loop {
             let next = if are_enough(voters, &answers) {
-                // The remaining answers are optional. Nodes that failed lately are probably still down, so we wait only briefly for them.
-                // A node that is well is worth waiting for. The usual time limit of its request is `node_timeout`. We wait twice as long,
-                // so that we get either its answer or its error.
+                // The remaining answers are optional. Nodes that failed lately are probably still down, so we wait only
+                // briefly for them. A node that is well is worth waiting for. The usual time limit of its request is
+                // `node_timeout`. We wait twice as long, so that we get either its answer or its error.
                 let only_failed_nodes_are_left = well_and_pending.is_empty();
                 let limit = if only_failed_nodes_are_left { BRIEF_WAIT } else { 2 * self.node_timeout };
                 self.env.timeout(limit, pending.next()).await.flatten()
             } else {
                 pending.next().await
             };
-            // There is no next answer if all nodes have answered, or if the time for the optional ones has passed.
+
             let Some((node, answer)) = next else { break };
             well_and_pending.remove(&node);
             match answer {
@@ -97,6 +97,7 @@ impl Inner {
                 Err(error) => errors.push((node, error)),
             }
         }
+
         answers.sort_by_key(|(node, _)| *node);
         let error = if are_enough(voters, &answers) { None } else { Some(too_few_error("answered", voters, &errors)) };
         Gathered { answers, error }

@@ -1,8 +1,8 @@
 //! Leases, and other holds of which this process cannot know that they last: only a majority vouches for them.
 //!
-//! A guard knows that its hold has not expired, so one node that still has the hold is enough to restore it at the others. A ticket
-//! has no deadline, and anybody who has it may have released the lease. So each operation on a lease begins by reading the nodes,
-//! which is a *survey*.
+//! A guard knows that its hold has not expired, so one node that still has the hold is enough to restore it at the
+//! others. A ticket has no deadline, and anybody who has it may have released the lease. So each operation on a lease
+//! begins by reading the nodes, which is a *survey*.
 //!
 //! | the nodes that have a vote | the lease | the operation |
 //! | --- | --- | --- |
@@ -10,14 +10,10 @@
 //! | so many lack it that the rest is no majority | has ended, if a second survey agrees | says so, and changes nothing |
 //! | neither | may last | fails, and can be repeated |
 //!
-//! A survey is no snapshot. Each node answers at another moment, and others with the ticket work on the lease meanwhile. So only
-//! a caller who asks for a release removes a lease from a node.
+//! A survey is no snapshot. Each node answers at another moment, and others with the ticket work on the lease
+//! meanwhile. So only a caller who asks for a release removes a lease from a node.
 //!
 //! While the members change, the old ones vouch, because the new ones have not heard of earlier leases.
-//!
-//! A *guard* is a hold that only this process can renew and release. A *ticket* is the secret text with which any process can do so
-//! for a lease. A node *has a vote* once it has kept its data for so long that it cannot have forgotten a hold. A node is *well* if
-//! it has answered since it last failed. A request has an id of its own for each *attempt* at a node.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -95,15 +91,16 @@ impl Survey {
     fn verdict_of(&self, voters: &Voters) -> Verdict {
         let counted_answer = |node: usize| self.answers.get(&node).filter(|at_node| at_node.has_vote);
         let time_left_at = |node: usize| counted_answer(node)?.left;
-        // This is the longest time for which enough nodes hold the lock.
         if let Some(left) = voters.agreed_value(time_left_at) {
             return Verdict::Lasts(Duration::from_micros(left));
         }
-        // If every node has answered that it lacks the lease, it has ended. That is so even if some of them have no vote.
+
+        // If every node lacks the lease, it has ended, even if some of them have no vote.
         let is_nowhere = voters.nodes().iter().all(|node| self.lacks(*node));
         if is_nowhere {
             return Verdict::Ended;
         }
+
         let may_hold = |node: usize| match counted_answer(node) {
             Some(at_node) => at_node.holds(),
             // The node did not answer, or it has no vote and may have forgotten the lease.
@@ -124,16 +121,15 @@ impl Survey {
         }
     }
 
-    /// Corrects the survey by the answers to a release that was sent after it. The verdict then says whether the hold lasted until
-    /// the release. `votes` has the answer of each node, with the role that the request had there.
+    /// Corrects the survey by the answers to a release that was sent after it. The verdict then says whether the hold
+    /// lasted until the release. `votes` has the answer of each node, with the role that the request had there.
     pub(super) fn update_after_release(&mut self, votes: &[Vote]) {
         let survey_had_proved_end = self.verdict() == Verdict::Ended;
         for (node, at_node) in &mut self.answers {
             match votes[*node].former_role() {
-                // The node lacked the lease in the survey, and has got a copy since. We do not know how much time that copy had left.
-                // `Some(0)` counts the node as a holder, without claiming any time.
+                // The node lacked the lease in the survey, and has got a copy since. We do not know how much time that
+                // copy had left. `Some(0)` counts the node as a holder, without claiming any time.
                 Some(Role::Holder) if !at_node.holds() => at_node.left = Some(0),
-                // The node had the lease both times.
                 Some(Role::Holder) => {}
                 // The hold has expired since, or somebody else has released it.
                 Some(_) => at_node.left = None,
@@ -141,12 +137,14 @@ impl Survey {
                 None => {}
             }
         }
+
         if survey_had_proved_end {
             // The step below removes answers, which could turn the verdict `Ended` into `Unknown`.
             return;
         }
-        // A node that lacked the lease and did not answer the release may have got a copy in between. Its answer in the survey is
-        // removed, so that it counts as unknown.
+
+        // A node that lacked the lease and did not answer the release may have got a copy in between, so it counts as
+        // unknown.
         self.answers.retain(|node, at_node| {
             let has_answered_release = votes[*node].former_role().is_some();
             let may_have_got_copy = !at_node.holds() && !has_answered_release;
@@ -159,7 +157,6 @@ impl Survey {
         self.answers.get(&node).is_some_and(|at_node| !at_node.holds())
     }
 
-    /// Whether enough of those voters have answered.
     fn is_answered_by(&self, voters: &Voters) -> bool {
         voters.agree(|node| self.answers.contains_key(&node))
     }
@@ -186,7 +183,8 @@ fn is_waiter(entry: &Entry) -> bool {
 }
 
 impl Inner {
-    /// Makes a hold of this process a lease. It waits until the other nodes were sent a copy, because the process may end right away.
+    /// Makes a hold of this process a lease. It waits until the other nodes were sent a copy, because the process may
+    /// end right away.
     pub(crate) async fn hand_over(&self, id: RequestId) {
         if let Some(request) = self.requests.lock().get(id) {
             request.is_lease = true;
@@ -213,7 +211,8 @@ impl Inner {
 
     /// Asks the nodes whether a hold lasts, and fails if too few can say. `fence` is the one that the caller has.
     ///
-    /// If the hold lasts, this may record that fence as the granted one. If a guard's hold has ended, this releases what is left.
+    /// If the hold lasts, this may record that fence as the granted one. If a guard's hold has ended, this releases
+    /// what is left.
     pub(super) async fn vouch(self: &Arc<Self>, key: &Key, id: RequestId, fence: u64) -> Result<Vouched> {
         let survey = self.survey(key, id).await?;
         match survey.verdict() {
@@ -222,15 +221,17 @@ impl Inner {
                 Ok(Vouched::Lasts(survey.view))
             }
             Verdict::Ended => {
-                // A few nodes may still have entries of the hold. We release the entries of a guard, but let those of a lease expire.
-                // The reason is that a copy of the lease may still be under way, and give the lease a majority again. Somebody with the
-                // ticket could then extend the lease, and our release would take it away from them.
+                // A few nodes may still have entries of the hold. We release the entries of a guard, but let those of a
+                // lease expire. The reason is that a copy of the lease may still be under way, and give the lease a
+                // majority again. Somebody with the ticket could then extend the lease, and our release would take it
+                // away from them.
                 let is_guard = self.requests.lock().get(id).is_some_and(|request| !request.is_lease);
                 if is_guard {
                     self.requests.lock().mark_over(id);
                     self.give_up_and_wait(key, id).await;
                     self.requests.lock().remove(id);
                 }
+
                 let now = self.agreed_clock(survey.answers.values().map(|at_node| at_node.now));
                 Ok(Vouched::Ended(Reply { outcome: Outcome::NotHeld { was: survey.role() }, now }))
             }
@@ -245,15 +246,16 @@ impl Inner {
     fn adopt_fence_if_plausible(&self, id: RequestId, fence: u64, survey: &Survey) {
         let mut requests = self.requests.lock();
         let Some(request) = requests.get(id) else { return };
+
         let a_node_has_same_fence = survey.entries().any(|entry| entry.fence == fence);
-        // A node that gets its copy after other grants stores the lease under a later fence than the granted one. In the end, no node
-        // may have the granted fence any more. So we also believe a `fence` that is earlier than a node's, unless this process knows
-        // the granted fence already.
+        // A node that gets its copy after other grants stores the lease under a later fence than the granted one. In
+        // the end, no node may have the granted fence any more. So we also believe a `fence` that is earlier than a
+        // node's, unless this process knows the granted fence already.
         let a_node_has_later_fence = survey.entries().any(|entry| entry.fence > fence);
         let may_be_granted_fence = a_node_has_later_fence && !request.is_granted();
         if a_node_has_same_fence || may_be_granted_fence {
-            // The recorded fence is zero while it is unknown. A known fence may rise, because a client that passes the lock on to its
-            // next task gives it a later fence. It never falls.
+            // The recorded fence is zero while it is unknown. A known fence may rise, because a client that passes the
+            // lock on to its next task gives it a later fence. It never falls.
             request.fence = request.fence.max(fence);
         }
     }
@@ -271,8 +273,8 @@ impl Inner {
         doubts
     }
 
-    /// The ttl for copies of a lease at the nodes that lack it: the time for which a majority vouches for it. Returns `None` if no
-    /// majority does, or none of the `lacking` nodes answers.
+    /// The ttl for copies of a lease at the nodes that lack it: the time for which a majority vouches for it. Returns
+    /// `None` if no majority does, or none of the `lacking` nodes answers.
     pub(super) async fn ttl_for_copies(
         self: &Arc<Self>,
         key: &Key,
@@ -285,27 +287,29 @@ impl Inner {
         if !any_is_up {
             return None;
         }
+
         let asked_at = self.env.now();
         let verdict = self.survey_once(key, id).await.ok()?.verdict();
         let Verdict::Lasts(left) = verdict else { return None };
         let elapsed = self.env.now() - asked_at;
-        // The lease has aged during the survey. The result is `None` if it may have expired meanwhile.
+        // The lease has aged during the survey.
         left.checked_sub(elapsed)
     }
 
     /// Reads what the nodes have of a request, and records it for the next operations.
     ///
-    /// A lease can move while the nodes are read: a node that has answered gets a copy, and the lease expires at a node that answers
-    /// later. Both seem to lack it, although a majority had it all the time. So a node only counts against the lease if it lacks
-    /// it in two surveys, one after the other. Such nodes all lacked it at the moment between the two.
+    /// A lease can move while the nodes are read: a node that has answered gets a copy, and the lease expires at a node
+    /// that answers later. Both seem to lack it, although a majority had it all the time. So a node only counts against
+    /// the lease if it lacks it in two surveys, one after the other. Such nodes all lacked it at the moment between the
+    /// two.
     pub(super) async fn survey(self: &Arc<Self>, key: &Key, id: RequestId) -> Result<Survey> {
         let first = self.survey_once(key, id).await?;
         if first.verdict() != Verdict::Ended {
             return Ok(first);
         }
+
         let mut second = self.survey_once(key, id).await?;
         if second.verdict() == Verdict::Ended {
-            // A node that lacks the lease only in the second survey counts as if it had not answered.
             second.answers.retain(|node, at_node| {
                 let lacks_only_in_second = !at_node.holds() && !first.lacks(*node);
                 !lacks_only_in_second
@@ -314,28 +318,30 @@ impl Inner {
         Ok(second)
     }
 
-    /// Reads each node once, and records the answers in the request. That can show that a lease lasts, but not that it has ended.
+    /// Reads each node once, and records the answers in the request. That can show that a lease lasts, but not that it
+    /// has ended.
     async fn survey_once(self: &Arc<Self>, key: &Key, id: RequestId) -> Result<Survey> {
         let mut view = self.fresh_view().await?;
         loop {
             let survey = self.read_entries(view, key, id).await;
             let may_have_outdated_members = survey.view.is_changing() && !self.lasts_in_both_groups(key, &survey);
             if may_have_outdated_members {
-                // Our view says that the members are changing, and one of the two groups does not vouch for the hold. The change may
-                // have ended already, so that others renew and release the lease without the old members. So read the members again,
-                // and start over if they differ.
+                // The change of members may have ended already, so that others renew and release the lease without the
+                // old members.
                 view = self.read_members().await?;
                 if view.membership != survey.view.membership {
                     continue;
                 }
             }
-            // With too few answers, we could miss all nodes that have the hold. So we demand as many answers as a mutex needs votes,
-            // which is usually a majority. That is enough for any kind of lock: each kind needs at least that many votes, so the
-            // nodes that have answered overlap with the nodes that have granted the hold.
+
+            // With too few answers, we could miss all nodes that have the hold. So we demand as many answers as a mutex
+            // needs votes, which is usually a majority. That is enough for any kind of lock: each kind needs at least
+            // that many votes, so the nodes that have answered overlap with the nodes that have granted the hold.
             let must_answer = self.voters_that_know_all_holds(&survey.view, key, PERMITS_OF_MUTEX);
             if !survey.is_answered_by(&must_answer) {
                 return Err(too_few_error("answered", &must_answer, &survey.errors));
             }
+
             self.record_survey(id, &survey);
             return Ok(survey);
         }
@@ -351,12 +357,12 @@ impl Inner {
     async fn read_entries(&self, view: Arc<View>, key: &Key, id: RequestId) -> Survey {
         let permits = self.requests.lock().permits_of(id);
         let voters = self.voters(&view, key, permits);
-        // This client skips a node for a while after it has failed. If the other nodes are too few, we ask that node all the same.
         self.stop_skipping_failed_nodes_if_needed(&voters);
+
         let mut unanswered = voters.nodes();
         let read = |node: usize| async move { (node, self.read_or_repair_record_at(node, key, id).await) };
         let mut pending: FuturesUnordered<_> = unanswered.iter().copied().map(read).collect();
-        // While the members change, we read the old and the new ones. Only the old members know all holds, so only they vouch.
+
         let vouching_nodes = voters.only_old_members();
         let mut survey = Survey { view, vouching_nodes, answers: BTreeMap::new(), errors: Vec::new() };
         loop {
@@ -364,8 +370,8 @@ impl Inner {
                 Some(limit) => self.env.timeout(limit, pending.next()).await.flatten(),
                 None => pending.next().await,
             };
-            // There is no answer if all nodes have answered, or if the limit has passed.
             let Some((node, snapshot)) = answer else { return survey };
+
             unanswered.retain(|other| *other != node);
             match snapshot {
                 Ok(snapshot) => {
@@ -378,18 +384,21 @@ impl Inner {
         }
     }
 
-    /// How long a survey waits for one of the `unanswered` nodes. `None` means no limit beyond each node's own time limit.
+    /// How long a survey waits for one of the `unanswered` nodes. `None` means no limit beyond each node's own time
+    /// limit.
     fn limit_for_next_answer(&self, survey: &Survey, voters: &Voters, unanswered: &[usize]) -> Option<Duration> {
         let verdict = survey.verdict();
         let needs_more_answers = verdict == Verdict::Unknown || !survey.is_answered_by(voters);
         if needs_more_answers {
             return None;
         }
+
         let all_failed_lately = unanswered.iter().all(|node| !self.node(*node).is_well());
         if all_failed_lately {
             // Those nodes are probably still down.
             return Some(BRIEF_WAIT);
         }
+
         // If the hold has ended, waiting does it no harm, so we set no limit.
         let Verdict::Lasts(left) = verdict else { return None };
         // The hold lasts, and a long wait would use up the time that it has left.
@@ -398,9 +407,9 @@ impl Inner {
 
     /// Reads a record at one node, and repairs it first if the node reports it as `Missing`.
     ///
-    /// That happens with a Postgres node that an older version of `tenure migrate` has set up: it cannot read a lock with several
-    /// holders until the lock's next operation. So this sends a renewal, and reads again. A renewal never shortens a hold, so one
-    /// for a microsecond changes nothing.
+    /// That happens with a Postgres node that an older version of `tenure migrate` has set up: it cannot read a lock
+    /// with several holders until the lock's next operation. So this sends a renewal, and reads again. A renewal never
+    /// shortens a hold, so one for a microsecond changes nothing.
     async fn read_or_repair_record_at(&self, node: usize, key: &Key, id: RequestId) -> Result<Snapshot> {
         match self.read_record_at(node, key).await {
             Err(error) if error.kind() == ErrorKind::Missing => {
@@ -411,12 +420,12 @@ impl Inner {
         }
     }
 
-    /// Finds the request in the snapshot of that node.
     fn request_in(&self, snapshot: Snapshot, node: usize, id: RequestId) -> AtNode {
         let Snapshot { record, now } = snapshot;
         let is_of_request = |entry: &Entry| entry.id.without_attempt() == id.without_attempt();
         let mut entries: Vec<Entry> = record.holders.into_iter().chain(record.queue).filter(is_of_request).collect();
-        // Sort by the number of the attempt. Only the latest attempt says whether the node holds the lock for the request.
+
+        // Only the latest attempt says whether the node holds the lock for the request.
         entries.sort_by_key(|entry| entry.id.attempts_after(id));
         let left = match entries.last() {
             Some(latest) if !is_waiter(latest) => Some(latest.until.saturating_sub(now)),
@@ -425,8 +434,9 @@ impl Inner {
         AtNode { entries, left, has_vote: self.has_vote_at(node, now), permits: record.limit, now }
     }
 
-    /// Records in the state of a request what the survey has found: its attempt at each node, and what it asked for. Other
-    /// processes may have made the request, or sent it to further nodes. A request from another process counts as a lease.
+    /// Records in the state of a request what the survey has found: its attempt at each node, and what it asked for.
+    /// Other processes may have made the request, or sent it to further nodes. A request from another process counts as
+    /// a lease.
     fn record_survey(&self, id: RequestId, survey: &Survey) {
         let mut requests = self.requests.lock();
         let remember_for = self.longest_ttl;
@@ -435,14 +445,15 @@ impl Inner {
         if is_from_another_process {
             request.is_lease = true;
         }
+
         for (node, at_node) in &survey.answers {
             let Some(entry) = at_node.entries.last() else {
                 request.mark_absent(*node);
                 continue;
             };
             let state = if is_waiter(entry) { State::Waiter } else { State::Holder };
-            // The entry becomes the request's present attempt at that node, unless this process has made a later attempt there.
             request.take_over(*node, entry.id, state);
+
             // Copies of the hold need the operation that asked for it, so that is rebuilt from the first valid entry.
             if request.acquire.is_none()
                 && let Ok(permits) = Permits::new(entry.permits, at_node.permits)

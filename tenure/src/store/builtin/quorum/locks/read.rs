@@ -1,8 +1,6 @@
 //! Reading a quorum: a lock as a majority has it, all names, and how the nodes are.
 //!
-//! The *voters* of a key are the nodes that decide about it. Each node has its own clock, so all times in a result are converted to
-//! the *agreed clock*, which is the median of the nodes' clocks. A request has an id of its own for each *attempt* at a node. A node
-//! may have a *replica*, which is a server that follows the node and can answer reads in its place.
+//! Each node has its own clock, so all times in a result are converted to `Inner::agreed_clock`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -117,13 +115,14 @@ impl Inner {
             indices_by_nodes.entry(nodes).or_default().push(index);
         }
         let batches: Vec<Vec<usize>> = indices_by_nodes.into_values().collect();
+
         let mut reads = Vec::new();
         for indices in &batches {
             let batch = indices.iter().map(|index| keys[*index].clone()).collect();
             reads.push(self.read_batch(&view, batch));
         }
         let results_of_batches = join_all(reads).await;
-        // Bring the results back into the order of the keys.
+
         let mut results_by_index = BTreeMap::new();
         for (indices, results) in batches.into_iter().zip(results_of_batches) {
             results_by_index.extend(indices.into_iter().zip(results));
@@ -134,15 +133,16 @@ impl Inner {
     /// Reads keys that all have the same nodes, with one query for each node.
     async fn read_batch(&self, view: &View, keys: Vec<Key>) -> Vec<Result<Snapshot>> {
         let keys = keys.as_slice();
-        // A lock's voters depend on its number of permits, which we only learn by reading it. So we ask the voters of a mutex.
+        // A lock's voters depend on its number of permits, which we only learn by reading it. So we ask the voters of a
+        // mutex.
         let voters = self.mutex_voters(view, &keys[0]);
         let read = |store| read_many_at(store, keys);
         let ask_node = |node: usize| self.query_replica_or_node(node, BATCH_TIMEOUT, read);
-        // For each node that answered, this has its number and an iterator over its results.
         let mut answers = match self.gather(&voters, ask_node).await {
             Ok(answers) => answers,
             Err(error) => return vec![Err(error); keys.len()],
         };
+
         let mut results = Vec::with_capacity(keys.len());
         for key in keys {
             let mut snapshots = Vec::new();
@@ -155,6 +155,7 @@ impl Inner {
                     None => {}
                 }
             }
+
             if are_enough(&voters, &snapshots) {
                 results.push(Ok(self.merge(view, key, &snapshots)));
             } else {
@@ -164,8 +165,8 @@ impl Inner {
         results
     }
 
-    /// Merges the records of the nodes into one. A request counts as a holder if enough nodes hold the lock for it. Every other
-    /// request that a node has counts as a waiter.
+    /// Merges the records of the nodes into one. A request counts as a holder if enough nodes hold the lock for it.
+    /// Every other request that a node has counts as a waiter.
     fn merge(&self, view: &View, key: &Key, snapshots: &[(usize, Snapshot)]) -> Snapshot {
         let now = self.agreed_clock(snapshots.iter().map(|(_, snapshot)| snapshot.now));
         let mut merged = Record::default();
@@ -179,10 +180,12 @@ impl Inner {
             if record.expires != 0 {
                 merged.expires = merged.expires.max(clocks.to_agreed(record.expires));
             }
-            // The limit is the lock's number of permits. It only means something while the record has holders or waiters.
+            // The limit is the lock's number of permits. It only means something while the record has holders or
+            // waiters.
             if !record.is_empty() {
                 merged.limit = record.limit;
             }
+
             // The nodes may have different attempts of the same request, so the maps use the id without the attempt.
             for entry in &record.holders {
                 let holder = HolderAtNode { node: *node, entry, clocks };
@@ -198,17 +201,17 @@ impl Inner {
         let permits = if has_no_request { PERMITS_OF_MUTEX } else { merged.limit };
         let voters = self.voters_that_know_all_holds(view, key, permits);
         for (id, copies) in holders {
-            // `copies` has this holder's entry from each node that has one. A node that got the hold after the grant may have it under a
-            // later fence. So the entry with the earliest fence is the original, and has the fence that was granted.
+            // A node that got the hold after the grant may have it under a later fence. So the earliest fence is the
+            // one that was granted.
             let Some(original) = copies.iter().min_by_key(|copy| copy.entry.fence) else { continue };
             if let Some(holder) = agreed_holder(&voters, snapshots, original, &copies) {
                 waiters.remove(&id);
                 merged.holders.push(holder);
             } else {
-                // Too few nodes have granted the request so far.
                 waiters.entry(id).or_insert_with(|| original.clocks.as_waiter(original.entry));
             }
         }
+
         merged.holders.sort_by_key(|entry| (entry.since, entry.fence));
         merged.queue = waiters.into_values().collect();
         merged.queue.sort_by_key(|entry| entry.since);
@@ -234,7 +237,8 @@ impl Inner {
     }
 }
 
-/// Reads the keys at one node. A transient error fails the whole read, because it concerns the node. Other errors concern one lock.
+/// Reads the keys at one node. A transient error fails the whole read, because it concerns the node. Other errors
+/// concern one lock.
 async fn read_many_at(store: Arc<dyn Store>, keys: &[Key]) -> Result<std::vec::IntoIter<Result<Snapshot>>> {
     let results = store.read_many(keys).await;
     for result in &results {
@@ -247,28 +251,27 @@ async fn read_many_at(store: Arc<dyn Store>, keys: &[Key]) -> Result<std::vec::I
     Ok(results.into_iter())
 }
 
-/// Returns the `original` entry of a holder, with the start and the expiry that enough nodes agree on. `copies` are the entries
-/// of that holder at all nodes that have one. Returns `None` if too few nodes have one.
+/// Returns the `original` entry of a holder, with the start and the expiry that enough nodes agree on. `copies` are the
+/// entries of that holder at all nodes that have one. Returns `None` if too few nodes have one.
 fn agreed_holder(
     voters: &Voters,
     snapshots: &[(usize, Snapshot)],
     original: &HolderAtNode<'_>,
     copies: &[HolderAtNode<'_>],
 ) -> Option<Entry> {
-    // The nodes vote on two durations below: the time that the hold has left, and the time for which it has been held. `duration_at`
-    // returns the vote of one node. `measure` computes one of those durations from the node's entry.
     let duration_at = |node: usize, measure: fn(&HolderAtNode<'_>) -> Micros| {
         if let Some(copy) = copies.iter().find(|copy| copy.node == node) {
             return Some(measure(copy));
         }
         if has_answered(node, snapshots) {
-            // The node has answered, and lacks the hold.
             return None;
         }
-        // A node that did not answer may have the hold. We do not know its duration, so we assume the longest possible one.
+        // A node that did not answer may have the hold. We do not know its duration, so we assume the longest possible
+        // one.
         Some(Micros::MAX)
     };
-    // A vote for a duration also counts for all shorter ones. `agreed_value` returns the longest duration that has enough votes.
+
+    // A vote for a duration also counts for all shorter ones.
     let left = voters.agreed_value(|node| duration_at(node, time_left_at_node))?;
     let held_for = voters.agreed_value(|node| duration_at(node, time_held_at_node))?;
     let now = original.clocks.agreed;

@@ -1,9 +1,5 @@
-//! Releasing a request at the nodes. If other processes may have worked on it, `lease.rs` first finds out what each node has.
-//!
-//! A *lease* is a hold that other processes may renew and release too. They also send *copies* of it to the nodes that lack it. A
-//! *survey* reads what each node has of a request, and its *verdict* says whether the hold lasts. A request has an id of its own
-//! for each *attempt* at a node. A *tombstone* makes a node refuse a released id for a while. The *voters* are the nodes that
-//! decide about the lock. A node is *well* if it has answered since it last failed.
+//! Releasing a request at the nodes. If other processes may have worked on it, `lease.rs` first finds out what each
+//! node has.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,12 +53,11 @@ impl Tally {
         self.voters.agree(|node| {
             let vote = self.votes[node];
             if !vote.confirms_release() {
-                // This node has confirmed no release. It can still grant the lock if it never had the request, and is well.
                 let never_had_request = !self.asked.contains(&node);
                 return never_had_request && is_well(node);
             }
-            // If the node did not know the request, the release may have overtaken the acquisition. That acquisition then still takes
-            // the lock at this node for a moment.
+            // If the node did not know the request, the release may have overtaken the acquisition. That acquisition
+            // then still takes the lock at this node for a moment.
             let may_have_overtaken = self.still_acquiring.contains(&node) && vote.former_role() == Some(Role::None);
             !may_have_overtaken
         })
@@ -82,9 +77,10 @@ impl Tally {
 impl Inner {
     /// Releases a request at the nodes. The reply says which role the request had until then.
     ///
-    /// If this process knows all nodes that have the request, it releases it there at once. Otherwise it surveys the nodes first.
+    /// If this process knows all nodes that have the request, it releases it there at once. Otherwise it surveys the
+    /// nodes first.
     pub(crate) async fn release(self: &Arc<Self>, key: &Key, op: &Release) -> Result<Reply> {
-        // We begin with what we must assume if this process does not know the request: it may be the lease of another process.
+        // A request that this process does not know may be the lease of another process.
         let mut may_be_lease = true;
         // A fence above zero shows that the request was granted.
         let mut is_holder = op.fence > 0;
@@ -100,26 +96,29 @@ impl Inner {
             is_holder = is_holder || request.is_granted();
             knows_its_nodes = !request.nodes_that_may_have_it().is_empty();
         }
+
         if knows_its_nodes && !may_be_lease {
             let (reply, _) = self.release_at_all(Target { key, op, is_holder, survey: None }).await?;
             return Ok(reply);
         }
 
         if may_be_lease {
-            // The quorum may have new members, and another process may already have copied the lease to them. The release has to reach
-            // them too, so we bring our list of members up to date.
+            // Another process may already have copied the lease to new members, which the release has to reach too.
             let max_age = READ_AGAIN;
             let _ = self.read_members_if_older_than(max_age).await;
         }
+
         let mut survey = self.survey(key, op.id).await?;
-        // The survey may have found several attempts at a node. The earlier ones are released at the same time as the latest.
         let releasing_earlier_attempts = self.send(key, releases_of_earlier_attempts(&survey, op)).all_answers();
         let target = Target { key, op, is_holder, survey: Some(&survey) };
         let (_, released) = join(releasing_earlier_attempts, self.release_at_all(target)).await;
         let (reply, votes) = released?;
-        // The lease may have expired, or reached more nodes, between the survey and the release. The answers to the release show that.
+
+        // The lease may have expired, or reached more nodes, between the survey and the release. The answers to the
+        // release show that.
         survey.update_after_release(&votes);
-        // The reply has to say whether the lease lasted until now. If the nodes cannot tell, the call fails although it has released.
+        // The reply has to say whether the lease lasted until now. If the nodes cannot tell, the call fails although it
+        // has released.
         if may_be_lease && survey.verdict() == Verdict::Unknown {
             let what = "the lock is released, but too few nodes of the quorum can say whether it was held until now";
             return Err(error_with_reasons(what, &self.doubts(&survey)).with_kind(ErrorKind::NoReply));
@@ -134,10 +133,9 @@ impl Inner {
         let permits = self.requests.lock().permits_of(op.id);
         let voters = self.voters(&view, key, permits);
         if target.is_holder {
-            // After a node has failed, this client skips that node for a while. A holder cannot wait that long. So if too few nodes are
-            // well, we ask the failed nodes too.
             self.stop_skipping_failed_nodes_if_needed(&voters);
         }
+
         let (ops, mut tally) = self.end_request_and_plan_releases(target, voters);
         let mut pending = self.send_releases(key, ops);
         tally.votes = vec![Vote::Pending; self.node_count()];
@@ -145,15 +143,15 @@ impl Inner {
         let mut last_reply = None;
         let mut errors = Vec::new();
         loop {
-            // The next request should find the lock free at every node, so this waits for all answers. But once enough nodes are
-            // free, the others get only a brief wait. One reply is always needed, to make the result from.
+            // The next request should find the lock free at every node, so this waits for all answers. But once enough
+            // nodes are free, the others get only a brief wait. One reply is always needed, to make the result from.
             let has_enough_answers = last_reply.is_some() && tally.can_grant_next(|node| self.node(node).is_well());
             let answer = if has_enough_answers {
                 self.env.timeout(BRIEF_WAIT, pending.next()).await.flatten()
             } else {
                 pending.next().await
             };
-            // `answer` is `None` if no node is left to wait for, or if the brief wait is over.
+
             let Some((node, reply)) = answer else { break };
             tally.votes[node] = Vote::of_release(&reply);
             match reply {
@@ -186,13 +184,13 @@ impl Inner {
         let request = requests.get_or_add(op.id, now, remember_for);
         request.is_over = true;
 
-        // `asked` collects the nodes that will get the release.
         let mut asked = request.nodes_that_may_have_it();
-        // `held_until` is zero unless this process has seen a grant.
         let was_granted_here = request.held_until != Moment::default();
-        // If we needed a survey, or have seen no grant, another process may have sent the request to nodes that `asked` lacks.
+        // If we needed a survey, or have seen no grant, another process may have sent the request to nodes that `asked`
+        // lacks.
         let may_be_at_any_node = target.survey.is_some() || !was_granted_here;
-        // The caller asks for tombstones if an acquisition may still be on its way. That may arrive at any node, so each needs a tombstone.
+        // The caller asks for tombstones if an acquisition may still be on its way. That may arrive at any node, so
+        // each needs a tombstone.
         let wants_tombstones = !op.tombstone.is_zero();
         if may_be_at_any_node || wants_tombstones {
             asked.extend(voters.nodes());
@@ -200,7 +198,8 @@ impl Inner {
             asked.dedup();
         }
 
-        // A lease is always surveyed before its release. So without a survey there is no lease, and no time that a lease has left.
+        // A lease is always surveyed before its release. So without a survey there is no lease, and no time that a
+        // lease has left.
         let lease_left = target.survey.map_or(Duration::ZERO, Survey::longest_left);
         let release_at = |node: usize| Release {
             id: request.id_at(node),
@@ -217,25 +216,29 @@ impl Inner {
     /// `lease_left` is the time that a lease had left, or zero.
     fn tombstone_at(&self, node: usize, request: &Request, lease_left: Duration) -> Duration {
         if request.may_arrive(node) {
-            // An operation of this process got no answer, and may still bring the request to the node. So the tombstone lasts as long as
-            // the request could stay there, as a holder or as a waiter.
+            // An operation of this process got no answer, and may still bring the request to the node. So the tombstone
+            // lasts as long as the request could stay there, as a holder or as a waiter.
             let longest_stay = match &request.acquire {
                 Some(acquire) => longest_stay_of(acquire),
-                // This process does not know what the request has asked for, so we assume the most that the quorum allows.
+                // This process does not know what the request has asked for, so we assume the most that the quorum
+                // allows.
                 None => self.longest_ttl,
             };
             return longest_stay.max(lease_left);
         }
+
         if lease_left.is_zero() {
             // Other processes only send copies of a lease that has time left.
             return Duration::ZERO;
         }
+
         if request.state(node) == State::Holder {
-            // The node has the lease. So a copy can only come from a renewal that another process makes during this release. Such a
-            // copy arrives within a few node timeouts.
+            // The node has the lease. So a copy can only come from a renewal that another process makes during this
+            // release. Such a copy arrives within a few node timeouts.
             lease_left.min(4 * self.node_timeout)
         } else {
-            // The node lacks the lease. So another process may be sending it copies for as long as the lease would have lasted.
+            // The node lacks the lease. So another process may be sending it copies for as long as the lease would have
+            // lasted.
             lease_left
         }
     }

@@ -1,11 +1,8 @@
 //! Renewing a lock that a majority holds. For a lease, `lease.rs` first finds out whether a majority still does.
 //!
-//! A hold is *certain* if this process knows that it has not expired, and nobody else can release it. One node that has such a hold
-//! is enough to restore it at the others. For any other hold, a majority has to vouch.
-//!
-//! A *lease* is a hold that any process with its ticket may renew and release. Nodes *vouch* for a hold by answering that they still
-//! have it. A *copy* is an acquisition that gives a granted hold to a node that lacks it. The *voters* are the nodes that decide
-//! about the lock. A node *has a vote* once it has kept its data for so long that it cannot have forgotten a hold.
+//! A hold is *certain* if this process knows that it has not expired, and nobody else can release it. One node that has
+//! such a hold is enough to restore it at the others. For any other hold, a majority has to *vouch*, by answering that
+//! it still has the hold.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +19,8 @@ use crate::store::builtin::quorum::Inner;
 use crate::store::builtin::quorum::node::{Trust, error_with_reasons};
 use crate::store::builtin::quorum::voters::Voters;
 
-/// How often a renewal sends copies to the nodes that lack a certain hold. The client repeats such a renewal if it fails.
+/// How often a renewal sends copies to the nodes that lack a certain hold. The client repeats such a renewal if it
+/// fails.
 const ATTEMPTS_IF_CERTAIN: u32 = 4;
 /// The same for a lease, or another hold that is not certain.
 const ATTEMPTS_IF_UNCERTAIN: u32 = 7;
@@ -48,10 +46,10 @@ impl Renewal<'_> {
     /// The common grant of the nodes that hold the lock under the hold's fence, if they are enough.
     fn agreed_grant(&self) -> Option<Grant> {
         let Some(own_fence) = self.own_fence() else {
-            // This process does not know the fence, so it tries each fence that a node has answered with.
             return self.votes.iter().filter_map(Vote::fence).find_map(|candidate| self.grant_under_exactly(candidate));
         };
-        // A later fence counts too. A node has one if it had granted the lock to others before it got its copy of the hold.
+        // A later fence counts too. A node has one if it had granted the lock to others before it got its copy of the
+        // hold.
         let is_counted = |fence, trust: Trust| trust.has_vote() && fence >= own_fence;
         common_grant(&self.voters, &self.votes, own_fence, is_counted)
     }
@@ -62,8 +60,8 @@ impl Renewal<'_> {
         common_grant(&self.voters, &self.votes, candidate, is_counted)
     }
 
-    /// The fence of the hold, if this process knows it. The client may name a later fence than the granted one, after it has passed
-    /// the lock on locally. That becomes the hold's fence once enough nodes have taken it over.
+    /// The fence of the hold, if this process knows it. The client may name a later fence than the granted one, after
+    /// it has passed the lock on locally. That becomes the hold's fence once enough nodes have taken it over.
     fn own_fence(&self) -> Option<u64> {
         let named_fence = self.op.fence;
         let is_later = named_fence > self.granted_fence.unwrap_or(0);
@@ -84,8 +82,9 @@ impl Renewal<'_> {
     /// The reply that the hold has ended, if so many nodes lack it that the others are too few.
     fn reply_if_ended(&self) -> Option<Reply> {
         let may_hold = |node: usize| match self.votes[node] {
-            // The node does not hold the lock. But a copy may be waiting in the node's queue, and may still be granted there. Only a
-            // granted hold has copies. So without a granted fence, a queued entry is just a waiter, and does not count.
+            // The node does not hold the lock. But a copy may be waiting in the node's queue, and may still be granted
+            // there. Only a granted hold has copies. So without a granted fence, a queued entry is just a waiter, and
+            // does not count.
             vote @ Vote::No(_) => self.granted_fence.is_some() && vote.is_queued(),
             Vote::Pending | Vote::Yes { .. } | Vote::Failed => true,
         };
@@ -93,7 +92,8 @@ impl Renewal<'_> {
         if enough_may_hold {
             return None;
         }
-        // A reply needs the clock of a node. At least one node has said no by now, so we take the clock from that answer.
+
+        // A reply needs the clock of a node, and at least one node has said no by now.
         let refusal = self.votes.iter().find_map(Vote::refusal)?;
         Some(Reply { outcome: Outcome::NotHeld { was: waiter_or_none(&self.votes) }, now: refusal.now })
     }
@@ -103,11 +103,11 @@ impl Inner {
     /// Renews a hold at its nodes. If too few of them still have it, this tries to restore it at the others.
     pub(crate) async fn renew(self: &Arc<Self>, key: &Key, op: &Renew) -> Result<Reply> {
         self.check_ttl(op.ttl)?;
-        // This client skips a node for a while after it has failed. But we may need a majority now, to read the members again. If the
-        // other nodes are too few for that, we ask the failed nodes all the same.
+        // We may need a majority now, to read the members again.
         self.stop_skipping_failed_nodes_if_needed(&self.view().majority());
         let mut view = self.fresh_view().await?;
         self.check_or_store_options(&view).await?;
+
         let is_certain = self.is_certain(op.id);
         if !is_certain {
             match self.vouch(key, op.id, op.fence).await? {
@@ -128,12 +128,12 @@ impl Inner {
 
         let mut grant = self.await_renewal(&mut renewal, &mut pending).await;
         if grant.is_none() {
-            // Too few nodes have renewed the hold. But enough may still vouch for it, which lets `restore` copy it to the others.
-            // Vouching may need fewer nodes than renewing: while the members change, only the old members vouch. And the user's option
-            // `votes` can demand more than a majority for a renewal, but not for vouching.
+            // Vouching may need fewer nodes than renewing: while the members change, only the old members vouch. And
+            // the option `votes` can demand more than a majority for a renewal, but not for vouching.
             let vouching_nodes = self.voters_that_know_all_holds(&view, key, permits);
             grant = self.restore(&mut renewal, &vouching_nodes).await;
         }
+
         match grant {
             Some(grant) => Ok(self.end_with_grant(&renewal, grant, pending).await),
             None => self.end_without_grant(renewal).await,
@@ -145,17 +145,18 @@ impl Inner {
         self.requests.lock().get(id).is_some_and(|request| !request.is_lease && request.held_until > self.env.now())
     }
 
-    /// Raises the ttl that this process remembers for the request to that of this renewal. Returns the operation for each voter, and
-    /// the granted fence if this process knows it.
+    /// Raises the ttl that this process remembers for the request to that of this renewal. Returns the operation for
+    /// each voter, and the granted fence if this process knows it.
     fn raise_ttl_and_plan_renewals(&self, op: &Renew, voters: &Voters) -> (Vec<(usize, Op)>, Option<u64>) {
         let mut requests = self.requests.lock();
         let remember_for = op.ttl;
         let request = requests.get_or_add(op.id, self.env.now(), remember_for);
-        // `acquire` is what the request first asked for. Its ttl tells a later release how long a node may keep the request.
-        // A node may now get a copy that lasts as long as this renewal, so we raise that ttl.
+        // This ttl tells a later release how long a node may keep the request, and a node may now get a copy that lasts
+        // as long as this renewal.
         if let Some(acquire) = &mut request.acquire {
             acquire.ttl = acquire.ttl.max(op.ttl);
         }
+
         let renewal_at = |node: usize| (node, Op::Renew(Renew { id: request.id_at(node), ..op.clone() }));
         let ops = voters.nodes().into_iter().map(renewal_at).collect();
         let granted_fence = if request.is_granted() { Some(request.fence) } else { None };
@@ -168,14 +169,15 @@ impl Inner {
         loop {
             let answer = match grant {
                 None => pending.next().await,
-                // Enough nodes have renewed the hold, and it has more time left than this renewal asks for, from an earlier operation.
-                // Nodes that have not answered yet may have even more left. We wait briefly for them, so that the reply can promise more.
+                // Enough nodes have renewed the hold, and it has more time left than this renewal asks for, from an
+                // earlier operation. Nodes that have not answered yet may have even more left. We wait briefly for
+                // them, so that the reply can promise more.
                 Some(grant) if grant.time_left() > renewal.op.ttl => {
                     self.env.timeout(BRIEF_WAIT, pending.next()).await.flatten()
                 }
                 Some(grant) => return Some(grant),
             };
-            // There is no answer if all nodes have answered, or if the rest is too slow.
+
             let Some((node, reply)) = answer else { return grant };
             renewal.votes[node] = self.vote_on_renewal(node, &reply);
             if let Err(error) = reply {
@@ -191,29 +193,31 @@ impl Inner {
         Vote::of(reply, |now| self.node(node).trust(now, self.longest_ttl, retention))
     }
 
-    /// Copies the hold to the nodes that lack it, after too few have renewed it. Returns the grant once enough nodes have it.
+    /// Copies the hold to the nodes that lack it, after too few have renewed it. Returns the grant once enough nodes
+    /// have it.
     ///
-    /// A copy must not bring back a hold that has ended. So unless the hold is certain, a copy lasts only for as long as enough of
-    /// the `vouching_nodes` hold the lock.
+    /// A copy must not bring back a hold that has ended. So unless the hold is certain, a copy lasts only for as long
+    /// as enough of the `vouching_nodes` hold the lock.
     async fn restore(self: &Arc<Self>, renewal: &mut Renewal<'_>, vouching_nodes: &Voters) -> Option<Grant> {
         let op = renewal.op;
         let is_counted = |_any_fence: u64, trust: Trust| trust.has_vote();
-        // The time is zero if too few of the vouching nodes hold the lock.
         let vouched_micros = common_time_left(vouching_nodes, &renewal.votes, is_counted).unwrap_or(0);
         let vouched_until = renewal.sent + Duration::from_micros(vouched_micros);
+
         let attempts = if renewal.is_certain { ATTEMPTS_IF_CERTAIN } else { ATTEMPTS_IF_UNCERTAIN };
         for attempt in 0..attempts {
             let Some(longest_left) = renewal.votes.iter().filter_map(Vote::left).max() else {
-                // No node has the hold.
                 break;
             };
             let lacking = renewal.lacking_nodes();
             if lacking.is_empty() {
                 break;
             }
+
             if attempt > 0 {
                 self.env.sleep(self.env.jitter(PAUSE.after_failures(attempt).next_delay())).await;
             }
+
             // Check again whether the hold is certain, because its deadline may have passed since the renewal began.
             let ttl = if self.is_certain(op.id) {
                 // A renewal never shortens a hold, so the copy lasts at least as long as the hold does at any node.
@@ -225,6 +229,7 @@ impl Inner {
             if ttl.is_zero() {
                 break;
             }
+
             let copies = match self.requests.lock().get(op.id) {
                 Some(request) => request.begin_copies_at(lacking, ttl),
                 None => Vec::new(),
@@ -239,14 +244,16 @@ impl Inner {
         None
     }
 
-    /// Records a renewal that enough nodes have granted, starts copying the hold to the other nodes, and returns the reply.
+    /// Records a renewal that enough nodes have granted, starts copying the hold to the other nodes, and returns the
+    /// reply.
     async fn end_with_grant(self: &Arc<Self>, renewal: &Renewal<'_>, grant: Grant, pending: Pending) -> Reply {
         let id = renewal.op.id;
         if renewal.is_certain {
             self.record_and_copy_hold(renewal.key, id, grant, renewal.voters.nodes(), pending);
         } else {
-            // The nodes have answered at different times, so a lease may have expired at one node before the last one answered. A copy
-            // must not bring that lease back. So the copies get the granted time minus all the time since the renewal was sent.
+            // The nodes have answered at different times, so a lease may have expired at one node before the last one
+            // answered. A copy must not bring that lease back. So the copies get the granted time minus all the time
+            // since the renewal was sent.
             let elapsed = micros(self.env.now() - renewal.sent);
             let shortened = Grant { left: grant.left.saturating_sub(elapsed), ..grant };
             self.record_and_copy_hold(renewal.key, id, shortened, renewal.voters.nodes(), pending);
@@ -256,25 +263,26 @@ impl Inner {
         grant.to_reply()
     }
 
-    /// Ends a renewal that too few nodes have granted. It replies that the hold has ended if that is known, and fails otherwise.
+    /// Ends a renewal that too few nodes have granted. It replies that the hold has ended if that is known, and fails
+    /// otherwise.
     async fn end_without_grant(self: &Arc<Self>, mut renewal: Renewal<'_>) -> Result<Reply> {
         let Renewal { key, op, .. } = renewal;
         if renewal.is_certain {
             if let Some(reply) = renewal.reply_if_ended() {
-                // The hold has ended. What some nodes still have of it is released in the background.
                 self.requests.lock().mark_over(op.id);
                 self.give_up(key, op.id);
                 return Ok(reply);
             }
         } else {
-            // Other processes may be copying a lease to nodes meanwhile, so the answers to this renewal do not prove that it has
-            // ended. `vouch` reads the nodes again to find that out.
+            // Other processes may be copying a lease to nodes meanwhile, so the answers to this renewal do not prove
+            // that it has ended.
             let vouched = self.vouch(key, op.id, op.fence).await?;
             if let Vouched::Ended(reply) = vouched {
                 return Ok(reply);
             }
         }
-        // The hold may still last, so the renewal fails, with a reason for each node that does not count.
+
+        // The hold may still last.
         for (node, vote) in renewal.votes.iter().enumerate() {
             if let Some(objection) = self.why_not_counted(node, vote, renewal.granted_fence) {
                 renewal.errors.push(objection);
@@ -289,7 +297,8 @@ impl Inner {
         match vote {
             Vote::Yes { trust: Trust::NoVote, .. } => Some(self.no_vote_error(node)),
             Vote::Yes { grant, .. } => {
-                // If this process does not know the granted fence, it cannot tell which answers are right. So it reports each one.
+                // If this process does not know the granted fence, it cannot tell which answers are right. So it
+                // reports each one.
                 let is_counted = granted_fence.is_some_and(|granted_fence| grant.fence >= granted_fence);
                 if is_counted {
                     None

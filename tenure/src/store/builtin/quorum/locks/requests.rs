@@ -1,9 +1,4 @@
 //! What this process knows of each request: its state and its id at each node.
-//!
-//! An *attempt* is one try of a request at one node. It has an id of its own, whose first bytes count the attempts. After a
-//! release was sent to a node, the next attempt there has a new id. So a release that arrives late ends nothing newer.
-//!
-//! The *home* of a request is the node in whose queue it waits. A *tombstone* makes a node refuse a released id for a while.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -32,7 +27,8 @@ pub(super) enum State {
     Waiter,
 }
 
-/// The present attempt of a request at one node.
+/// One try of a request at one node. It has an id of its own, whose first bytes count the attempts. After a release was
+/// sent to a node, the next attempt there has a new id. So a release that arrives late ends nothing newer.
 #[derive(Clone, Copy, Debug, Default)]
 struct Attempt {
     /// How many attempts at that node came before it.
@@ -43,7 +39,6 @@ struct Attempt {
 }
 
 impl Attempt {
-    /// Sets the state from the node's answer to that operation.
     fn record_outcome(&mut self, op: &Op, outcome: Outcome) {
         self.state = match (op, outcome) {
             (_, Outcome::Held { .. }) => State::Holder,
@@ -51,16 +46,15 @@ impl Attempt {
             (Op::Acquire(acquire), Outcome::Busy { .. }) if !acquire.queue_ttl.is_zero() => State::Waiter,
             // A renewal leaves a waiter in the queue.
             (Op::Renew(_), Outcome::NotHeld { was: Role::Waiter }) => State::Waiter,
-            // We have sent this node an acquisition, but the renewal has not found the request there. The renewal may have overtaken
-            // the acquisition, which would then arrive later. So the node may still get the request.
+            // The renewal may have overtaken our acquisition, so the node may still get the request.
             (Op::Renew(_), _) if self.state != State::Absent => State::Unknown,
-            // The node has refused this acquisition. But an earlier operation got no answer, and may still bring the request there.
+            // The node has refused this acquisition. But an earlier operation got no answer, and may still bring the
+            // request there.
             (Op::Acquire(_), _) if self.may_arrive => State::Unknown,
             _ => State::Absent,
         };
     }
 
-    /// Sets the state after an operation has failed.
     fn record_error(&mut self, error: &Error) {
         if error.is_ambiguous() {
             // No reply came, so the node may have carried out the operation, or may still do so.
@@ -90,7 +84,8 @@ pub(crate) struct Request {
     pub(super) home: Option<usize>,
     /// How many rounds it has lost.
     pub(super) lost_rounds: u32,
-    /// The request has deferred to a holder that only its home knew. Its next attempt votes even if the home is still busy.
+    /// The request has deferred to a holder that only its home knew. Its next attempt votes even if the home is still
+    /// busy.
     pub(super) has_deferred: bool,
     /// The fence of a grant that a node notified; zero: none.
     pub(crate) notified_fence: Arc<AtomicU64>,
@@ -100,10 +95,10 @@ pub(crate) struct Request {
     pub(super) is_lease: bool,
     /// Ends when the nodes that lacked the hold at its last grant or renewal have been sent a copy once.
     pub(super) first_copies_receiver: Option<oneshot::Receiver<()>>,
-    /// By the number of the node.
+    /// The present attempt at each node, by the number of the node.
     attempts: Vec<Attempt>,
-    /// A call that acquires the lock holds this mutex. A client repeats a call that is overdue, and without the mutex one of the two
-    /// calls could give up the other's votes.
+    /// A call that acquires the lock holds this mutex. A client repeats a call that is overdue, and without the mutex
+    /// one of the two calls could give up the other's votes.
     pub(super) call_mutex: Arc<tokio::sync::Mutex<()>>,
     /// It was released or has ended: what nodes still have of it is to be released.
     pub(super) is_over: bool,
@@ -142,8 +137,9 @@ impl Request {
         if is_new {
             self.is_unsent = true;
         }
-        // Another task may take over a request that still waits, with a ttl or other terms of its own. So until the grant, the
-        // operation of the latest call counts.
+
+        // Another task may take over a request that still waits, with a ttl or other terms of its own. So until the
+        // grant, the operation of the latest call counts.
         if !self.is_granted() {
             self.acquire = Some(op.clone());
         }
@@ -168,7 +164,8 @@ impl Request {
         self.attempts.get(node).map(|attempt| attempt.state).unwrap_or_default()
     }
 
-    /// Returns the operation that asks that node for the lock, and records that the node may have the request from now on.
+    /// Returns the operation that asks that node for the lock, and records that the node may have the request from now
+    /// on.
     pub(super) fn begin_acquire_at(&mut self, node: usize, op: &Acquire) -> Op {
         let attempt = self.attempt_mut(node);
         if attempt.state == State::Absent {
@@ -177,13 +174,15 @@ impl Request {
         Op::Acquire(Acquire { id: self.id_at(node), ..op.clone() })
     }
 
-    /// Returns the operations that copy a granted hold to those nodes, and records that they may have it from now on. There are
-    /// none if this process does not know what the request asked for.
+    /// Returns the operations that copy a granted hold to those nodes, and records that they may have it from now on.
+    /// There are none if this process does not know what the request asked for.
     pub(super) fn begin_copies_at(&mut self, nodes: Vec<usize>, ttl: Duration) -> Vec<(usize, Op)> {
         let Some(acquire) = self.acquire.clone() else { return Vec::new() };
-        // A conflicting request may have the lock at one of these nodes. That request cannot get a majority while ours holds the lock, so
-        // it will soon release the lock there. We give the copy a `queue_ttl`, so that the copy waits in the queue until then.
+        // A conflicting request may have the lock at one of these nodes. That request cannot get a majority while ours
+        // holds the lock, so it will soon release the lock there. We give the copy a `queue_ttl`, so that the copy
+        // waits in the queue until then.
         let copy = Acquire { fence: self.fence, ttl, queue_ttl: ttl, ..acquire };
+
         let mut ops = Vec::with_capacity(nodes.len());
         for node in nodes {
             ops.push((node, self.begin_acquire_at(node, &copy)));
@@ -205,19 +204,21 @@ impl Request {
         self.attempts.get(node).is_some_and(|attempt| attempt.may_arrive)
     }
 
-    /// Ends the attempt at that node, so that the next one gets a new id. Returns the release that undoes the attempt, or `None` if
-    /// the caller has nothing to release.
+    /// Ends the attempt at that node, so that the next one gets a new id. Returns the release that undoes the attempt,
+    /// or `None` if the caller has nothing to release.
     pub(super) fn end_attempt(&mut self, node: usize) -> Option<Release> {
         let id = self.id_at(node);
         let ended = *self.attempts.get(node)?;
         if ended.state == State::Absent {
             return None;
         }
+
         self.attempts[node] = Attempt { number: ended.number + 1, ..Attempt::default() };
         if ended.state == State::Asked {
             // The answer is still to come. The task that gets it sees that the attempt has ended, and undoes it.
             return None;
         }
+
         // If an operation may still arrive, a tombstone has to refuse it.
         let tombstone = match &self.acquire {
             Some(acquire) if ended.may_arrive => longest_stay_of(acquire),
@@ -226,18 +227,18 @@ impl Request {
         Some(Release { tombstone, ..Release::new(id) })
     }
 
-    /// The node has shown an attempt with this `id` and `state`, which another process may have made. This records it as the present
-    /// attempt at that node. Nothing changes if this process has a later attempt there.
+    /// The node has shown an attempt with this `id` and `state`, which another process may have made. This records it
+    /// as the present attempt at that node. Nothing changes if this process has a later attempt there.
     pub(super) fn take_over(&mut self, node: usize, id: RequestId, state: State) {
-        // The number of an attempt is the distance of its id from the first one.
         let number = id.attempts_after(self.first_id);
         let own = self.attempt_mut(node);
-        // The node may still show an old attempt that this process has given up. If we overwrote our later attempt with the old one,
-        // we would forget the later attempt, and nobody would release it.
+        // The node may still show an old attempt that this process has given up. If we overwrote our later attempt with
+        // the old one, we would forget the later attempt, and nobody would release it.
         let has_later_attempt = own.number > number && own.state != State::Absent;
         if has_later_attempt {
             return;
         }
+
         // An unanswered operation of this process still matters only if it belongs to the same attempt.
         let may_arrive = own.may_arrive && number == own.number;
         *own = Attempt { number, state, may_arrive };
@@ -250,7 +251,6 @@ impl Request {
         }
     }
 
-    /// The nodes that have it or may have it.
     pub(crate) fn nodes_that_may_have_it(&self) -> Vec<usize> {
         (0..self.attempts.len()).filter(|node| self.state(*node) != State::Absent).collect()
     }
@@ -293,7 +293,7 @@ impl Requests {
         // Each watch has a clone of `notified_fence`.
         let is_watched = |request: &Request| Arc::strong_count(&request.notified_fence) > 1;
         self.by_id.retain(|_, request| request.keep_until > now || is_watched(request));
-        // The next purge comes when the map has doubled, so that purges are rare. The 64 keeps them rare for a small map too.
+        // Doubling keeps purges rare, and the 64 does so for a small map.
         self.purge_at = 2 * self.by_id.len() + 64;
     }
 
@@ -305,14 +305,12 @@ impl Requests {
         self.by_id.remove(&id.without_attempt());
     }
 
-    /// Records that the request was released or has ended.
     pub(super) fn mark_over(&mut self, id: RequestId) {
         if let Some(request) = self.get(id) {
             request.is_over = true;
         }
     }
 
-    /// Records that the request has let a holder go first whom only its home knows.
     pub(super) fn mark_deferred(&mut self, id: RequestId) {
         if let Some(request) = self.get(id) {
             request.has_deferred = true;

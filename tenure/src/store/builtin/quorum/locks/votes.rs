@@ -1,12 +1,7 @@
 //! Counting the answers of the nodes, and deciding a round of voting. Nothing here sends or waits.
 //!
-//! In a *round*, the client proposes a fence to the nodes. A node that has seen a later fence grants the lock under a fence of its
-//! own choice. If the nodes then differ, the request is *outbid*. The *home* is the node in whose queue all clients wait. Requests
-//! with the same *owner* do not exclude each other, and the *owner's limit* says how many of them there may be.
-//!
-//! `voters.agree(condition)` says whether the condition is true of enough nodes, usually a majority. The *trust* in a node grows
-//! with the time since it last lost its data: first it has no vote, then it knows all holds (`Trust::KnowsHolds`), and at last it also
-//! knows each lock's last fence (`Trust::Full`).
+//! In a *round*, the client proposes a fence to the nodes. A node that has seen a later fence grants the lock under a
+//! fence of its own choice. If the nodes then differ, the request is *outbid*.
 
 use std::time::Duration;
 
@@ -196,20 +191,23 @@ impl Round<'_> {
         if self.is_home_pending() && !self.is_slow {
             return None;
         }
+
         let has_waiters_at_home = self.home_vote().is_some_and(|vote| vote.has_waiters());
-        // Waiters at the home always go first. The home may also have a holder that other nodes do not know. We defer to that holder in
-        // our first round, but not later. The home may have missed the holder's release, and then we would wait for a lock that is free.
+        // Waiters at the home always go first. The home may also have a holder that other nodes do not know. We defer
+        // to that holder in our first round, but not later. The home may have missed the holder's release, and then we
+        // would wait for a lock that is free.
         let others_go_first = has_waiters_at_home || self.defers_to_holder_at_home();
-        // A node with `Trust::KnowsHolds` may have forgotten the lock's last fence. Its vote only counts once other nodes have confirmed
-        // that they know no later fence.
+        // A node with `Trust::KnowsHolds` may have forgotten the lock's last fence. Its vote only counts once other
+        // nodes have confirmed that they know no later fence.
         let least_trust = if self.is_fence_confirmed { Trust::KnowsHolds } else { Trust::Full };
         if !others_go_first && let Some(grant) = self.agreed_grant(least_trust) {
             return Some(Decision::Granted(grant));
         }
+
         if self.is_split_between_fences() {
-            // The request is outbid, or it is refused if a rival has to go first.
             return Some(self.decide_without_agreement());
         }
+
         let has_lost = others_go_first || !self.may_get_enough_grants();
         if has_lost && !self.needs_answer_of_home() {
             return Some(self.decide_without_agreement());
@@ -226,8 +224,8 @@ impl Round<'_> {
 
     /// Whether enough nodes have granted the lock under that fence, or may still do so.
     fn may_agree_on(&self, fence: u64) -> bool {
-        // A request stops counting on slow nodes, because another round with a later fence costs less than waiting for them. A
-        // request with an owner does wait: its owner may hold the lock already, and then has to keep its fence.
+        // A request stops counting on slow nodes, because another round with a later fence costs less than waiting for
+        // them. A request with an owner does wait: its owner may hold the lock already, and then has to keep its fence.
         let waits_for_pending_nodes = self.ballot.has_owner() || !self.is_slow;
         self.ballot.voters.agree(|node| match self.votes[node] {
             Vote::Pending => waits_for_pending_nodes,
@@ -247,8 +245,8 @@ impl Round<'_> {
 
     /// Whether a request that has lost should still wait for its home to answer. Waiters and requests with an owner do.
     ///
-    /// The home keeps the queue, so it is the slowest node if many clients wait. Without its answer, a waiter would not know
-    /// that it is queued, and would have to poll.
+    /// The home keeps the queue, so it is the slowest node if many clients wait. Without its answer, a waiter would not
+    /// know that it is queued, and would have to poll.
     fn needs_answer_of_home(&self) -> bool {
         let is_busy_elsewhere = self.votes.iter().any(Vote::is_busy);
         let may_be_queued = self.is_home_pending() && is_busy_elsewhere;
@@ -272,10 +270,12 @@ impl Round<'_> {
         })
     }
 
-    /// The decision if the nodes do not agree on a fence: the request is outbid, it is refused, or too few nodes have answered.
+    /// The decision if the nodes do not agree on a fence: the request is outbid, it is refused, or too few nodes have
+    /// answered.
     pub(super) fn decide_without_agreement(&self) -> Decision {
-        // Waiters at any node go first. An exclusive request also gives way to a holder at any node. A shared request does not: it is
-        // normal that the nodes give shared requests different fences, so it just proposes a later fence.
+        // Waiters at any node go first. An exclusive request also gives way to a holder at any node. A shared request
+        // does not: it is normal that the nodes give shared requests different fences, so it just proposes a later
+        // fence.
         let is_exclusive = self.ballot.op.permits.is_exclusive();
         let has_rival_to_go_first = |vote: &Vote| vote.has_waiters() || (is_exclusive && vote.is_busy());
         let others_go_first = self.votes.iter().any(has_rival_to_go_first);
@@ -283,6 +283,7 @@ impl Round<'_> {
             let latest_fence = self.votes.iter().filter_map(Vote::fence).max().unwrap_or_default();
             return Decision::Outbid { latest_fence };
         }
+
         match self.common_refusal() {
             Some(reply) => Decision::Refused(reply),
             None => Decision::TooFew,
@@ -294,8 +295,8 @@ impl Round<'_> {
         let enough_nodes_allow_owner = self.enough_nodes_allow_owner();
         let refusal_of = |node: usize| {
             let mut reply = self.votes[node].refusal()?;
-            // If only a few nodes say that the owner is at its limit, they have perhaps missed the release of the owner's last hold.
-            // Such a refusal does not last.
+            // If only a few nodes say that the owner is at its limit, they have perhaps missed the release of the
+            // owner's last hold. Such a refusal does not last.
             if enough_nodes_allow_owner && is_at_owner_limit(&reply) {
                 reply.outcome = BUSY_FOR_A_MOMENT;
             }
@@ -303,14 +304,14 @@ impl Round<'_> {
         };
         let refusals = || self.ballot.nodes.iter().filter_map(|node| refusal_of(*node));
 
-        // Without any refusal, there is no reply.
         let any_refusal = refusals().next()?;
         let lasting_refusal = refusals().find(|reply| matches!(reply.outcome, Outcome::Refused(_)));
         let refusal_of_home = self.ballot.home.and_then(refusal_of);
         // A refusal that waiting cannot change counts most, and then the reply of the home.
         let mut reply = lasting_refusal.or(refusal_of_home).unwrap_or(any_refusal);
 
-        // The nodes name different times to wait. We may get the lock as soon as it is free at one more node, so we take the shortest.
+        // The nodes name different times to wait. We may get the lock as soon as it is free at one more node, so we
+        // take the shortest.
         if let Outcome::Busy { retry_in, .. } = &mut reply.outcome {
             for other in refusals() {
                 if let Outcome::Busy { retry_in: other_retry_in, .. } = other.outcome {
@@ -327,23 +328,27 @@ impl Round<'_> {
         self.ballot.voters.agree(|node| !refuses_owner(node))
     }
 
-    /// The fence for the nodes that are asked later in this round: that of the owner if it is known, and else the proposed one.
+    /// The fence for the nodes that are asked later in this round: that of the owner if it is known, and else the
+    /// proposed one.
     pub(super) fn fence_for_others(&self) -> u64 {
         self.owner_fence().unwrap_or(self.fence)
     }
 
     /// The fence under which the request's owner holds the lock already, if a node has answered with one.
     ///
-    /// A node only answers with an earlier fence than the proposed one if the owner holds the lock there. So any earlier fence is the
-    /// owner's. If the nodes differ, the most frequent fence counts, and among equally frequent ones the latest.
+    /// A node only answers with an earlier fence than the proposed one if the owner holds the lock there. So any
+    /// earlier fence is the owner's. If the nodes differ, the most frequent fence counts, and among equally frequent
+    /// ones the latest.
     ///
-    /// Proposing the owner's fence to the other nodes is safe. A node that holds the lock for the owner has granted the lock to no rival
-    /// meanwhile. Any other node accepts the fence only if that node knows no later fence. But nodes forget fences after the `retention`.
-    /// So we ignore an owner's fence that is older than that (see [`is_remembered`]).
+    /// Proposing the owner's fence to the other nodes is safe. A node that holds the lock for the owner has granted the
+    /// lock to no rival meanwhile. Any other node accepts the fence only if that node knows no later fence. But nodes
+    /// forget fences after the `retention`. So we ignore an owner's fence that is older than that (see
+    /// [`is_remembered`]).
     fn owner_fence(&self) -> Option<u64> {
         if !self.ballot.has_owner() {
             return None;
         }
+
         // The proposed fence comes from a clock, so it stands for the present time.
         let now = self.fence;
         let is_candidate = |fence: &u64| {
@@ -355,12 +360,12 @@ impl Round<'_> {
         candidates().max_by_key(|fence| (frequency(*fence), *fence))
     }
 
-    /// At first, a round asks only the fewest nodes that can grant the lock together. This says whether it has to ask the remaining
-    /// nodes now. It has to if one of the first nodes is slow, or answers anything but a fully trusted grant under the proposed fence.
+    /// Whether the round has to ask the remaining nodes now, besides those that it asked first.
     pub(super) fn needs_others(&self) -> bool {
         if self.ballot.has_owner() {
             return self.owner_needs_others();
         }
+
         let disagrees = |vote: &Vote| match vote {
             Vote::Pending => false,
             Vote::Yes { grant, trust } => grant.fence != self.fence || *trust != Trust::Full,
@@ -371,22 +376,23 @@ impl Round<'_> {
 
     /// Whether a request with an owner has to ask the remaining nodes now.
     ///
-    /// The owner may hold the lock already, so a slow node that knows the owner's fence is worth waiting for. We stop waiting once we
-    /// know that fence, or once the remaining nodes would know it as surely as the slow ones.
+    /// The owner may hold the lock already, so a slow node that knows the owner's fence is worth waiting for. We stop
+    /// waiting once we know that fence, or once the remaining nodes would know it as surely as the slow ones.
     fn owner_needs_others(&self) -> bool {
         if self.owner_fence().is_some() {
             return true;
         }
-        // If the owner has a hold, at least `votes_needed` nodes know its fence. We count the nodes that may be among them. If that count
-        // is no higher than `votes_needed`, every counted node must know the fence. Then we need not wait for a slow node, because the
-        // remaining nodes can tell us the fence. If the owner has no hold, there is no fence to wait for.
+
+        // If the owner has a hold, at least `votes_needed` nodes know its fence. We count the nodes that may be among
+        // them. If that count is no higher than `votes_needed`, every counted node must know the fence. Then we need
+        // not wait for a slow node, because the remaining nodes can tell us the fence. If the owner has no hold, there
+        // is no fence to wait for.
         let few_may_know_fence = |group: &Group| {
             let votes_needed = group.votes;
             // A node that has granted the proposed fence has no earlier hold of the owner.
             let nodes_that_may_know = group.count(|node| self.votes[node].fence() != Some(self.fence));
             nodes_that_may_know <= votes_needed
         };
-        // The voters are one group, or two while the members of the quorum change.
         self.is_slow && self.ballot.voters.groups().iter().all(few_may_know_fence)
     }
 
@@ -407,14 +413,14 @@ pub(super) fn is_at_owner_limit(reply: &Reply) -> bool {
     reply.outcome == Outcome::Refused(Refusal::OwnerLimit)
 }
 
-/// Whether the nodes still remember at `now` the fences that were granted after this one. Only then would they refuse this one
-/// if it is outdated. A fence is about the time of its grant.
+/// Whether the nodes still remember at `now` the fences that were granted after this one. Only then would they refuse
+/// this one if it is outdated. A fence is about the time of its grant.
 pub(super) fn is_remembered(fence: u64, retention: Duration, now: Micros) -> bool {
     fence.saturating_add(micros(retention)) >= now
 }
 
-/// For how long enough nodes hold the lock; `None` if too few hold it. `is_counted` gets the fence of a node's grant and the trust in
-/// the node, and says whether that vote counts.
+/// For how long enough nodes hold the lock; `None` if too few hold it. `is_counted` gets the fence of a node's grant
+/// and the trust in the node, and says whether that vote counts.
 pub(super) fn common_time_left(
     voters: &Voters,
     votes: &[Vote],
@@ -425,7 +431,8 @@ pub(super) fn common_time_left(
     voters.agreed_value(left_at)
 }
 
-/// The grant under `fence` that the nodes give together, if enough of their votes count. `is_counted` is as for [`common_time_left`].
+/// The grant under `fence` that the nodes give together, if enough of their votes count. `is_counted` is as for
+/// [`common_time_left`].
 pub(super) fn common_grant(
     voters: &Voters,
     votes: &[Vote],
@@ -434,6 +441,7 @@ pub(super) fn common_grant(
 ) -> Option<Grant> {
     // This is also the check for enough votes: if too few count, there is no common time, and so no grant.
     let left = common_time_left(voters, votes, &is_counted)?;
+
     let grants = || votes.iter().filter_map(|vote| vote.grant_if(&is_counted));
     // The time left counts from the answer, so the clock of any one node will do.
     let answered_at = grants().next()?.answered_at;

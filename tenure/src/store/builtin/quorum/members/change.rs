@@ -4,20 +4,17 @@
 //!   read the members ──▶ write (old and new) ──▶ wait ──▶ copy the notes ──▶ write (new)
 //! ```
 //!
-//! After the first write a majority of the old members and a majority of the new ones have to agree. The change then waits for
+//! After the first write a majority of the old members and a majority of the new ones have to agree. The change then
+//! waits for
 //!
 //! 1. `members_ttl`: after that no client uses the old members alone;
-//! 2. `longest_ttl`: after that no hold is left that the old members granted alone, and that was not copied to the new ones;
+//! 2. `longest_ttl`: after that no hold is left that the old members granted alone, and that was not copied to the new
+//!    ones;
 //! 3. `retention`: after that nobody has to remember the fences of those holds, which the new members never knew.
 //!
-//! Two changes that begin at once could stop each other. So a client holds a lock of the quorum itself until both groups are
-//! written. Safety does not depend on that lock: before a change writes anything, the nodes promise to take no earlier epoch. So
-//! they refuse a change that was held up while another one began.
-//!
-//! Each node stores the lists of members as the holders of a lock record. Such a holder is an *entry*: an `Acquire` adds it, and a
-//! `Release` removes it. Its fence is its *epoch*, which rises with each change. A *view* is a list of members as this client uses
-//! it. *Notes* are the stored state of jobs. In a *ring*, each key has one node instead of a majority. A node *has a vote* once it
-//! has kept its data for so long that it cannot have forgotten a hold.
+//! Two changes that begin at once could stop each other. So a client holds a lock of the quorum itself until both
+//! groups are written. Safety does not depend on that lock: before a change writes anything, the nodes promise to take
+//! no earlier epoch. So they refuse a change that was held up while another one began.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -113,25 +110,26 @@ impl Quorum {
         Ok(Members { epoch: view.membership.epoch, members, becoming })
     }
 
-    /// Replaces all members by those named. Locks that are held stay held, and notes are copied. In a ring the members keep
-    /// their weights, a member that replaces another one gets its weight, and further ones have the weight 1.
+    /// Replaces all members by those named. Locks that are held stay held, and notes are copied. In a ring the members
+    /// keep their weights, a member that replaces another one gets its weight, and further ones have the weight 1.
     ///
-    /// It takes `members_ttl`, `longest_ttl` and `retention` together, 130 s by default. Meanwhile a majority of the old
-    /// and one of the new members have to agree.
+    /// It takes `members_ttl`, `longest_ttl` and `retention` together, 130 s by default. Meanwhile a majority of the
+    /// old and one of the new members have to agree.
     ///
     /// If a change was interrupted, name the members after it to finish it, or those before it to undo it.
     ///
     /// # Errors
     ///
-    /// [`Unavailable`](crate::ErrorKind::Unavailable) where another change is under way or was interrupted, where a new member
-    /// does not answer, or no majority of the old or new members. [`members`](Self::members) tells which members are in force
-    /// then. The same where the locks of a member that leaves would depend on one that is down or has no vote.
-    /// [`Invalid`](crate::ErrorKind::Invalid) where a new member has notes of its own. Those of a former member are deleted.
+    /// [`Unavailable`](crate::ErrorKind::Unavailable) where another change is under way or was interrupted, where a new
+    /// member does not answer, or no majority of the old or new members. [`members`](Self::members) tells which members
+    /// are in force then. The same where the locks of a member that leaves would depend on one that is down or has no
+    /// vote. [`Invalid`](crate::ErrorKind::Invalid) where a new member has notes of its own. Those of a former member
+    /// are deleted.
     ///
     /// # Cancel safety
     ///
-    /// When the future is dropped, the change may be under way. Locks can be used meanwhile. To end the change, call this again.
-    /// That may fail for 30 s.
+    /// When the future is dropped, the change may be under way. Locks can be used meanwhile. To end the change, call
+    /// this again. That may fail for 30 s.
     pub async fn change_members(&self, names: &[&str], progress: impl Fn(ChangeStep) + Send + Sync) -> Result<()> {
         if names.is_empty() {
             return Err(invalid("the last member cannot be removed: a quorum needs at least one"));
@@ -140,14 +138,16 @@ impl Quorum {
         if distinct_names < names.len() {
             return Err(invalid("a member is named twice. It must not vote twice"));
         }
+
         let inner = &self.0;
-        // Take the quorum's own lock on changes. The request does not wait if the lock is busy.
+        // The request does not wait if the lock is busy.
         let random_id = RequestId::new(inner.env.random_bits());
         let lock = Acquire::new(random_id, Permits::EXCLUSIVE, CHANGE_LOCK_TTL.min(inner.longest_ttl));
         let reply = inner.acquire(&change_lock_key(), &lock).await?;
         if !matches!(reply.outcome, Outcome::Held { .. }) {
             return Err(unavailable("another change of members is under way. Wait until it ends"));
         }
+
         let begun = inner.begin_change(names).await;
         // The lock is released also if the change could not begin.
         let _ = inner.release(&change_lock_key(), &Release::new(lock.id)).await;
@@ -159,15 +159,15 @@ impl Quorum {
 }
 
 impl Inner {
-    /// Writes the members before and after the change together, so that both have to agree from now on. Returns `None` if the
-    /// quorum has those members already.
+    /// Writes the members before and after the change together, so that both have to agree from now on. Returns `None`
+    /// if the quorum has those members already.
     fn begin_change<'a>(self: &'a Arc<Self>, names: &'a [&'a str]) -> BoxFuture<'a, Result<Option<Change>>> {
         Box::pin(async move {
             let before = self.read_members().await?;
             let new_members: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
             let Some(joint) = joint_membership(&before.membership, &new_members)? else { return Ok(None) };
-            // This view has two groups: the old members and the new ones.
             let mut both = self.view_of(joint)?;
+
             // Only a new change is checked, and not one that is being finished or undone.
             if !before.is_changing() {
                 self.check_staying_members(&both).await?;
@@ -179,11 +179,12 @@ impl Inner {
                 }
             }
 
-            // We choose the epoch once, before we write anything. If we are held up and somebody else begins a change meanwhile, that
-            // change gets a later epoch. The nodes then refuse our writes.
+            // We choose the epoch once, before we write anything. If we are held up and somebody else begins a change
+            // meanwhile, that change gets a later epoch. The nodes then refuse our writes.
             both.membership.epoch = self.next_epoch(&before, &both).await;
             self.get_promise(&both).await?;
-            // The promise only stops later writes. Another change may have been written before the promise, so we read the members again.
+            // The promise only stops later writes. Another change may have been written before the promise, so we read
+            // the members again.
             if self.read_members().await?.membership != before.membership {
                 return Err(unavailable("somebody else has just changed the members. Look at them, and try again"));
             }
@@ -198,8 +199,9 @@ impl Inner {
             .await?;
             // This client has just written these members, so they are as fresh as if it had read them then.
             self.adopt_view(View { read_at: Some(written_at), ..both.clone() });
-            // The nodes store the options that all clients must share, such as `longest_ttl`. The new members lack them, so write them
-            // now. If this fails, the change stays under way, and the user has to finish or undo it.
+
+            // The new members lack the shared options. If writing them fails, the change stays under way, and the user
+            // has to finish or undo it.
             self.check_or_store_options(&both).await?;
             Ok(Some(Change { both, new_members }))
         })
@@ -213,25 +215,28 @@ impl Inner {
         for snapshot in join_all(reads).await.into_iter().filter_map(Result::ok) {
             latest = latest.max(snapshot.record.fence);
         }
-        // If the fence of an entry is too low, a node still stores the entry, but under its own last fence plus one. So late writes of
-        // other changes may raise the nodes' fences a little. Those fences must not reach our epoch, so the epoch has to be at least one
-        // whole step above `latest`. We add two steps, because the rounding below takes away up to one.
+
+        // If the fence of an entry is too low, a node still stores the entry, but under its own last fence plus one. So
+        // late writes of other changes may raise the nodes' fences a little. Those fences must not reach our epoch, so
+        // the epoch has to be at least one whole step above `latest`. We add two steps, because the rounding below
+        // takes away up to one.
         let above_latest = latest + 2 * EPOCH_STEP;
         // Like any fence, the epoch is not to fall behind the wall clock.
         let unrounded = above_latest.max(self.fence_clock());
-        // Round down to a multiple of the step.
         unrounded - unrounded % EPOCH_STEP
     }
 
-    /// Makes the nodes promise to refuse all changes with an earlier epoch than that of `both`. A node takes only fences that are later
-    /// than its last one, so the promise is simply an empty entry that raises the node's last fence.
+    /// Makes the nodes promise to refuse all changes with an earlier epoch than that of `both`. A node takes only
+    /// fences that are later than its last one, so the promise is simply an empty entry that raises the node's last
+    /// fence.
     async fn get_promise(self: &Arc<Self>, both: &View) -> Result<()> {
         let promise = Acquire {
             id: RequestId::new(self.env.random_bits()),
             // The entry may expire soon, because only the fence that it leaves in the record matters.
             ttl: Duration::from_secs(1),
             meta: Bytes::new(),
-            // This fence is above the epochs of earlier changes. It is below our own epoch, so that the nodes still take our next write.
+            // This fence is above the epochs of earlier changes. It is below our own epoch, so that the nodes still
+            // take our next write.
             fence: both.membership.epoch - HALF_STEP,
             ..both.membership.op_to_store()
         };
@@ -241,14 +246,14 @@ impl Inner {
     /// Waits until nothing depends on the old members alone, copies the notes, and writes the new members.
     async fn end_change(self: &Arc<Self>, change: Change, progress: impl Fn(ChangeStep) + Send + Sync) -> Result<()> {
         let Change { both, new_members } = change;
-        // `drain_time` covers the three waits that the top of this file lists. `node_timeout` allows for a last request that is still
-        // on its way to a node.
+        // `drain_time` covers the three waits that the top of this file lists. `node_timeout` allows for a last request
+        // that is still on its way to a node.
         let wait = self.options(&both).drain_time() + self.node_timeout;
         progress(ChangeStep::Joint { wait_ms: wait.as_millis() as u64 });
         self.env.sleep(wait).await;
 
-        // The nodes only take a later epoch than that of `both`. Half a step stays below the epoch of any change that has begun after
-        // ours, so this write cannot override such a change.
+        // The nodes only take a later epoch than that of `both`. Half a step stays below the epoch of any change that
+        // has begun after ours, so this write cannot override such a change.
         let epoch = both.membership.epoch + HALF_STEP;
         let after = self.view_of(Membership::new(epoch, vec![new_members], both.membership.weights.clone()))?;
         self.copy_notes(&both, &after).await.map_err(|error| {
@@ -273,10 +278,11 @@ impl Inner {
         Ok(())
     }
 
-    /// Refuses a change in which a working member leaves and a faulty member stays. Holds would come to depend on the faulty one.
+    /// Refuses a change in which a working member leaves and a faulty member stays. Holds would come to depend on the
+    /// faulty one.
     ///
-    /// In a ring, the faulty member may get keys of the one that leaves. In a quorum that shrinks, fewer members are left to make up
-    /// for the faulty one. Other changes are not checked.
+    /// In a ring, the faulty member may get keys of the one that leaves. In a quorum that shrinks, fewer members are
+    /// left to make up for the faulty one. Other changes are not checked.
     async fn check_staying_members(&self, both: &View) -> Result<()> {
         let old = &both.groups[0];
         let new = &both.groups[1];
@@ -284,6 +290,7 @@ impl Inner {
         if !needs_check {
             return Ok(());
         }
+
         let checks = old.iter().copied().map(|node| async move { (node, self.check_can_vote(node).await) });
         let mut faults_of_staying = Vec::new();
         let mut working_member_leaves = false;
@@ -296,6 +303,7 @@ impl Inner {
                 _ => {}
             }
         }
+
         if working_member_leaves && !faults_of_staying.is_empty() {
             let what = "the members were not changed, because locks would be lost to a member that does not work. Wait for that one, \
                         or replace it first";
@@ -310,7 +318,8 @@ impl Inner {
         if self.has_vote_at(node, snapshot.now) { Ok(()) } else { Err(self.no_vote_error(node)) }
     }
 
-    /// Prepares a node that joins: deletes its old notes, and lets it vote at once. It had no holds, so it cannot have forgotten one.
+    /// Prepares a node that joins: deletes its old notes, and lets it vote at once. It had no holds, so it cannot have
+    /// forgotten one.
     async fn admit(self: &Arc<Self>, node: usize) -> Result<()> {
         self.clear_notes(node).await?;
         let is_certainly_new = true;
@@ -320,13 +329,15 @@ impl Inner {
 
     /// Writes an entry to the nodes' records of the members, and fails unless the needed nodes take it.
     ///
-    /// A node has *taken* the entry if it stores it under the entry's own fence. A node that has seen a later epoch stores it under
-    /// another fence, which is a refusal. Refused entries, and the entry that this one replaces, are removed in the background.
+    /// A node has *taken* the entry if it stores it under the entry's own fence. A node that has seen a later epoch
+    /// stores it under another fence, which is a refusal. Refused entries, and the entry that this one replaces, are
+    /// removed in the background.
     async fn write_entry(self: &Arc<Self>, write: Write<'_>) -> Result<()> {
         let Write { entry, replaces, send_to, needed } = write;
         let key = &members_key();
         let op = &Op::Acquire(entry.clone());
         let replies = send_to.nodes().into_iter().map(|node| async move { (node, self.apply_at(node, key, op).await) });
+
         let mut taken_by = Vec::new();
         let mut removals = Vec::new();
         let mut errors = Vec::new();
@@ -334,13 +345,14 @@ impl Inner {
             match reply.map(|reply| reply.outcome) {
                 Ok(Outcome::Held { fence, .. }) if fence == entry.fence => taken_by.push(node),
                 Ok(_) => {
-                    // The node has refused the entry, but may have stored it under another fence. So the entry has to be removed.
+                    // The node has refused the entry, but may have stored it under another fence.
                     removals.push((node, op_to_remove_entry(entry.id)));
                     errors.push(self.node(node).objection("somebody else changes the members"));
                 }
                 Err(error) => errors.push(error),
             }
         }
+
         let is_taken = needed.agree(|node| taken_by.contains(&node));
         if is_taken && let Some(replaced) = replaces {
             for node in taken_by {
@@ -352,7 +364,8 @@ impl Inner {
     }
 }
 
-/// The membership during a change to `new_members`, whose epoch is not chosen yet; `None` if there is nothing to change.
+/// The membership during a change to `new_members`, whose epoch is not chosen yet; `None` if there is nothing to
+/// change.
 fn joint_membership(before: &Membership, new_members: &Vec<String>) -> Result<Option<Membership>> {
     let no_epoch_yet = 0;
     match before.groups.as_slice() {
@@ -371,7 +384,8 @@ fn joint_membership(before: &Membership, new_members: &Vec<String>) -> Result<Op
     }
 }
 
-/// Adds weights for the members that join: the first of them gets the weight of the first member that leaves, and so on.
+/// Adds weights for the members that join: the first of them gets the weight of the first member that leaves, and so
+/// on.
 fn inherit_weights(weights: &BTreeMap<String, u32>, old: &[String], new: &[String]) -> BTreeMap<String, u32> {
     let leaving = old.iter().filter(|name| !new.contains(name));
     let joining = new.iter().filter(|name| !old.contains(name));

@@ -6,7 +6,6 @@ use serde::Deserialize;
 
 use crate::record::Entry;
 
-/// The parts of a membership.
 pub(super) struct Parts {
     pub(super) epoch: u64,
     pub(super) groups: Vec<Vec<String>>,
@@ -32,6 +31,7 @@ pub(super) fn read(entry: &Entry) -> Option<Parts> {
     if epoch != entry.fence {
         return None;
     }
+
     let weights = groups.iter().flatten().map(|member| (member.name.clone(), member.weight)).collect();
     let names_of = |group: Vec<Member>| group.into_iter().map(|member| member.name).collect();
     Some(Parts { epoch, groups: groups.into_iter().map(names_of).collect(), weights })

@@ -1,8 +1,8 @@
 //! The members of a quorum. The nodes themselves list them, not the URL.
 //!
-//! Clients that name different nodes could each find a majority of their own, and both would hold the lock. So each node
-//! stores the members: as a lock record with a reserved name, in which each [`Membership`] is a holder and its epoch is the
-//! fence. A node takes only an epoch that is later than its last one.
+//! Clients that name different nodes could each find a majority of their own, and both would hold the lock. So each
+//! node stores the members: as a lock record with a reserved name, in which each [`Membership`] is a holder and its
+//! epoch is the fence. A node takes only an epoch that is later than its last one.
 //!
 //! ```text
 //!   epoch 0         epoch 8k                             epoch 8k + 4
@@ -10,13 +10,13 @@
 //!                   a majority of each must agree
 //! ```
 //!
-//! A client reads the members from a majority of them and uses them for no longer than the option `members_ttl`. Then it
-//! reads again, and follows the latest epoch that it finds. So a client that missed a change catches up, and a client that
-//! cannot read the members stops.
+//! A client reads the members from a majority of them and uses them for no longer than the option `members_ttl`. Then
+//! it reads again, and follows the latest epoch that it finds. So a client that missed a change catches up, and a
+//! client that cannot read the members stops.
 //!
-//! A [`View`] is what a client has read. A node *has a vote* once it has kept its data for the option `longest_ttl`: before that,
-//! it may have forgotten a hold. To tell how long that is, each node has a *marker*: a value that never expires, and is missing
-//! only on a new node or after a loss of data. In a *ring*, each key has one node instead of a majority.
+//! A node *has a vote* once it has kept its data for the option `longest_ttl`: before that, it may have forgotten a
+//! hold. To tell how long that is, each node has a *marker*: a value that never expires, and is missing only on a new
+//! node or after a loss of data.
 //!
 //! `change.rs` changes the members, and `options.rs` has the options that all clients share. `stored.rs` says how the
 //! nodes store both, and `legacy.rs` reads the members of the first release.
@@ -124,7 +124,6 @@ impl View {
         }
     }
 
-    /// Whether a change of members is under way.
     pub(super) fn is_changing(&self) -> bool {
         self.groups.len() > 1
     }
@@ -134,7 +133,6 @@ impl View {
         &self.groups[0]
     }
 
-    /// Whether enough of those voters have a vote.
     fn enough_can_vote(&self, voters: &Voters) -> bool {
         voters.agree(|node| !self.without_vote.contains(&node))
     }
@@ -164,14 +162,15 @@ impl View {
 impl Quorum {
     /// Lets a new quorum grant locks at once, instead of after [`longest_ttl`](super::QuorumBuilder::longest_ttl).
     ///
-    /// A node that has no data is new, or it lost its data and somebody may hold a lock that it forgot. Nobody can tell the two
-    /// apart, so such a node has no vote for `longest_ttl`. Call this once, after the servers were started for the first time.
-    /// Do not call it after a restart that lost data. It does nothing where all nodes have a vote.
+    /// A node that has no data is new, or it lost its data and somebody may hold a lock that it forgot. Nobody can tell
+    /// the two apart, so such a node has no vote for `longest_ttl`. Call this once, after the servers were started for
+    /// the first time. Do not call it after a restart that lost data. It does nothing where all nodes have a vote.
     ///
     /// # Errors
     ///
-    /// [`Unavailable`](crate::ErrorKind::Unavailable) where a node does not answer, [`Invalid`](crate::ErrorKind::Invalid) where
-    /// a node has locks or belongs to another quorum, or the quorum has other options.
+    /// [`Unavailable`](crate::ErrorKind::Unavailable) where a node does not answer,
+    /// [`Invalid`](crate::ErrorKind::Invalid) where a node has locks or belongs to another quorum, or the quorum has
+    /// other options.
     ///
     /// # Cancel safety
     ///
@@ -180,16 +179,16 @@ impl Quorum {
         let inner = &self.0;
         let view = inner.read_members().await?;
         if let Some(conflict) = &view.conflict {
-            // One of the nodes belongs to another quorum.
             return Err(conflict.clone());
         }
+
         let all = view.all_members();
         view.options_agreement.fail_if_refused()?;
         let is_ready = !view.is_new && view.enough_can_vote(&all);
         if is_ready {
             return inner.check_or_store_options(&view).await;
         }
-        // No node may have a user's lock. The reserved names are the quorum's own records.
+
         for (node, names) in inner.scan_all(&all).await? {
             if let Some(name) = names.iter().find(|name| !is_reserved(name)) {
                 let node = &inner.node(node).name;
@@ -198,9 +197,10 @@ impl Quorum {
                 )));
             }
         }
+
         let view = inner.register(Registration::Init).await?;
-        // `register` has marked the nodes as never used. Such a node votes at once, provided that it reports its uptime, by which we
-        // notice a restart. So if a node still has no vote, its uptime is unknown.
+        // `register` has marked the nodes as never used. Such a node votes at once, provided that it reports its
+        // uptime, by which we notice a restart. So if a node still has no vote, its uptime is unknown.
         if !view.enough_can_vote(&all) {
             return Err(inner.unknown_uptime_error(&view.without_vote));
         }
@@ -211,29 +211,33 @@ impl Quorum {
 impl Inner {
     /// The nodes that must grant a lock with so many `permits`. Fails if the quorum cannot grant locks to this client.
     ///
-    /// This reads the members again if they are old. If the quorum is new, it writes the members and the options to the nodes.
+    /// This reads the members again if they are old. If the quorum is new, it writes the members and the options to the
+    /// nodes.
     pub(super) async fn checked_voters(self: &Arc<Self>, key: &Key, permits: u32) -> Result<Voters> {
         let mut view = self.fresh_view().await?;
         view.options_agreement.fail_if_refused()?;
         if view.is_new {
             view = self.register(Registration::FirstUse).await?;
         }
+
         let mut voters = self.voters_for_grant(&view, key, permits);
         if !view.enough_can_vote(&voters) {
             // Too few nodes had a vote when this client last asked. They may have one by now.
             view = self.read_members_if_older_than(READ_AGAIN).await?;
             voters = self.voters_for_grant(&view, key, permits);
         }
-        // While a node belongs to another quorum, users get no locks. But a change of members solves that conflict, so the lock
-        // for such a change, which has a reserved key, stays available.
+
+        // While a node belongs to another quorum, users get no locks. But a change of members solves that conflict, so
+        // the lock for such a change, which has a reserved key, stays available.
         if let Some(conflict) = &view.conflict
             && !is_reserved(key)
         {
             return Err(conflict.clone());
         }
+
         if !view.enough_can_vote(&voters) {
-            // We fail here, before the request for the lock reaches the nodes. That request would leave a record there, and `init`
-            // refuses nodes that have the record of a lock.
+            // Fail before the request reaches the nodes. It would leave a record there, and `init` refuses nodes that
+            // have the record of a lock.
             let mut without_vote = voters.nodes();
             without_vote.retain(|node| view.without_vote.contains(node));
             // `init` may still help the other nodes.
@@ -247,6 +251,7 @@ impl Inner {
                 self.longest_ttl
             )));
         }
+
         self.check_or_store_options(&view).await?;
         Ok(voters)
     }
@@ -278,26 +283,28 @@ impl Inner {
                 self.refresh_if_due(&view, age);
                 Ok(view)
             }
-            // The members were never read, or too long ago.
             _ => self.read_members_if_older_than(self.members_ttl).await,
         }
     }
 
-    /// Reads the members in the background well before they are too old, so that no request has to wait for them. `age` is the
-    /// time since `view` was read.
+    /// Reads the members in the background well before they are too old, so that no request has to wait for them. `age`
+    /// is the time since `view` was read.
     fn refresh_if_due(self: &Arc<Self>, view: &View, age: Duration) {
         let mut interval = self.members_ttl / 2;
         if view.is_changing() {
-            // An operator may shut down the former members as soon as the change has ended. So a client must notice the end soon.
+            // An operator may shut down the former members as soon as the change has ended. So a client must notice the
+            // end soon.
             interval = interval.min(READ_AGAIN);
         }
         if age < interval {
             return;
         }
+
         let another_task_reads = self.view_update.try_lock().is_err();
         if another_task_reads {
             return;
         }
+
         let inner = self.clone();
         self.executor.spawn(async move {
             let _ = inner.read_members_in_this_task(interval).await;
@@ -309,11 +316,11 @@ impl Inner {
         self.read_members_if_older_than(Duration::ZERO).await
     }
 
-    /// Reads the members, unless another task began to do so less than `max_age` ago, or after this call. So on a slow network the
-    /// callers that wait together share one reading.
+    /// Reads the members, unless another task began to do so less than `max_age` ago, or after this call. So on a slow
+    /// network the callers that wait together share one reading.
     ///
-    /// The reading runs in a task of its own, for two reasons. Renewals may wait for it, so a blocked caller must not hold it up.
-    /// And a dead node must reach its time limit and count as failed, even if the caller gives up earlier.
+    /// The reading runs in a task of its own, for two reasons. Renewals may wait for it, so a blocked caller must not
+    /// hold it up. And a dead node must reach its time limit and count as failed, even if the caller gives up earlier.
     pub(super) async fn read_members_if_older_than(self: &Arc<Self>, max_age: Duration) -> Result<Arc<View>> {
         let inner = self.clone();
         let (sender, receiver) = oneshot::channel();
@@ -336,12 +343,13 @@ impl Inner {
                     return Ok(view);
                 }
             }
+
             self.ask_for_members(view).await
         })
     }
 
-    /// Asks the members in `view` for the latest members and the options, and uses those from now on. It also writes both to the
-    /// nodes that lack them.
+    /// Asks the members in `view` for the latest members and the options, and uses those from now on. It also writes
+    /// both to the nodes that lack them.
     async fn ask_for_members(&self, mut view: Arc<View>) -> Result<Arc<View>> {
         loop {
             let asked_at = self.env.now();
@@ -354,16 +362,16 @@ impl Inner {
             }
 
             let latest = latest_membership(&members_records);
-            // The quorum seems new if no node has stored any members.
             let is_new = latest.is_none();
             if let Some(latest) = latest
                 && latest.epoch > view.membership.epoch
             {
-                // The members have changed, so start again and ask the new ones. It does not matter if too few of the former members
-                // have answered, because they may be gone.
+                // Ask the new members. It does not matter if too few of the former ones have answered, because they may
+                // be gone.
                 view = Arc::new(self.view_of(latest)?);
                 continue;
             }
+
             if let Some(too_few_answers) = gathered.error {
                 return Err(too_few_answers);
             }
@@ -392,8 +400,6 @@ impl Inner {
     async fn spread_members(&self, membership: &Membership, snapshots: &[(usize, Snapshot)]) {
         let mut writes = Vec::new();
         for (node, snapshot) in snapshots {
-            // A node stores the members as an entry among the holders of a lock record, so the write is an `Acquire`. With a new id, it
-            // adds the entry. With the id of an existing entry, it extends that entry's ttl.
             let id = match entry_of(membership, snapshot) {
                 None => membership.id(),
                 Some(entry) if needs_extension(entry, snapshot.now) => entry.id,
@@ -402,18 +408,20 @@ impl Inner {
             let op = Op::Acquire(Acquire { id, ..membership.op_to_store() });
             writes.push(async move { self.apply_at(*node, &members_key(), &op).await });
         }
+
         // Errors are ignored, because the next reading of the members tries again.
         join_all(writes).await;
     }
 
-    /// Whether the nodes that answered would know of a change since the members were last read. They would if a majority has
-    /// forgotten nothing since then, or if all members have answered.
+    /// Whether the nodes that answered would know of a change since the members were last read. They would if a
+    /// majority has forgotten nothing since then, or if all members have answered.
     fn would_know_of_change(&self, view: &View, snapshots: &[(usize, Snapshot)]) -> bool {
-        // Only the time after our last reading matters. If this is our first reading, there is nothing to check.
+        // Only the time after our last reading matters, so the first reading needs no check.
         let Some(read_at) = view.read_at else { return true };
         let age = self.env.now() - read_at;
         // The clocks of the nodes may run faster by a hundredth.
         let age_at_nodes = age + age / 100;
+
         let answer_of = |node: usize| snapshots.iter().find(|(other, _)| *other == node).map(|(_, snapshot)| snapshot);
         let has_forgotten_nothing = |node: usize| {
             answer_of(node).is_some_and(|snapshot| self.node(node).has_kept_data_for(age_at_nodes, snapshot.now))
@@ -422,13 +430,15 @@ impl Inner {
         view.majority().agree(has_forgotten_nothing) || all_have_answered
     }
 
-    /// Makes `view` the one that this client uses, unless the present view has a later epoch. Returns the view that is used now.
+    /// Makes `view` the one that this client uses, unless the present view has a later epoch. Returns the view that is
+    /// used now.
     pub(super) fn adopt_view(&self, view: View) -> Arc<View> {
         let mut present = write_lock(&self.view);
         if view.membership.epoch > present.membership.epoch {
             let members = view.membership.to_string();
             env::log(Level::INFO, move || tracing::info!(%members, "the members have changed"));
         }
+
         // A view of the same epoch has the same members, but newer facts about them.
         if view.membership.epoch >= present.membership.epoch {
             *present = Arc::new(view);
@@ -436,7 +446,8 @@ impl Inner {
         present.clone()
     }
 
-    /// Makes a view of a membership, by finding the number of each member. Members that are new to this client are added to its nodes.
+    /// Makes a view of a membership, by finding the number of each member. Members that are new to this client are
+    /// added to its nodes.
     pub(super) fn view_of(&self, membership: Membership) -> Result<View> {
         let mut nodes = write_lock(&self.nodes);
         let mut groups = Vec::new();
@@ -455,6 +466,7 @@ impl Inner {
         if let Some(number) = nodes.iter().position(|node| &*node.name == name) {
             return Ok(number);
         }
+
         let opener = self.opener.clone().ok_or_else(|| no_opener_error(name))?;
         let not_opened_yet = None;
         nodes.push(Arc::new(Node::new(name, not_opened_yet, Some(opener), self.listeners.clone(), self.executor)));
@@ -465,8 +477,9 @@ impl Inner {
 
     /// Writes the members of a new quorum to each of them, and updates the view of this client.
     ///
-    /// All members have to store the list. Otherwise another client could name only a node that lacks it, and create a second quorum
-    /// there. At the first use of a ring a majority is enough, because one dead store must not stop the others.
+    /// All members have to store the list. Otherwise another client could name only a node that lacks it, and create a
+    /// second quorum there. At the first use of a ring a majority is enough, because one dead store must not stop the
+    /// others.
     async fn register(&self, reason: Registration) -> Result<Arc<View>> {
         let _view_update_guard = self.view_update.lock().await;
         let view = self.view();
@@ -474,14 +487,17 @@ impl Inner {
             // Another task has found or written the members while this one waited for the mutex.
             return Ok(view);
         }
+
         let needed = match reason {
             Registration::FirstUse if self.is_ring => view.majority(),
             _ => view.all_members(),
         };
-        // First write each node's marker. After `init`, the marker says that the node has never granted a lock, so it votes at once.
+
+        // First write each node's marker. After `init`, the marker says that the node has never granted a lock, so it
+        // votes at once.
         //
-        // This step also finds a dead node before any node stores the members. The user may then try again with a URL that lacks the
-        // dead node. Nodes that had stored the first list would refuse that shorter one.
+        // This step also finds a dead node before any node stores the members. The user may then try again with a URL
+        // that lacks the dead node. Nodes that had stored the first list would refuse that shorter one.
         let is_certainly_new = reason == Registration::Init;
         let mark = |store: Arc<dyn Store>| async move { store.mark(is_certainly_new).await };
         self.ask_all(&needed, mark).await.map_err(registration_error)?;
@@ -496,8 +512,8 @@ impl Inner {
         self.complete_and_adopt_view(View { is_new: false, ..View::clone(&view) }, &snapshots).await
     }
 
-    /// Adds to the view what the nodes' records of the members show: conflicts, nodes without a vote, and clocks that are ahead.
-    /// This client then uses the view.
+    /// Adds to the view what the nodes' records of the members show: conflicts, nodes without a vote, and clocks that
+    /// are ahead. This client then uses the view.
     async fn complete_and_adopt_view(&self, mut view: View, snapshots: &[(usize, Snapshot)]) -> Result<Arc<View>> {
         self.settle_conflicts(&mut view, snapshots).await?;
 
@@ -505,25 +521,27 @@ impl Inner {
         view.without_vote = without_vote.map(|(node, _)| *node).collect();
 
         let agreed_time = self.agreed_clock(snapshots.iter().map(|(_, snapshot)| snapshot.now));
-        // A node makes fences from its clock, and the nodes remember the last fence of a free lock for the time `retention`. If a clock
-        // is ahead by more than that, later fences could be lower than a forgotten one. We also allow for `node_timeout`, because the
-        // nodes do not answer at the same time.
+        // A node makes fences from its clock, and the nodes remember the last fence of a free lock for the time
+        // `retention`. If a clock is ahead by more than that, later fences could be lower than a forgotten one. We also
+        // allow for `node_timeout`, because the nodes do not answer at the same time.
         let latest_allowed = agreed_time + micros(self.retention + self.node_timeout);
         let ahead = snapshots.iter().filter(|(_, snapshot)| snapshot.now > latest_allowed);
         view.with_clock_ahead = ahead.map(|(node, _)| *node).collect();
         Ok(self.adopt_view(view))
     }
 
-    /// Deals with *dissenters*: nodes that have other members than this client for the same epoch. A node becomes one if it loses
-    /// its data, and the first client that comes has a wrong URL.
+    /// Deals with *dissenters*: nodes that have other members than this client for the same epoch. A node becomes one
+    /// if it loses its data, and the first client that comes has a wrong URL.
     ///
     /// * If no majority has the members of this client, this client is the wrong one, and the call fails.
-    /// * If the dissenter cannot have granted a lock yet, this client writes its own members over those of the dissenter.
+    /// * If the dissenter cannot have granted a lock yet, this client writes its own members over those of the
+    ///   dissenter.
     /// * Otherwise this sets `view.conflict`. The client then takes no new locks, and keeps those that it holds.
     async fn settle_conflicts(&self, view: &mut View, snapshots: &[(usize, Snapshot)]) -> Result<()> {
         let ours = &view.membership;
         let (agreeing, dissenters) = compare_members(ours, snapshots);
         let majority_agrees = view.majority().agree(|node| agreeing.contains(&node));
+
         view.conflict = None;
         for dissenter in dissenters {
             let name = &self.node(dissenter.node).name;
@@ -534,9 +552,10 @@ impl Inner {
                      members with `tenure quorum`"
                 )));
             }
+
             if self.may_overwrite(&dissenter, ours) {
-                // The id of an entry comes from its epoch, so the dissenter's entry has the same id as ours, and has to be removed
-                // first. Errors are ignored, because the next reading of the members tries again.
+                // The id of an entry comes from its epoch, so the dissenter's entry has the same id as ours, and has to
+                // be removed first. Errors are ignored, because the next reading of the members tries again.
                 for op in [Op::Release(op_to_remove_entry(ours.id())), Op::Acquire(ours.op_to_store())] {
                     let _ = self.apply_at(dissenter.node, &members_key(), &op).await;
                 }
@@ -550,19 +569,21 @@ impl Inner {
         Ok(())
     }
 
-    /// Whether this client may write its members over those of the dissenter. That is safe if the dissenter's quorum cannot grant a
-    /// lock, which takes two things:
+    /// Whether this client may write its members over those of the dissenter. That is safe if the dissenter's quorum
+    /// cannot grant a lock, which takes two things:
     ///
     /// 1. The dissenter gets no vote before all clients have stopped using the dissenter's list of members.
     /// 2. That quorum has no majority without nodes that are also ours.
     fn may_overwrite(&self, dissenter: &Dissenter, ours: &Membership) -> bool {
-        // Condition 1: a client may read the dissenter's list until our write arrives, which takes up to `node_timeout`. That client
-        // then uses the list for `members_ttl`.
+        // Condition 1: a client may read the dissenter's list until our write arrives, which takes up to
+        // `node_timeout`. That client then uses the list for `members_ttl`.
         let members_used_until = dissenter.now + micros(self.members_ttl + self.node_timeout);
         if self.has_vote_at(dissenter.node, members_used_until) {
             return false;
         }
-        // Condition 2: the dissenter's quorum needs a majority in each of its groups. So it is enough if one group needs our nodes.
+
+        // Condition 2: the dissenter's quorum needs a majority in each of its groups. So it is enough if one group
+        // needs our nodes.
         let is_ours = |name: &String| ours.groups.iter().any(|group| group.contains(name));
         let needs_our_nodes = |group: &Vec<String>| {
             let foreign_nodes = group.iter().filter(|name| !is_ours(name)).count();
@@ -572,8 +593,8 @@ impl Inner {
     }
 }
 
-/// Reads the quorum's own records at a node, and writes the node's marker if it has none. The marker shows each later client
-/// when the node lost its data.
+/// Reads the quorum's own records at a node, and writes the node's marker if it has none. The marker shows each later
+/// client when the node lost its data.
 async fn read_and_mark(store: Arc<dyn Store>) -> Result<OwnRecords> {
     let (members, options) = try_join(store.read(&members_key()), store.read(&options_key())).await?;
     let is_certainly_new = false;

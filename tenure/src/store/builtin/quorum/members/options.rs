@@ -1,11 +1,8 @@
-//! The options that decide where a lock lives and how long it counts. Clients that disagree on them could both hold a lock.
+//! The options that decide where a lock lives and how long it counts. Clients that disagree on them could both hold a
+//! lock.
 //!
-//! So the nodes store them beside the members, and clients read both together. The first client that asks for a lock writes
-//! them. A client is granted locks only while a majority of the nodes has its options.
-//!
-//! The options are stored as a lock record with a reserved key. Each holder of that record is an *entry* that carries JSON. So an
-//! `Acquire` adds an entry, or extends its ttl if it exists, and a `Release` removes it. A *view* is what this client last read
-//! about the members and the options. The *place* of a node is the part of its server that has the locks, such as `prefix=shop`.
+//! So the nodes store them beside the members, and clients read both together. The first client that asks for a lock
+//! writes them. A client is granted locks only while a majority of the nodes has its options.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,10 +21,12 @@ use crate::store::shared::{Snapshot, Store};
 /// The id of the entry with the options. All clients use the same id, so a node keeps the options that came first.
 const OPTIONS: RequestId = RequestId::new(1);
 
-/// How much longer than planned a change of the options may take. The entry that pauses the clients lasts for that much longer.
+/// How much longer than planned a change of the options may take. The entry that pauses the clients lasts for that much
+/// longer.
 const SPARE: Duration = Duration::from_secs(60);
 
-/// Returns the options in a node's URL that choose a part of its server, such as `prefix=shop`, by the node's name.
+/// Returns the *place* of the node with that name: the options in its URL that choose a part of its server, such as
+/// `prefix=shop`.
 pub(crate) type PlaceOf = Arc<dyn Fn(&str) -> String + Send + Sync>;
 
 /// The options that all clients must share, as the nodes store them.
@@ -46,7 +45,8 @@ impl Options {
         serde_json::from_slice(&options_entry(snapshot)?.meta).ok()
     }
 
-    /// After this time nothing is left of the clients that have stopped reading the members: no hold, and no fence to remember.
+    /// After this time nothing is left of the clients that have stopped reading the members: no hold, and no fence to
+    /// remember.
     pub(super) fn drain_time(&self) -> Duration {
         // Clocks may run at rates that differ by a hundredth.
         (self.members_ttl + self.longest_ttl + self.retention).mul_f64(1.02)
@@ -60,6 +60,7 @@ impl Options {
                 differences.push(format!("{stored} (this client: {own})"));
             }
         };
+
         for (stored, own) in self.texts().into_iter().zip(client.texts()) {
             add_if_different(stored, own);
         }
@@ -87,17 +88,18 @@ fn options_entry(snapshot: &Snapshot) -> Option<&Entry> {
     snapshot.record.holders.iter().find(|entry| entry.id == OPTIONS)
 }
 
-/// Whether a change of the options is under way. Each change adds an entry of its own to the record, which pauses all clients.
+/// Whether a change of the options is under way. Each change adds an entry of its own to the record, which pauses all
+/// clients.
 fn is_paused(snapshot: &Snapshot) -> bool {
     snapshot.record.holders.iter().any(|entry| entry.id != OPTIONS)
 }
 
 impl Quorum {
-    /// Makes this client's `longest_ttl`, `members_ttl` and `retention` those of the quorum. Clients with others are refused
-    /// afterwards.
+    /// Makes this client's `longest_ttl`, `members_ttl` and `retention` those of the quorum. Clients with others are
+    /// refused afterwards.
     ///
-    /// **No lock is granted or renewed meanwhile.** The change takes as long as the sum of the old `longest_ttl`, `members_ttl` and
-    /// `retention`: 130 s by default. It does nothing if the quorum has these options already.
+    /// **No lock is granted or renewed meanwhile.** The change takes as long as the sum of the old `longest_ttl`,
+    /// `members_ttl` and `retention`: 130 s by default. It does nothing if the quorum has these options already.
     ///
     /// # Errors
     ///
@@ -105,7 +107,8 @@ impl Quorum {
     ///
     /// # Cancel safety
     ///
-    /// When the future is dropped, locks may be refused until a minute after the change would have ended. Call it again.
+    /// When the future is dropped, locks may be refused until a minute after the change would have ended. Call it
+    /// again.
     pub async fn set_options(&self, progress: impl Fn(ChangeStep) + Send + Sync) -> Result<()> {
         let inner = &self.0;
         let view = inner.read_members().await?;
@@ -117,34 +120,31 @@ impl Quorum {
             // No node has other options, so no client has to be paused.
             return inner.check_or_store_options(&view).await;
         }
-        // The drain time is how long the holds and fences that were granted under the stored options can still matter.
+
         let drain_time = different.iter().map(Options::drain_time).max().unwrap_or_default();
         // A client's last request may still be on its way to a node, so we wait for `node_timeout` longer.
         let wait = drain_time + inner.node_timeout;
 
-        // Pause all clients, and wait until nothing is left of what they were granted. Clients pause while the record has any entry other
-        // than `OPTIONS`. So we add an entry with a random id.
+        // Clients pause while the record has any entry other than `OPTIONS`.
         let pause_id = RequestId::new(inner.env.random_bits());
         let paused_at = inner.env.now();
         let pause = Acquire { ttl: wait + SPARE, ..shared_hold_without_value(pause_id) };
         inner.write_options_at_all(&view, &[Op::Acquire(pause)]).await?;
         progress(ChangeStep::Paused { wait_ms: wait.as_millis() as u64 });
         inner.env.sleep(wait).await;
-        // A quorum and a ring keep a note (the stored state of a job) at different nodes. The new options may turn one into the other,
-        // so we copy the notes. `copy_notes` takes the members to copy from, and those to copy to. Here they are the same.
+
+        // A quorum and a ring keep a note at different nodes, and the new options may turn one into the other.
         inner.copy_notes(&view, &view).await?;
-        // The pause expires after `wait + SPARE`, and the options must be replaced before that. So we only begin to replace them if at
-        // least half of `SPARE` is left.
+
+        // The pause expires after `wait + SPARE`, and the options must be replaced before that.
         let latest_start = paused_at + (wait + SPARE / 2);
         if inner.env.now() > latest_start {
             return Err(unavailable("the options were not changed, because this process was held up. Try again"));
         }
 
-        // Replace the options, and end the pause.
         let replacement = [Op::Release(op_to_remove_entry(OPTIONS)), Op::Acquire(op_to_add_entry(OPTIONS, &ours))];
         inner.write_options_at_all(&view, &replacement).await?;
         inner.write_options_at_all(&view, &[Op::Release(op_to_remove_entry(pause_id))]).await?;
-        // `read_members` also reads the options, and compares them with those of this client. We fail if this client is still refused.
         inner.read_members().await?.options_agreement.fail_if_refused()
     }
 }
@@ -159,6 +159,7 @@ impl Inner {
                 places.insert(name.clone(), place_of(name));
             }
         }
+
         Options {
             is_ring: self.is_ring,
             longest_ttl: self.longest_ttl,
@@ -168,8 +169,8 @@ impl Inner {
         }
     }
 
-    /// Compares the options at the nodes with those of this client. If a majority has the same ones, this writes them to the nodes
-    /// that lack them or would soon forget them.
+    /// Compares the options at the nodes with those of this client. If a majority has the same ones, this writes them
+    /// to the nodes that lack them or would soon forget them.
     pub(super) async fn compare_and_spread_options(&self, view: &View, snapshots: &[(usize, Snapshot)]) -> Agreement {
         let agreement = self.compare_options(view, snapshots);
         if let Agreement::Same = agreement {
@@ -191,11 +192,13 @@ impl Inner {
         agreement
     }
 
-    /// Says whether the nodes have the options of this client. `snapshots` has the record of the options at each node that answered.
+    /// Says whether the nodes have the options of this client. `snapshots` has the record of the options at each node
+    /// that answered.
     fn compare_options(&self, view: &View, snapshots: &[(usize, Snapshot)]) -> Agreement {
         if snapshots.iter().any(|(_, snapshot)| is_paused(snapshot)) {
             return Agreement::Refused(unavailable("somebody changes the options of the quorum. Wait until that ends"));
         }
+
         let ours = self.options(view);
         let mut differences_by_node = BTreeMap::new();
         for (node, snapshot) in snapshots {
@@ -203,14 +206,16 @@ impl Inner {
                 differences_by_node.insert(*node, stored.differences(&ours));
             }
         }
+
         // A node that is missing from the map did not answer or has no options.
         let has_our_options = |node| differences_by_node.get(&node).is_some_and(Vec::is_empty);
         if view.majority().agree(has_our_options) {
             return Agreement::Same;
         }
-        // No majority has our options. If even one node has different options, a majority may once have had those options, and the other
-        // nodes of that majority may have lost their data. A hold that this majority has granted may still last. So one node with
-        // different options is enough to refuse this client.
+
+        // No majority has our options. If even one node has different options, a majority may once have had those
+        // options, and the other nodes of that majority may have lost their data. A hold that this majority has granted
+        // may still last. So one node with different options is enough to refuse this client.
         let Some(differences) = differences_by_node.values().find(|differences| !differences.is_empty()) else {
             return Agreement::NotStored;
         };
@@ -221,24 +226,28 @@ impl Inner {
         )))
     }
 
-    /// Fails unless the nodes have the options of this client. If they have no options yet, this writes them first, and updates
-    /// the view of this client.
+    /// Fails unless the nodes have the options of this client. If they have no options yet, this writes them first, and
+    /// updates the view of this client.
     pub(crate) async fn check_or_store_options(&self, view: &View) -> Result<()> {
         if view.options_agreement.is_stored() {
             return view.options_agreement.fail_if_refused();
         }
+
         let _view_update_guard = self.view_update.lock().await;
         // Another task may have stored them while this one waited for the mutex.
         let latest_view = self.view();
         if latest_view.options_agreement.is_stored() {
             return latest_view.options_agreement.fail_if_refused();
         }
-        // A node that has got options from another client meanwhile keeps those. So the records are read back and compared.
+
+        // A node that has got options from another client meanwhile keeps those. So the records are read back and
+        // compared.
         let ops = &[Op::Acquire(op_to_add_entry(OPTIONS, &self.options(&latest_view)))];
         let must_answer = latest_view.majority();
         // Each acquisition and renewal awaits this function, but few get here. The box keeps their futures small.
         let write_and_read_back = Box::pin(self.ask_all(&must_answer, |store| apply_and_read(store, ops)));
         let snapshots = write_and_read_back.await?;
+
         let agreement = self.compare_options(&latest_view, &snapshots);
         self.adopt_view(View { options_agreement: agreement.clone(), ..View::clone(&latest_view) });
         match agreement {
@@ -254,7 +263,8 @@ impl Inner {
         self.write_options_at_all(view, no_ops).await
     }
 
-    /// Applies the operations to the record of the options at each member, and returns the records. All members must answer.
+    /// Applies the operations to the record of the options at each member, and returns the records. All members must
+    /// answer.
     async fn write_options_at_all(&self, view: &View, ops: &[Op]) -> Result<Vec<(usize, Snapshot)>> {
         self.ask_all(&view.all_members(), |store| apply_and_read(store, ops)).await
     }

@@ -1,6 +1,8 @@
-//! What a quorum stores about itself at each node: lock records with reserved names, whose holders carry JSON. Pure values.
+//! What a quorum stores about itself at each node: lock records with reserved names, whose holders carry JSON. Pure
+//! values.
 //!
-//! Each holder of such a record is an *entry*. An *epoch* numbers the lists of members, and is the fence of the list's entry.
+//! Each holder of such a record is an *entry*. An *epoch* numbers the lists of members, and is the fence of the list's
+//! entry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -17,12 +19,12 @@ use crate::store::builtin::quorum::voters::preference;
 /// How long a node remembers an entry that nobody reads. Each reader extends it.
 const REMEMBERED: Duration = Duration::from_secs(60 * 86_400);
 
-/// How long a node remembers the last fence of a record after the record's last entry has gone. It rarely matters, because the entries
-/// themselves stay for so long.
+/// How long a node remembers the last fence of a record after the record's last entry has gone. It rarely matters,
+/// because the entries themselves stay for so long.
 const RETENTION_OF_EMPTY_RECORD: Duration = Duration::from_secs(60);
 
-/// What the stored names of a ring with weights begin with. A client that knows no weights would look for locks at the wrong
-/// nodes. It cannot use these names, and stops.
+/// What the stored names of a ring with weights begin with. A client that knows no weights would look for locks at the
+/// wrong nodes. It cannot use these names, and stops.
 const WEIGHTED: &str = "weighted: ";
 
 /// What the names of the quorum's own records begin with.
@@ -33,7 +35,6 @@ pub(crate) fn is_reserved(name: &Key) -> bool {
     name.as_str().starts_with(RESERVED)
 }
 
-/// The name of the record with the members.
 pub(crate) fn members_key() -> Key {
     Key::new(format!("{RESERVED}members")).expect("it is short")
 }
@@ -55,8 +56,8 @@ pub(crate) fn counter_key(lock: &Key, members: usize) -> Key {
     Key::new(format!("{RESERVED}drawn/{members}/{hash:x}")).expect("it is short")
 }
 
-/// The operation that adds an entry with that value to one of the quorum's own records. If the record has an entry with that id,
-/// the operation only extends that one.
+/// The operation that adds an entry with that value to one of the quorum's own records. If the record has an entry with
+/// that id, the operation only extends that one.
 ///
 /// The entry is a shared hold without an owner, so that several entries fit into one record and none has to wait.
 pub(crate) fn op_to_add_entry(id: RequestId, value: &impl Serialize) -> Acquire {
@@ -70,8 +71,7 @@ pub(crate) fn op_to_add_entry(id: RequestId, value: &impl Serialize) -> Acquire 
         owner_limit: 1,
         retention: RETENTION_OF_EMPTY_RECORD,
         meta: Bytes::from(serde_json::to_vec(value).expect("names and numbers can be written as JSON")),
-        // We propose the lowest fence, which is 1. Zero would propose none, and leave the choice to the node's clock.
-        // A caller that needs a particular fence replaces this field.
+        // The lowest fence. Zero would propose none, and leave the choice to the node's clock.
         fence: 1,
     }
 }
@@ -82,7 +82,6 @@ pub(crate) fn shared_hold_without_value(id: RequestId) -> Acquire {
     op_to_add_entry(id, no_value)
 }
 
-/// The release that removes an entry from the record.
 pub(crate) fn op_to_remove_entry(id: RequestId) -> Release {
     Release { id, tombstone: Duration::ZERO, fence: 0 }
 }
@@ -128,7 +127,6 @@ impl Membership {
     /// The membership in an entry of the record; `None` if the entry has none that counts.
     pub(crate) fn from_entry(entry: &Entry) -> Option<Self> {
         let Ok(mut membership) = serde_json::from_slice::<Self>(&entry.meta) else {
-            // The entry may be in the format of the first release.
             return legacy::read(entry).map(|old| Self::new(old.epoch, old.groups, old.weights));
         };
         if !membership.weights.is_empty() {
@@ -137,12 +135,15 @@ impl Membership {
                 *name = name.strip_prefix(WEIGHTED)?.to_owned();
             }
         }
-        // A client proposes the epoch as the entry's fence. A node's fences only rise, so a node that knows a later epoch gives the
-        // entry a higher fence instead. So the node has accepted the epoch only if the entry has the proposed fence.
+
+        // A client proposes the epoch as the entry's fence. A node's fences only rise, so a node that knows a later
+        // epoch gives the entry a higher fence instead. So the node has accepted the epoch only if the entry has the
+        // proposed fence.
         let has_proposed_fence = membership.epoch == entry.fence;
         // The first epoch is zero, which cannot be a fence. So that epoch counts with any fence.
         let is_accepted = membership.epoch == Self::FIRST_EPOCH || has_proposed_fence;
-        // Clients remove an outdated membership by the id of its epoch. They would miss an entry with another id, so that does not count.
+        // Clients remove an outdated membership by the id of its epoch. They would miss an entry with another id, so
+        // that does not count.
         let has_id_of_its_epoch = membership.id() == entry.id;
         if is_accepted && has_id_of_its_epoch { Some(membership) } else { None }
     }
