@@ -32,7 +32,7 @@ struct Hold {
 
 /// Which attempt to copy a hold this is.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Attempt {
+enum CopyAttempt {
     First,
     Later,
 }
@@ -82,7 +82,7 @@ impl Inner {
     /// Sends copies until all nodes have the hold, or it is renewed, released or lost. It drops `first_copies_sender`
     /// when each node has been asked once, which wakes a caller that waits for that.
     async fn copy_until_done(self: &Arc<Self>, hold: &Hold, first_copies_sender: oneshot::Sender<()>) {
-        let Some(missing) = self.missing_copies(hold, Attempt::First) else { return };
+        let Some(missing) = self.missing_copies(hold, CopyAttempt::First) else { return };
         self.send_copies(hold, missing.nodes, hold.until - self.env.now()).await;
         drop(first_copies_sender);
 
@@ -90,7 +90,7 @@ impl Inner {
         let mut pause = Duration::ZERO;
         loop {
             self.env.sleep(self.env.jitter(pause)).await;
-            let Some(missing) = self.missing_copies(hold, Attempt::Later) else { return };
+            let Some(missing) = self.missing_copies(hold, CopyAttempt::Later) else { return };
             let ttl = if missing.is_lease {
                 // Another process may have released the lease meanwhile, and a copy must not bring it back.
                 self.ttl_for_copies(&hold.key, hold.id, &missing.nodes).await
@@ -106,7 +106,7 @@ impl Inner {
 
     /// The copies that are still needed; `None` if all nodes have the hold, or it was renewed, was released or has
     /// expired.
-    fn missing_copies(&self, hold: &Hold, attempt: Attempt) -> Option<Missing> {
+    fn missing_copies(&self, hold: &Hold, attempt: CopyAttempt) -> Option<Missing> {
         let mut requests = self.requests.lock();
         let request = requests.get(hold.id)?;
         // A renewal moves `held_until`, and starts a new task for the copies, so this one can end.
@@ -121,7 +121,7 @@ impl Inner {
             // ordinary hold can let it expire, because the hold is renewed regularly, and a later renewal sends a new
             // copy. A lease may never be renewed again. So the first attempt sends a new copy now, which extends the
             // wait in the queue.
-            State::Waiter => request.is_lease && attempt == Attempt::First,
+            State::Waiter => request.is_lease && attempt == CopyAttempt::First,
             State::Absent | State::Asked | State::Unknown => true,
         };
         let nodes: Vec<usize> = hold.nodes.iter().copied().filter(needs_copy).collect();

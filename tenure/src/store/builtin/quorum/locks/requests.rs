@@ -30,7 +30,7 @@ pub(super) enum State {
 /// One try of a request at one node. It has an id of its own, whose first bytes count the attempts. After a release was
 /// sent to a node, the next attempt there has a new id. So a release that arrives late ends nothing newer.
 #[derive(Clone, Copy, Debug, Default)]
-struct Attempt {
+struct AttemptAtNode {
     /// How many attempts at that node came before it.
     number: u32,
     state: State,
@@ -38,7 +38,7 @@ struct Attempt {
     may_arrive: bool,
 }
 
-impl Attempt {
+impl AttemptAtNode {
     fn record_outcome(&mut self, op: &Op, outcome: Outcome) {
         self.state = match (op, outcome) {
             (_, Outcome::Held { .. }) => State::Holder,
@@ -96,7 +96,7 @@ pub(crate) struct Request {
     /// Ends when the nodes that lacked the hold at its last grant or renewal have been sent a copy once.
     pub(super) first_copies_receiver: Option<oneshot::Receiver<()>>,
     /// The present attempt at each node, by the number of the node.
-    attempts: Vec<Attempt>,
+    attempts: Vec<AttemptAtNode>,
     /// A call that acquires the lock holds this mutex. A client repeats a call that is overdue, and without the mutex
     /// one of the two calls could give up the other's votes.
     pub(super) call_mutex: Arc<tokio::sync::Mutex<()>>,
@@ -213,7 +213,7 @@ impl Request {
             return None;
         }
 
-        self.attempts[node] = Attempt { number: ended.number + 1, ..Attempt::default() };
+        self.attempts[node] = AttemptAtNode { number: ended.number + 1, ..AttemptAtNode::default() };
         if ended.state == State::Asked {
             // The answer is still to come. The task that gets it sees that the attempt has ended, and undoes it.
             return None;
@@ -241,7 +241,7 @@ impl Request {
 
         // An unanswered operation of this process still matters only if it belongs to the same attempt.
         let may_arrive = own.may_arrive && number == own.number;
-        *own = Attempt { number, state, may_arrive };
+        *own = AttemptAtNode { number, state, may_arrive };
     }
 
     /// Records that the node's record does not have the request.
@@ -261,9 +261,9 @@ impl Request {
         if fence > 0 { Some(fence) } else { None }
     }
 
-    fn attempt_mut(&mut self, node: usize) -> &mut Attempt {
+    fn attempt_mut(&mut self, node: usize) -> &mut AttemptAtNode {
         if self.attempts.len() <= node {
-            self.attempts.resize(node + 1, Attempt::default());
+            self.attempts.resize(node + 1, AttemptAtNode::default());
         }
         &mut self.attempts[node]
     }
