@@ -1,8 +1,7 @@
-//! Logs the alerts of all jobs, and runs `--on-failure` for them. A job's future only hands them over, so a slow hook delays no slot.
+//! Logs the alerts of all jobs, and runs `--on-failure` for them. A job's future only hands them over, so a slow hook
+//! delays no slot.
 //!
-//! An alert reports a failed attempt, a missed slot (a time at which the job was due), or an outage of the store. Most alerts come from the
-//! job's history in the store, and only one machine reports each of them. A hook is the `--on-failure` command. A job's line is its entry
-//! in the crontab, which a reload may edit, and a `Plan` is the job as the library sees it.
+//! Most alerts come from the job's history in the store, and only one machine reports each of them.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -26,7 +25,8 @@ const LAST_ALERTS: Duration = Duration::from_secs(3);
 
 /// Something to report, for which no future exists yet.
 enum Duty {
-    /// The alerts in a job's history. `line` receives the job's latest line, and the duty ends when its sender is dropped.
+    /// The alerts in a job's history. `line` receives the job's latest line, and the duty ends when its sender is
+    /// dropped.
     History { plan: Rc<Plan>, line: watch::Receiver<Rc<Job>> },
     /// A failure that the store cannot record. It is reported without the store, so each machine does it.
     Unrecorded { job: Rc<Job>, failed: FailedAttempt },
@@ -40,7 +40,6 @@ pub(super) struct Alerts<'a> {
     pub(super) added: Notify,
     /// One permit for each job that may report at once.
     report_permits: Semaphore,
-    /// The number of hooks that run.
     running_hooks: Cell<usize>,
     /// The jobs for which the store fails, each with its hook.
     in_outage: RefCell<BTreeMap<String, Option<String>>>,
@@ -128,26 +127,27 @@ impl<'a> Alerts<'a> {
                 () = alerts.until_due() => {}
                 () = after_end_of_job(&mut line, Duration::ZERO) => return,
             }
-            // We report all alerts that are due, one after another.
+
             loop {
                 let claim_next = async {
                     let permit = self.report_permits.acquire().await;
-                    // This call claims a due alert in the store, so that no other machine reports that alert.
+                    // The claim keeps other machines from reporting the same alert.
                     let claimed_alert = alerts.next().await;
                     (permit, claimed_alert)
                 };
-                // The permit limits how many jobs report at once. We keep it until the hook has ended and its result is recorded.
+                // We keep the permit until the hook has ended and its result is recorded.
                 let (_permit, claimed_alert) = tokio::select! {
                     claimed = claim_next => claimed,
                     // If the job ends meanwhile, the store still gets a short time to answer.
                     () = after_end_of_job(&mut line, LAST_ALERTS) => return,
                 };
-                // No alert is left, or the store has failed. In both cases, `until_due` waits for the time to ask again.
+                // No alert is left, or the store has failed. In both cases, `until_due` waits for the time to ask
+                // again.
                 let Ok(Some(alert)) = claimed_alert else { break };
+
                 let job = line.borrow().clone();
                 self.log_alert(&job, &alert);
                 let has_succeeded = self.run_hook(&job, &FailedAttempt::from(&alert)).await;
-                // This records the result in the store. If the hook has failed, the alert may become due again.
                 alerts.settle(&alert, has_succeeded).await;
             }
         }
@@ -161,8 +161,8 @@ impl<'a> Alerts<'a> {
         self.log.job_event(event, &job.name, &format!("{} {message}", clock::timestamp(clock::wall())));
     }
 
-    /// Runs the hook for a failure that is in no history. It repeats the hook until it succeeds, the pauses in `RETRIES` are used up, or
-    /// the daemon stops.
+    /// Runs the hook for a failure that is in no history. It repeats the hook until it succeeds, the pauses in
+    /// `RETRIES` are used up, or the daemon stops.
     async fn report_unrecorded(&self, job: &Job, failed: FailedAttempt) {
         let mut pauses = RETRIES.into_iter();
         let mut is_stopping = self.is_stopping.subscribe();
@@ -173,6 +173,7 @@ impl<'a> Alerts<'a> {
             if has_succeeded {
                 return;
             }
+
             let Some(pause) = pauses.next() else { return };
             tokio::select! {
                 biased;
@@ -187,6 +188,7 @@ impl<'a> Alerts<'a> {
         self.running_hooks.set(self.running_hooks.get() + 1);
         let ended = process::hook(job, failed, self.store, self.log).await;
         self.running_hooks.set(self.running_hooks.get() - 1);
+
         let Err(cause) = ended else { return true };
         let name = &job.name;
         self.log.job_event("hook-failed", name, &format!("the command of --on-failure for {name} failed: {cause}"));
@@ -196,7 +198,6 @@ impl<'a> Alerts<'a> {
 
 /// Waits until the sender of `line` is dropped, which ends the job on this machine, and then for `grace`.
 async fn after_end_of_job(line: &mut watch::Receiver<Rc<Job>>, grace: Duration) {
-    // `changed` only fails when the sender is gone.
     while line.changed().await.is_ok() {}
     clock::sleep(grace).await;
 }

@@ -1,6 +1,4 @@
 //! `tenure cron --check`: errors in the crontab's store, and the name, the next times and the command of each job.
-//!
-//! A dispatcher is a command of a web framework that runs every minute, and starts the framework's own tasks that are due in that minute.
 
 use jiff::Timestamp;
 use jiff::tz::{TimeZone, TimeZoneDatabase};
@@ -15,7 +13,8 @@ use crate::shared::store::StoreChoice;
 
 /// How many of a job's next times are shown.
 const TIMES: usize = 3;
-/// The tasks of Laravel, Crunz, Yii, Magento and Symfony's bundles that start whatever is due in their minute.
+/// A dispatcher runs every minute, and starts the tasks of a web framework that are due in that minute. These are those
+/// of Laravel, Crunz, Yii, Magento and Symfony's bundles.
 const DISPATCHERS: [&str; 3] = ["schedule:run", "schedule/run", "cron:run"];
 const SHELL_OPERATORS: &str = ";&|<>()";
 
@@ -25,6 +24,7 @@ pub(super) fn store(crontab: &Crontab, store_option: Option<&str>, options: &Cro
     if crontab.store.is_none() && !crontab.has_empty_store {
         return Ok(());
     }
+
     let store = reload::store_of(crontab, store_option, options)?;
     let Some(StoreVariable { line, .. }) = &crontab.store else { return Ok(()) };
     let file = options.file().display();
@@ -55,7 +55,7 @@ pub(super) fn print(jobs: &[Job], out: Output) -> Result<()> {
         let times = next_times(job)?;
         let local_times = in_zone(&times, &job.zone);
         rows.push(vec![job.line.to_string(), job.name.clone(), schedule.clone(), local_times, job.command.clone()]);
-        // `.3` prints the seconds with three decimals.
+
         let utc_times: Vec<String> = times.iter().map(|time| format!("{time:.3}")).collect();
         json_rows.push(json!({
             "file": job.file,
@@ -64,14 +64,15 @@ pub(super) fn print(jobs: &[Job], out: Output) -> Result<()> {
             "schedule": schedule,
             "next_slots": utc_times,
             "command": job.command,
-            // The label is the command as readers of the store see it. By default, it leaves out what may be secret.
             "stored_command": job.label,
         }));
     }
+
     out.print_json_or_text(&json_rows, &table(&["LINE", "NAME", "SCHEDULE", "NEXT TIMES", "COMMAND"], &rows))
 }
 
-/// The times as a list such as `Fri 2026-03-27 12:15, Fri 2026-03-27 12:30`. It shows seconds if one of the times needs them.
+/// The times as a list such as `Fri 2026-03-27 12:15, Fri 2026-03-27 12:30`. It shows seconds if one of the times needs
+/// them.
 fn in_zone(times: &[Timestamp], zone_name: &str) -> String {
     let zone =
         TimeZone::get(zone_name).or_else(|_| TimeZoneDatabase::bundled().get(zone_name)).unwrap_or(TimeZone::UTC);
@@ -81,24 +82,26 @@ fn in_zone(times: &[Timestamp], zone_name: &str) -> String {
     texts.join(", ")
 }
 
-/// Warns if the job runs one of the [`DISPATCHERS`] in the foreground, where a long task would make it miss the next minutes.
+/// Warns if the job runs one of the [`DISPATCHERS`] in the foreground, where a long task would make it miss the next
+/// minutes.
 ///
 /// There is no warning if the dispatcher runs in the background, with its output redirected.
 fn warn_of_dispatcher(job: &Job, out: Output) {
-    // We split the command as a shell does and join it again, to remove a comment at its end. That fails if a quote is left open.
+    // Splitting and joining removes a shell comment at the end. It fails if a quote is left open.
     let command = match shlex::split(&job.command) {
         Some(words) => words.join(" "),
         None => job.command.clone(),
     };
-    // A shell operator may follow the dispatcher without a space, as in `schedule:run>/dev/null`. `shlex` does not split at
-    // operators, so we do that here.
+    // `shlex` does not split at operators, which may follow without a space, as in `schedule:run>/dev/null`.
     let mut pieces = command.split(|letter: char| letter.is_whitespace() || SHELL_OPERATORS.contains(letter));
     let Some(dispatcher) = pieces.find(|piece| DISPATCHERS.contains(piece)) else { return };
+
     let is_in_background = command.ends_with('&');
     let is_redirected = command.split_once(dispatcher).is_some_and(|(_, rest)| redirects_all_output(rest));
     if is_in_background && is_redirected {
         return;
     }
+
     let Job { file, line, name, .. } = job;
     let message = format!(
         "{file}:{line}: {dispatcher} starts the tasks that are due in its minute. Each run waits for the previous one, so a long \
@@ -109,13 +112,15 @@ fn warn_of_dispatcher(job: &Job, out: Output) {
     out.report(&json!({ "event": "warning", "line": line, "message": message }), &message);
 }
 
-/// Whether these words redirect both stdout and stderr. `&>` does not count, because `/bin/sh` may read it as `&` and `>`.
+/// Whether these words redirect both stdout and stderr. `&>` does not count, because `/bin/sh` may read it as `&` and
+/// `>`.
 fn redirects_all_output(words: &str) -> bool {
     let mut redirects_stdout = false;
     let mut redirects_stderr = false;
     for word in words.split_whitespace() {
         if word.starts_with("2>&1") {
-            // This sends stderr to where stdout leads at this point. So it only counts if stdout has been redirected before.
+            // This sends stderr to where stdout leads at this point. So it only counts if stdout has been redirected
+            // before.
             redirects_stderr = redirects_stdout;
         } else if word.starts_with("2>") {
             redirects_stderr = true;
@@ -126,7 +131,6 @@ fn redirects_all_output(words: &str) -> bool {
     redirects_stdout && redirects_stderr
 }
 
-/// The next times at which the job is due.
 fn next_times(job: &Job) -> Result<Vec<Timestamp>> {
     let mut micros = clock::unix_ms(clock::wall()) * 1_000;
     let mut times = Vec::new();

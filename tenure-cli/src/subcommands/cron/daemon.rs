@@ -1,7 +1,4 @@
 //! The life of `tenure cron`: connect, keep the jobs, reload on HUP, and stop on TERM.
-//!
-//! Each job is one line of the crontab. A run is the process that executes a job once. An alert reports that a job has failed or cannot
-//! run, and a hook is the user's `--on-failure` command, which is started for each alert.
 
 use std::future::pending;
 use std::pin::pin;
@@ -49,23 +46,22 @@ pub(super) async fn run(options: &Cron, root: &clap::Command, store_option: Opti
     signals.listen(&signals::RELOAD)?;
     // We catch these signals only so that they do not kill us.
     signals.listen(&signals::IGNORED)?;
-    // The closure prints the warnings and errors that are found in the crontab.
     let crontab = crontab::read(options, root, &|event, text| out.report(event, text))?;
-    // Reading the crontab can block for ever if it is a pipe, and TERM and INT must be able to kill us then. So we catch them only now.
+    // Reading the crontab can block for ever if it is a pipe, and TERM and INT must be able to kill us then. So we
+    // catch them only now.
     signals.listen(&signals::STOP)?;
 
     let chosen_store = reload::store_of(&crontab, store_option, options)?;
-    // This only checks the URL and the files that it names. It does not connect.
     chosen_store.check()?;
     chosen_store.warn_of_other_settings(out);
-    // Our working directory may be a link such as `current`, which each deployment moves to a new folder. From now on, the whole process
-    // follows that link. But a store of several nodes may name a SQLite file by a relative path. Each new folder would then get its
-    // own file, and so its own locks. With such a store, we do not follow the link.
+
+    // A store of several nodes may name a SQLite file by a relative path. Each release would then get its own file, and
+    // so its own locks. With such a store, we do not follow the symlink.
     folder::follow_link_if_safe_for(&chosen_store);
     // The URL must still name the same store when that link has moved.
     let resolved_store = chosen_store.with_absolute_paths(folder::followed_path());
+
     let log = Log::start(out, options.quiet).map_err(|error| Failure::system("cannot start a thread", error))?;
-    // `tenure cron --reload` connects to this socket.
     let socket = Socket::listen(&log);
     let reloader = Reloader {
         options,
@@ -76,8 +72,8 @@ pub(super) async fn run(options: &Cron, root: &clap::Command, store_option: Opti
         resolved_store: &resolved_store,
         url_in_crontab: crontab.store_url(),
     };
+
     let end = serve(options, crontab, reloader, &log, socket, &mut signals, out).await;
-    // This waits a short time for the last lines to be written.
     log.finish().await;
     end
 }
@@ -96,8 +92,8 @@ async fn serve(
     log_warnings(store, log);
     let mut crontab_jobs: Vec<_> = crontab.jobs.into_iter().map(Rc::new).collect();
 
-    // First phase: we wait for the store to open. A job's scheduler would raise an alert during a long outage, but there are no
-    // schedulers yet, so we raise those alerts here.
+    // First phase: we wait for the store to open. A job's scheduler would raise an alert during a long outage, but
+    // there are no schedulers yet, so we raise those alerts here.
     let startup_alerts = Alerts::new(store, log);
     let mut startup_hooks = FuturesUnordered::new();
     let started_at = clock::now();
@@ -106,18 +102,15 @@ async fn serve(
     let client = loop {
         tokio::select! {
             client = &mut opening => break client?,
-            // Another attempt to open the store has failed.
             Ok(()) = last_failure.changed() => {
                 for job in &crontab_jobs {
                     let down_for = clock::now() - started_at;
-                    // A short outage needs no alert. The limit depends on the job's schedule.
                     let tolerated_outage = longest_outage(&job.schedule, clock::wall());
                     if down_for >= tolerated_outage {
-                        // This raises only one alert for each `--on-failure` command, however often and for whichever job we call it.
+                        // Repeated calls raise only one alert for each hook.
                         startup_alerts.raise_outage(job.clone(), &last_failure.borrow());
                     }
                 }
-                // Each new alert gives a future that runs its hook. The next arm drives those futures.
                 startup_hooks.extend(startup_alerts.take_futures());
             }
             Some(()) = startup_hooks.next() => {}
@@ -132,13 +125,14 @@ async fn serve(
         }
     };
 
-    // Second phase: the store is open, and we run the jobs. By default, fewer run at once on Postgres, which allows few connections.
+    // Second phase: the store is open, and we run the jobs.
     let is_postgres = matches!(Layout::of(store.url()), Ok(Layout::Postgres(_)));
     let parallel = options.parallel.unwrap_or(if is_postgres { PARALLEL_ON_POSTGRES } else { PARALLEL });
     let runner = Runner::new(client.clone(), store, log, parallel);
     let job_count = count(crontab_jobs.len(), "job");
     let file = options.file().display();
     log.event("started", &format!("keeping {job_count} of {file} on {}", store.name().place()));
+
     let mut scheduled_jobs = Jobs::new(&runner);
     scheduled_jobs.replace(crontab_jobs);
     loop {
@@ -152,16 +146,17 @@ async fn serve(
                 }
                 Order::Stop => break,
             },
-            // This runs the jobs. `drive` returns if no job is left, but we then go on waiting, because a reload may add one.
+            // `drive` returns if no job is left, but a reload may add one.
             () = async { scheduled_jobs.drive().await; pending().await } => {}
             // Hooks from the first phase may still be running.
             Some(()) = startup_hooks.next() => {}
         }
     }
+
     // Our successor may start during the grace, and needs the socket.
     drop(socket);
     stop(scheduled_jobs, options.grace, log, signals).await;
-    // Closing the client takes back any request that is still under way, so that no lock stays behind. We only wait briefly for that.
+    // Closing takes back the requests in flight, so that no lock stays behind.
     clock::timeout(LAST_REQUEST_LIMIT, client.close()).await;
     Ok(())
 }
@@ -174,8 +169,7 @@ fn log_warnings(store: &StoreChoice, log: &Log) {
         let message = format!("no store configured{because}: every machine runs these jobs itself. {advice}");
         log.event("machine-only", &message);
     }
-    // Our working directory may be behind a link, which a deployment points at a new folder. We warn if we could not follow such a
-    // link, because the jobs would stay in the old folder.
+
     if let Some(warning) = folder::warning(store) {
         log.event("folder-kept", &warning);
     }
@@ -202,7 +196,8 @@ async fn next_order(signals: &mut Signals, socket: &Socket, log: &Log) -> Order 
 ///
 /// From the second attempt on, it sends the message of each failure to `failures`.
 async fn open(store: &StoreChoice, log: &Log, failures: &watch::Sender<String>, out: Output) -> Result<Client> {
-    // An error from this future would tell systemd that our start has failed. So a store that is only down gives `Ok(None)`.
+    // An error from this future would tell systemd that our start has failed. So a store that is only down gives
+    // `Ok(None)`.
     let first_attempt = async {
         match store.open().await {
             Ok(client) => Ok(Some(client)),
@@ -216,12 +211,12 @@ async fn open(store: &StoreChoice, log: &Log, failures: &watch::Sender<String>, 
     if let Some(client) = systemd::report_start_after(first_attempt, out).await? {
         return Ok(client);
     }
+
     loop {
         clock::sleep(RECONNECT).await;
         match store.open().await {
             Ok(client) => {
-                // The outage may have cut off runs on other machines. This call records the outage in the client, so that the client
-                // gives those runs time to store their results.
+                // The outage may have cut off runs on other machines, which need time to store their results.
                 opened_after_outage(&client);
                 return Ok(client);
             }
@@ -233,7 +228,8 @@ async fn open(store: &StoreChoice, log: &Log, failures: &watch::Sender<String>, 
     }
 }
 
-/// Starts no further run, and waits for the running ones. After the `grace` they get TERM, and after [`LAST_CHANCE`] they get KILL.
+/// Starts no further run, and waits for the running ones. After the `grace` they get TERM, and after [`LAST_CHANCE`]
+/// they get KILL.
 async fn stop(mut jobs: Jobs<'_>, grace: Duration, log: &Log, signals: &mut Signals) {
     let run_count = jobs.stop_scheduling();
     if run_count > 0 {
@@ -241,11 +237,10 @@ async fn stop(mut jobs: Jobs<'_>, grace: Duration, log: &Log, signals: &mut Sign
         let grace = duration::text(grace);
         log.event("stopping", &format!("stopping: waiting up to {grace} for {running}"));
     }
-    // There are two rounds. Each waits for the runs to end, and then sends its signal to those that are left.
+
     for (time_before_signal, signal) in [(grace, Signal::SIGTERM), (LAST_CHANCE, Signal::SIGKILL)] {
         tokio::select! {
             biased;
-            // All runs and hooks have ended.
             () = jobs.drive() => return,
             () = clock::sleep(time_before_signal) => {}
             // Only INT shortens the wait. A second TERM does not, because timeout(1) sends each signal twice.
@@ -253,6 +248,7 @@ async fn stop(mut jobs: Jobs<'_>, grace: Duration, log: &Log, signals: &mut Sign
         }
         jobs.signal_runs(signal);
     }
+
     // The runs need some time to record that they were killed, and to release their locks.
     clock::timeout(LAST_CHANCE, jobs.drive()).await;
 }

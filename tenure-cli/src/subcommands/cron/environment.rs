@@ -1,8 +1,4 @@
 //! The folder, the variables and the shell with which a job's command or its hook starts.
-//!
-//! A job's line is its entry in the crontab, and the variables above that line apply to it. The daemon starts a `tenure run`, which starts
-//! the job's command. A hook is the user's `--on-failure` command. A release is the folder of one deployment: the daemon's working directory
-//! may be a link that moves to each new release.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -26,8 +22,8 @@ pub(super) fn remove_service_variables(command: &mut Command) {
     command.env_remove(systemd::VARIABLE).env_remove(reload_socket::VARIABLE);
 }
 
-/// Gives a hook the daemon's own folder and variables, and the variables that name our store. Of the crontab's variables, it only adds
-/// those that the daemon lacks.
+/// Gives a hook the daemon's own folder and variables, and the variables that name our store. Of the crontab's
+/// variables, it only adds those that the daemon lacks.
 ///
 /// So the hook runs even if the crontab's HOME or SHELL, or the folder of the release, is missing or inaccessible.
 pub(super) fn set_from_daemon(hook: &mut Command, job: &Job, store: &StoreChoice) {
@@ -39,6 +35,7 @@ pub(super) fn set_from_daemon(hook: &mut Command, job: &Job, store: &StoreChoice
     } else if env::current_dir().is_err() || !folder::can_enter(Path::new(".")) {
         hook.current_dir("/");
     }
+
     hook.envs(login_variables);
     for (name, value) in job.variables() {
         let is_set_for_daemon = env::var_os(name).is_some();
@@ -48,6 +45,7 @@ pub(super) fn set_from_daemon(hook: &mut Command, job: &Job, store: &StoreChoice
             hook.env(name, value);
         }
     }
+
     hook.envs(store.variables());
     if names_store(job) {
         hook.env_remove(pin::VARIABLE);
@@ -61,23 +59,24 @@ fn names_store(job: &Job) -> bool {
 
 /// Sets the folder and the variables of the job's line.
 ///
-/// Returns the words that start the line's shell, such as `/bin/sh -c`. The caller adds the text to run as the next word.
+/// Returns the words that start the line's shell, such as `/bin/sh -c`. The caller adds the text to run as the next
+/// word.
 pub(super) fn set_from_line(run: &mut Command, job: &Job, store: &StoreChoice) -> io::Result<Vec<String>> {
     let login_variables = missing_login_variables();
     if let Some(folder) = folder_of(job, &login_variables)? {
         folder::check_permission(&folder).map_err(io::Error::other)?;
         run.current_dir(folder);
     }
+
     run.envs(login_variables);
-    // `set_variables` hides some of the crontab's variables from `tenure run`. This shell script restores them for the job's command.
     let restoring_script = set_variables(run, job, store);
     let shell = job.variable("SHELL").filter(|shell| !shell.is_empty()).unwrap_or(DEFAULT_SHELL);
     run.env("SHELL", shell);
 
     let mut words = Vec::new();
     if !restoring_script.is_empty() {
-        // We start `/bin/sh -c SCRIPT sh SHELL -c TEXT`. The word `sh` becomes `$0`, and the words after it become `$@`. So the first shell
-        // restores the variables, and then replaces itself with `SHELL -c TEXT`.
+        // We start `/bin/sh -c SCRIPT sh SHELL -c TEXT`. The word `sh` becomes `$0`, and the words after it become
+        // `$@`. So the first shell restores the variables, and then replaces itself with `SHELL -c TEXT`.
         let script = format!("{restoring_script}exec \"$@\"");
         words.extend([DEFAULT_SHELL, "-c", &script, "sh"].map(str::to_owned));
     }
@@ -98,21 +97,22 @@ enum ForCommand<'a> {
     Unset,
 }
 
-/// Sets the variables for a `tenure run`, and returns a shell script that changes them into those for the job's command.
+/// Sets the variables for a `tenure run`, and returns a shell script that changes them into those for the job's
+/// command.
 ///
-/// `tenure run` must use the daemon's store, with its password, so no variable of the crontab may redirect it. But the job's command must
-/// get the crontab's variables. So we pass such a variable under a temporary name, and the script gives it its real name back. The script
-/// contains no values, because other users can read the arguments of a process.
+/// `tenure run` must use the daemon's store, with its password, so no variable of the crontab may redirect it. But the
+/// job's command must get the crontab's variables. So we pass such a variable under a temporary name, and the script
+/// gives it its real name back. The script contains no values, because other users can read the arguments of a process.
 fn set_variables(run: &mut Command, job: &Job, store: &StoreChoice) -> String {
-    // `tenure run` gets this URL of our store, which includes the password.
+    // This URL includes the password.
     let url = store.absolute_url();
-    // The job's command gets this URL, which may lack the password. It is `None` if the command finds the store by itself,
-    // as in a configuration file.
+    // This one may lack it. It is `None` if the command finds the store by itself, as in a configuration file.
     let url_for_command = store.url_for_command();
-    // These are the variables that the script has to change, each with its state for the command.
+
     let mut to_restore = BTreeMap::new();
     match &url_for_command {
-        // Below, we set TENURE_STORE to `url` for `tenure run`. The command inherits that value, so the script need not change it.
+        // Below, we set TENURE_STORE to `url` for `tenure run`. The command inherits that value, so the script need not
+        // change it.
         Some(same_url) if *same_url == url => {}
         Some(other_url) => {
             to_restore.insert("TENURE_STORE", ForCommand::Value(other_url));
@@ -128,15 +128,14 @@ fn set_variables(run: &mut Command, job: &Job, store: &StoreChoice) -> String {
         to_restore.insert(pin::VARIABLE, ForCommand::Value(pin));
     }
 
-    // This is the environment variable that names our cluster. It is `None` unless our store is Kubernetes and we have read a kubeconfig.
+    // `None` unless our store is Kubernetes and we have read a kubeconfig.
     let kube_context = kubernetes::context_variable();
     let uses_kubeconfig = kube_context.is_some();
-    // This passes our --op-timeout on, if one was given.
     run.envs(op_timeout::variable());
     for (name, value) in job.variables() {
         if name == "TENURE_STORE" && url.starts_with("sqlite:") {
-            // The daemon has checked that the crontab names no other store. But the crontab's path may be relative, and would then mean
-            // another file in each release. So the command gets our absolute URL.
+            // The daemon has checked that the crontab names no other store. But the crontab's path may be relative, and
+            // would then mean another file in each release. So the command gets our absolute URL.
             to_restore.insert(name, ForCommand::Value(url_for_command.as_ref().unwrap_or(&url)));
         } else if chooses_store(name) || (uses_kubeconfig && may_change_login(name)) {
             // This variable could change the store or the login of `tenure run`, so only the command gets it.
@@ -145,7 +144,7 @@ fn set_variables(run: &mut Command, job: &Job, store: &StoreChoice) -> String {
             run.env(name, value);
         }
     }
-    // `tenure run` gets our store, and our cluster if we have one.
+
     run.env("TENURE_STORE", &url).env_remove(pin::VARIABLE);
     if let Some((name, value)) = kube_context {
         run.env(name, value);
@@ -176,8 +175,8 @@ fn chooses_store(name: &str) -> bool {
 
 /// Whether we hide this variable from a `tenure run` that logs in through a kubeconfig.
 ///
-/// The kubeconfig's credential plugin may read any variable, such as PATH or AWS_PROFILE. So we hide each one that a shell script can
-/// restore. That leaves out the shell's own variables, and those of tenure.
+/// The kubeconfig's credential plugin may read any variable, such as PATH or AWS_PROFILE. So we hide each one that a
+/// shell script can restore. That leaves out the shell's own variables, and those of tenure.
 fn may_change_login(name: &str) -> bool {
     let is_word = name.bytes().all(|letter| letter.is_ascii_alphanumeric() || letter == b'_');
     let is_valid_in_shell = is_word && !name.starts_with(|first: char| first.is_ascii_digit());
@@ -186,7 +185,8 @@ fn may_change_login(name: &str) -> bool {
     is_valid_in_shell && !is_special
 }
 
-/// The folder in which the job's command starts: the crontab's HOME, or else the default. `None` means our own working directory.
+/// The folder in which the job's command starts: the crontab's HOME, or else the default. `None` means our own working
+/// directory.
 fn folder_of(job: &Job, login_variables: &BTreeMap<&str, OsString>) -> io::Result<Option<PathBuf>> {
     let home = job.variable("HOME").filter(|home| !home.is_empty()).map(PathBuf::from);
     let needs_working_directory = match &home {
@@ -194,9 +194,9 @@ fn folder_of(job: &Job, login_variables: &BTreeMap<&str, OsString>) -> io::Resul
         None => true,
     };
     if needs_working_directory {
-        // This fails if our working directory is a link that leads nowhere.
         folder::check().map_err(io::Error::other)?;
     }
+
     let Some(home) = home else { return Ok(default_folder(login_variables)) };
     let path = folder::resolve_in_present_release(&home);
     if !path.is_dir() {
@@ -207,14 +207,14 @@ fn folder_of(job: &Job, login_variables: &BTreeMap<&str, OsString>) -> io::Resul
 
 /// The folder of a command whose crontab has no HOME; `None` if it stays in the working directory of our process.
 ///
-/// Cron starts commands in the home. But a container or a service that has chosen a working directory expects that one. So we only
-/// choose the home if our working directory is the root.
+/// Cron starts commands in the home. But a container or a service that has chosen a working directory expects that one.
+/// So we only choose the home if our working directory is the root.
 fn default_folder(login_variables: &BTreeMap<&str, OsString>) -> Option<PathBuf> {
     let home = env::var_os("HOME").or_else(|| login_variables.get("HOME").cloned());
     let is_at_root = env::current_dir().is_ok_and(|folder| folder.parent().is_none());
     match home.map(PathBuf::from) {
         Some(home) if is_at_root && home.is_dir() => Some(home),
-        // This is the path of our working directory as the user gave it, so that a link leads to the present release.
+        // The path as the user gave it, so that a symlink leads to the present release.
         _ => folder::followed_path().map(Path::to_owned),
     }
 }

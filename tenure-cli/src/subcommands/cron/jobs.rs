@@ -1,7 +1,4 @@
 //! The set of jobs of a running `tenure cron`, which a reload changes. Each job has one future.
-//!
-//! A `Job` is one line of the crontab, and a reload may edit or remove that line. A run is the process that executes a job once. A hook is
-//! the user's `--on-failure` command, which is started for each alert about a job.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -40,30 +37,30 @@ impl<'a> Jobs<'a> {
         }
     }
 
-    /// Replaces the set of jobs: it passes each edit or removal on to the job's future, and creates a future for each new job.
+    /// Replaces the set of jobs: it passes each edit or removal on to the job's future, and creates a future for each
+    /// new job.
     ///
     /// A run that has begun is not disturbed.
     pub(super) fn replace(&mut self, jobs: Vec<Rc<Job>>) {
         // A reload also picks up an update of the system's time zone data.
         reload_zones();
+
         let mut jobs_by_name: BTreeMap<String, _> = jobs.into_iter().map(|job| (job.name.clone(), job)).collect();
         let mut removed = Vec::new();
-        // Each existing future gets its job from `jobs_by_name`. Afterwards, that map only has the new jobs.
         for (name, line_sender) in &self.line_senders {
-            // This is the job's line in the new crontab, or `None` if the line is gone.
             let new_line = jobs_by_name.remove(name);
-            // We report a removal only once. If an earlier reload has removed the job already, the channel has no old line.
+            // We report a removal only once. If an earlier reload has removed the job already, the channel has no old
+            // line.
             if new_line.is_none()
                 && let Some(old_line) = &*line_sender.borrow()
             {
                 self.log_removal(name);
                 removed.push(old_line.clone());
             }
-            // This passes the line on to the job's future. `None` ends that future.
             line_sender.send_replace(new_line);
         }
-        // This future asks the store whether an operator had paused one of the removed jobs, and warns that the pause no longer applies.
         self.pause_checks.push(self.runner.warn_of_pauses(removed).boxed_local());
+
         for (name, job) in jobs_by_name {
             let (line_sender, latest_line) = watch::channel(Some(job));
             self.line_senders.insert(name.clone(), line_sender);
@@ -90,12 +87,12 @@ impl<'a> Jobs<'a> {
         self.runner.count_runs()
     }
 
-    /// Sends a signal to all runs.
     pub(super) fn signal_runs(&self, signal: Signal) {
         self.runner.signal_runs(signal);
     }
 
-    /// Polls the futures of the jobs, the pause checks and the hooks, until none is left. Nothing is lost if this future is dropped.
+    /// Polls the futures of the jobs, the pause checks and the hooks, until none is left. Nothing is lost if this
+    /// future is dropped.
     pub(super) async fn drive(&mut self) {
         loop {
             for hook in self.runner.alerts.take_futures() {
@@ -104,16 +101,14 @@ impl<'a> Jobs<'a> {
             if self.job_futures.is_empty() && self.pause_checks.is_empty() && self.hooks.is_empty() {
                 return;
             }
+
             tokio::select! {
-                // A job has ended, because it was removed or we are stopping.
                 Some(name) = self.job_futures.next() => {
                     self.line_senders.remove(&name);
                 }
                 Some(()) = self.pause_checks.next() => {}
                 Some(()) = self.hooks.next() => {}
-                // There is a new alert. The top of the loop takes the future for its hook.
                 () = self.runner.alerts.added.notified() => {}
-                // During an outage, this asks the store once whether it is back. Otherwise it waits for an outage to begin.
                 () = self.runner.probe_outage() => {}
             }
         }

@@ -1,10 +1,9 @@
-//! The output of `tenure cron`: its own messages, the start and the end of each run, and the lines of its jobs with their names.
+//! The output of `tenure cron`: its own messages, the start and the end of each run, and the lines of its jobs with
+//! their names.
 //!
-//! Threads do all the writing, so schedules and signals go on if our reader, the process that reads our stdout and stderr, stops. A job
-//! that prints then waits only for a short time, after which its lines are dropped. A job that waited for ever would hold its lock, so that
-//! no other machine could run it either.
-//!
-//! A run is the `tenure run` that makes one attempt at a slot, which is a time at which a job is due.
+//! Threads do all the writing, so schedules and signals go on if our reader, the process that reads our stdout and
+//! stderr, stops. A job that prints then waits only for a short time, after which its lines are dropped. A job that
+//! waited for ever would hold its lock, so that no other machine could run it either.
 
 use std::io::{self, BufRead, BufReader, PipeWriter, Read, Write, stderr, stdout};
 use std::os::unix::process::ExitStatusExt;
@@ -99,7 +98,8 @@ impl Log {
         Ok(Self { printer, writers: [message_writer, line_writer] })
     }
 
-    /// Prints a message to stderr that is about no single job. `event` is the word that names the message in the JSON output.
+    /// Prints a message to stderr that is about no single job. `event` is the word that names the message in the JSON
+    /// output.
     pub(super) fn event(&self, event: &str, message: &str) {
         self.printer.event(event, message);
     }
@@ -125,19 +125,21 @@ impl Log {
 
     /// Creates a pipe for the stdout of a `tenure run`, and a thread that prints its lines with the job's name.
     ///
-    /// If the first line is an [`Announcement`], the thread sends it to the returned receiver instead of printing it, and logs the start of
-    /// the attempt.
+    /// If the first line is an [`Announcement`], the thread sends it to the returned receiver instead of printing it,
+    /// and logs the start of the attempt.
     pub(super) fn stdout_of_run(&self, name: &str) -> io::Result<(PipeWriter, oneshot::Receiver<Announcement>)> {
         let (reader, writer) = io::pipe()?;
         let (sender, receiver) = oneshot::channel();
         let name = name.to_owned();
         let printer = self.printer.clone();
+
         thread::Builder::new().spawn(move || {
             let mut reader = BufReader::new(reader);
             let mut first_line = Vec::new();
             // After an error, the line is empty or incomplete, and counts as no announcement.
             let _ = reader.by_ref().take(PIECE).read_until(b'\n', &mut first_line);
-            // A run announces its attempt as a JSON object, and an error as a JSON string. We clear such a line, so that it is not printed.
+
+            // A run announces its attempt as a JSON object, and an error as a JSON string.
             if let Ok(began) = serde_json::from_slice::<Began>(&first_line) {
                 printer.report_run(&name, began, json!({ "event": "run-started" }), "started");
                 let _ = sender.send(Announcement::Attempt { began, at: clock::now() });
@@ -146,10 +148,10 @@ impl Log {
                 let _ = sender.send(Announcement::Error(error));
                 first_line.clear();
             } else {
-                // This is ordinary output. Dropping the sender tells the receiver at once that no announcement will come.
+                // This tells the receiver at once that no announcement will come.
                 drop(sender);
             }
-            // An ordinary first line goes back in front of the rest of the pipe.
+
             let output = Read::chain(first_line.as_slice(), reader);
             relay(output, &name, Stream::Stdout, &printer);
         })?;
@@ -195,24 +197,26 @@ impl Printer {
         let _ = self.messages.send(self.out.line(event, message));
     }
 
-    /// Logs the start or the end of a run. It first adds the common details, such as the slot and the attempt, to the JSON `event` and to
-    /// the `text`.
+    /// Logs the start or the end of a run.
     ///
-    /// The message goes into the limited queue for the lines of jobs, so that such messages do not pile up if nobody reads our output.
+    /// The message goes into the limited queue for the lines of jobs, so that such messages do not pile up if nobody
+    /// reads our output.
     fn report_run(&self, name: &str, began: Began, mut event: Value, text: &str) {
         if self.is_quiet {
             return;
         }
+
         let Began { slot, attempt, attempts, delay } = began;
         let time = clock::timestamp(clock::wall());
         let slot = slot_name(slot);
         let mut message = format!("{time} {name} {text} (slot {slot}, attempt {attempt} of {attempts})");
-        // A catch-up is a late run for a slot that was missed. Later attempts are always late, so they do not count.
+        // Later attempts are always late, so they do not count.
         let is_catch_up = attempt == 1 && delay > ON_TIME;
         if is_catch_up {
             let whole_seconds = Duration::from_secs(delay.as_secs());
             message += &format!(" as a catch-up, {} late", duration::text(whole_seconds));
         }
+
         event["time"] = json!(time);
         event["name"] = json!(name);
         event["slot"] = json!(slot);
@@ -220,19 +224,21 @@ impl Printer {
         event["attempts"] = json!(attempts);
         event["catch_up"] = json!(is_catch_up);
         event["message"] = json!(message);
+
         let bytes = (self.out.line(&event, &message) + "\n").into_bytes();
         let line = Line { stream: Stream::Stderr, bytes };
         if let Err(TrySendError::Full(line)) = self.lines.try_send(line) {
-            // The caller may be the thread that runs all schedules, which must not block. So a new thread waits for room in the queue.
+            // The caller may be the thread that runs all schedules, which must not block. So a new thread waits for
+            // room in the queue.
             let printer = self.clone();
             let _ = thread::Builder::new().spawn(move || printer.print(line));
         }
     }
 
-    /// Queues the line, and waits for room if the queue is full. It drops the line if the writer thread has been stuck for [`DROP_AFTER`].
+    /// Queues the line, and waits for room if the queue is full. It drops the line if the writer thread has been stuck
+    /// for [`DROP_AFTER`].
     fn print(&self, mut line: Line) {
         while let Err(TrySendError::Full(unsent)) = self.lines.try_send(line) {
-            // `writing` is set while the writer thread is in a write. If that write takes so long, nobody reads our output.
             if let Some(writing) = &mut *self.writing.lock()
                 && clock::now() - writing.since >= DROP_AFTER
             {
@@ -244,16 +250,19 @@ impl Printer {
                 }
                 return;
             }
+
             line = unsent;
-            // We pause before the next try. The project's lints forbid `thread::sleep`, so we park, and nobody unparks us.
+            // The project's lints forbid `thread::sleep`. Nobody unparks us.
             thread::park_timeout(Duration::from_millis(1));
         }
     }
 }
 
-/// Writes the queued lines. During each write, `writing` has the time at which that write began, so other threads can see if it is stuck.
+/// Writes the queued lines. During each write, `writing` has the time at which that write began, so other threads can
+/// see if it is stuck.
 ///
-/// One thread writes to both streams, because they often lead to one pipe, where the long lines of two threads would mix.
+/// One thread writes to both streams, because they often lead to one pipe, where the long lines of two threads would
+/// mix.
 fn write_lines(queue: Receiver<Line>, writing: &Mutex<Option<Writing>>) {
     for Line { stream, bytes } in queue {
         let since = clock::now();
@@ -272,11 +281,11 @@ fn relay(mut pipe: impl BufRead, name: &str, stream: Stream, printer: &Printer) 
     let prefix = format!("{}: ", printable(name));
     let mut piece = Vec::new();
     loop {
-        // A piece is one line, or the next `PIECE` bytes of a longer line.
         let read = pipe.by_ref().take(PIECE).read_until(b'\n', &mut piece);
         if read.is_err() || piece.is_empty() {
             return;
         }
+
         let length = length_without_cut_character(&piece);
         let text = &piece[..length];
         let text = text.strip_suffix(b"\n").unwrap_or(text);
@@ -289,6 +298,7 @@ fn relay(mut pipe: impl BufRead, name: &str, stream: Stream, printer: &Printer) 
         };
         bytes.push(b'\n');
         printer.print(Line { stream, bytes });
+
         // The first bytes of a cut character stay, and begin the next piece.
         piece.drain(..length);
     }

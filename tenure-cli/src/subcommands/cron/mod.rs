@@ -13,6 +13,11 @@
 //!     ├── for each alert: run --on-failure               alerts.rs
 //!     └── for each attempt: tenure run … -- sh -c CMD    process.rs, environment.rs, log.rs
 //! ```
+//!
+//! A job's *line* is its entry in the crontab, which a reload may edit or remove. A *run* is a child process
+//! `tenure run`, which makes one attempt at a slot. An *alert* reports a failed attempt, a missed slot or an outage of
+//! the store, and starts the *hook* of `--on-failure`. A *release* is the directory of one deployment: our working
+//! directory may be a symlink that moves to each new one.
 
 mod alerts;
 mod check;
@@ -51,7 +56,8 @@ pub(crate) struct Cron {
     #[arg(long)]
     check: bool,
 
-    /// For systemd's ExecReload: reload the `tenure cron` that has the same path in TENURE_RELOAD_SOCKET, and fail unless all changes have taken effect
+    /// For systemd's ExecReload: reload the `tenure cron` that has the same path in TENURE_RELOAD_SOCKET, and fail
+    /// unless all changes have taken effect
     #[arg(long, conflicts_with_all = ["file", "check"])]
     reload: bool,
 
@@ -67,11 +73,13 @@ pub(crate) struct Cron {
     #[arg(long)]
     keep_output: bool,
 
-    /// Store each command with its arguments, for `tenure jobs` to show. They may hold secrets, which all readers of the store see
+    /// Store each command with its arguments, for `tenure jobs` to show. They may hold secrets, which all readers of
+    /// the store see
     #[arg(long)]
     keep_commands: bool,
 
-    /// For lines without their own --on-failure: run this text with /bin/sh after a failed attempt, a missed slot, or an outage of the store. It gets TENURE_NAME, TENURE_SLOT and TENURE_CAUSE
+    /// For lines without their own --on-failure: run this text with /bin/sh after a failed attempt, a missed slot, or
+    /// an outage of the store. It gets TENURE_NAME, TENURE_SLOT and TENURE_CAUSE
     #[arg(long, value_name = "CMD")]
     on_failure: Option<String>,
 
@@ -79,7 +87,8 @@ pub(crate) struct Cron {
     #[arg(long, value_name = "DUR", default_value = "20s", value_parser = duration::parse)]
     grace: Duration,
 
-    /// Run at most N jobs at once on this machine; each has its own connections to the store [default: 8 on Postgres, else 100]
+    /// Run at most N jobs at once on this machine; each has its own connections to the store [default: 8 on Postgres,
+    /// else 100]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     parallel: Option<u16>,
 
@@ -104,8 +113,8 @@ fn parse_app(name: &str) -> Result<String, String> {
         .into())
 }
 
-/// Runs `--reload` or `--check`, or else the daemon. `store` is the value of `--store`, and `build_cli` builds clap's definition of the
-/// whole command, with which the options in a crontab's comments are parsed.
+/// Runs `--reload` or `--check`, or else the daemon. `store` is the value of `--store`, and `build_cli` builds clap's
+/// definition of the whole command, with which the options in a crontab's comments are parsed.
 pub(crate) async fn cron(store: Option<&str>, options: &Cron, build_cli: fn() -> Command, out: Output) -> Result<u8> {
     if options.reload {
         reload_socket::request_reload()?;

@@ -33,12 +33,14 @@ impl<'a> Outage<'a> {
         if self.is_under_way() {
             return;
         }
+
         self.log.event("store-down", &format!("waiting for the store: {error}"));
         self.noticed_by.replace(Some(name.to_owned()));
         self.began.notify_one();
     }
 
-    /// During an outage, asks the store once, and ends the outage if it answers. Otherwise waits until an outage begins.
+    /// During an outage, asks the store once, and ends the outage if it answers. Otherwise waits until an outage
+    /// begins.
     ///
     /// Call this in a loop.
     pub(super) async fn probe(&self, client: &Client) {
@@ -47,8 +49,9 @@ impl<'a> Outage<'a> {
             self.began.notified().await;
             return;
         };
+
         clock::sleep(PROBE_INTERVAL).await;
-        // We repeat a read of the job that has noticed the outage. Any answer ends the outage, even a permanent error.
+        // Any answer ends the outage, even a permanent error.
         let answer = client.job(name).info().await;
         let is_still_down = answer.is_err_and(|error| error.is_transient());
         if !is_still_down {

@@ -27,7 +27,6 @@ impl<'a> ParallelLimit<'a> {
         Self { log, permits: Semaphore::new(usize::from(parallel)), reported_at: Cell::new(None) }
     }
 
-    /// A permit for one run, if one is free now.
     pub(super) fn try_acquire(&self) -> Option<SemaphorePermit<'_>> {
         self.permits.try_acquire().ok()
     }
@@ -39,6 +38,7 @@ impl<'a> ParallelLimit<'a> {
         if let Some(permit) = clock::timeout(LONG_WAIT, &mut acquiring).await {
             return permit;
         }
+
         self.report_long_wait(name);
         acquiring.await
     }
@@ -48,6 +48,7 @@ impl<'a> ParallelLimit<'a> {
         if has_reported_recently {
             return;
         }
+
         self.reported_at.set(Some(clock::now()));
         let message = format!("{name} is due, but waits for other jobs here. To run more at once, raise --parallel");
         self.log.job_event("waiting", name, &message);

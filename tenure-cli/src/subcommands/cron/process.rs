@@ -1,7 +1,5 @@
-//! One attempt at a job: a `tenure run` as a process of its own, which takes the lock, supervises the command and records its end.
-//!
-//! That process is called the run. A slot is a time at which a job is due. A job's line is its entry in the crontab, and a hook is the
-//! user's `--on-failure` command.
+//! One attempt at a job: a `tenure run` as a process of its own, which takes the lock, supervises the command and
+//! records its end.
 
 use std::future::pending;
 use std::io::{self, Write};
@@ -57,16 +55,16 @@ pub(super) async fn run(
     let job = &order.job;
     // We listen before we start the child, so that we cannot miss its end.
     let sigchld = signal(SignalKind::child())?;
-    // The run's output goes to our log. But its first line on stdout announces to us the attempt that it begins, or the error that
-    // prevents an attempt. That line arrives in `announcement`.
+
     let (stdout, announcement) = log.stdout_of_run(&job.name)?;
     let stderr = log.pipe(&job.name, Stream::Stderr)?;
     let mut command = tenure_run_command(order, store)?;
     let stdin = stdin_fed_by_thread(&job.input)?;
     let spawned = command.stdin(stdin).stdout(stdout).stderr(stderr).spawn();
-    // `command` owns our copies of the pipes. We drop it now, so that the pipes close when the run ends.
+    // `command` owns our copies of the pipes, which must close when the run ends.
     drop(command);
     let child = spawned.map_err(explain_failed_start_of_helper)?;
+
     let status = wait_and_forward_signals(child, sigchld, signals).await?;
     match announcement.await.ok() {
         Some(Announcement::Attempt { began, at }) => {
@@ -74,12 +72,12 @@ pub(super) async fn run(
             Ok(Ended { status, began: Some(began), error: None })
         }
         Some(Announcement::Error(error)) => Ok(Ended { status, began: None, error: Some(error) }),
-        // The run has announced nothing, as when another machine was faster.
         None => Ok(Ended { status, began: None, error: None }),
     }
 }
 
-/// Waits for the end of the `run`, and sends it each new value of `signals`. For KILL, it first asks the run to kill its own command.
+/// Waits for the end of the `run`, and sends it each new value of `signals`. For KILL, it first asks the run to kill
+/// its own command.
 async fn wait_and_forward_signals(
     mut run: Child,
     mut sigchld: unix::Signal,
@@ -91,21 +89,21 @@ async fn wait_and_forward_signals(
         if let Some(status) = run.try_wait()? {
             return Ok(status);
         }
+
         tokio::select! {
             // One of our children has ended, which may be this run.
             _ = sigchld.recv() => {}
-            // The daemon is stopping, and wants all runs to get a signal.
             Ok(()) = signals.changed() => {
                 let signal = *signals.borrow();
                 if signal == Some(Signal::SIGKILL) {
-                    // Only the run knows all processes of its command. So we ask it to kill them, and give it a time limit for that.
+                    // Only the run knows all processes of its command. So we ask it to kill them, and give it a time
+                    // limit for that.
                     let _ = order_to_kill_command(pid);
                     kill_at = Some(clock::now() + LAST_STEPS);
                 } else {
                     let _ = kill(pid, signal);
                 }
             }
-            // That time limit has passed, so we kill the run itself.
             () = sleep_until_or_forever(kill_at) => {
                 kill_at = None;
                 run.kill()?;
@@ -132,7 +130,6 @@ async fn sleep_until_or_forever(moment: Option<Instant>) {
 /// If the future is dropped, the hook goes on without its time limit.
 pub(super) async fn hook(job: &Job, failed: &FailedAttempt, store: &StoreChoice, log: &Log) -> Result<(), String> {
     let Some(script) = &job.options.on_failure else { return Ok(()) };
-    // `hook::run` creates the `Command`, and calls this closure to complete it.
     let prepare = |command: &mut Command| {
         environment::remove_service_variables(command);
         let shell_words = set_environment_and_choose_shell(command, job, store);
@@ -151,56 +148,55 @@ async fn no_signal_to_forward() -> Signal {
 
 /// Sets the folder and the variables of a hook, and returns the words that start its shell.
 ///
-/// The crontab can give a job its own hook, in a comment `# tenure: ...` above the job's line. Such a hook gets the same shell, folder
-/// and variables as the job's command. If that shell or that folder is missing, the hook gets the daemon's environment instead. A hook
-/// from the command line of `tenure cron` always gets the daemon's environment.
+/// A hook from a `# tenure:` comment gets the shell, directory and variables of the job's command, unless that shell or
+/// directory is missing. Any other hook gets the daemon's environment.
 fn set_environment_and_choose_shell(hook: &mut Command, job: &Job, store: &StoreChoice) -> Vec<String> {
     // We can only check a shell that is given by its absolute path.
     let is_shell_missing =
         job.variable("SHELL").is_some_and(|shell| shell.starts_with('/') && !Path::new(shell).is_file());
     if job.options.is_hook_from_crontab && !is_shell_missing {
-        // If the line's folder is missing, this fails without changing `hook`, and we use the daemon's environment below.
+        // If the line's folder is missing, this fails without changing `hook`, and we use the daemon's environment
+        // below.
         let shell_words = environment::set_from_line(hook, job, store);
         if let Ok(shell_words) = shell_words {
             return shell_words;
         }
     }
+
     environment::set_from_daemon(hook, job, store);
     vec![DEFAULT_SHELL.to_owned(), "-c".to_owned()]
 }
 
-/// Builds the command line and the environment of the `tenure run` that makes the attempt.
 fn tenure_run_command(order: &Order, store: &StoreChoice) -> io::Result<Command> {
     let Order { job, zone, slot, is_triggered } = order;
     let slot_micros = slot.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros().to_string();
     let mut run = Command::new(this_program()?);
     environment::remove_service_variables(&mut run);
-    // `job.when` is the cron expression. With --from-cron, the run announces its attempt on stdout.
+
+    // With --from-cron, the run announces its attempt on stdout.
     run.arg0("tenure").args(["run", "--cron", &job.when, "--tz", zone, "--exact-slot", &slot_micros, "--from-cron"]);
     if *is_triggered {
-        // An operator has asked for this run with `tenure jobs trigger`.
         run.arg("--triggered");
     }
-    // The run gets the name and the options from the comment `# tenure: NAME OPTIONS` above the job's line.
     run.args(&job.options.words);
     if job.options.name.is_none() {
-        // No comment names the job, so we pass its default name.
         run.arg(&job.name);
     }
-    // This call gives `run` the folder and the variables of the job's line. It returns the line's shell, such as `/bin/sh -c`.
+
     let shell_words = environment::set_from_line(&mut run, job, store)?;
     run.arg("--").args(shell_words).arg(&job.command);
     Ok(run)
 }
 
-/// A stdin from which the command can read `text`.
 fn stdin_fed_by_thread(text: &str) -> io::Result<Stdio> {
     if text.is_empty() {
         return Ok(Stdio::null());
     }
+
     let (reader, mut writer) = io::pipe()?;
     let text = text.to_owned();
-    // The write may block, because the pipe may be smaller than the text, and the command need not read it. So a thread does it.
+    // The write may block, because the pipe may be smaller than the text, and the command need not read it. So a thread
+    // does it.
     thread::Builder::new().spawn(move || writer.write_all(text.as_bytes()))?;
     Ok(Stdio::from(reader))
 }

@@ -1,7 +1,7 @@
 //! Chooses the store at the start, and reads the crontab again at each reload. A reload never changes the store.
 //!
-//! The store can be named in two places: by TENURE_STORE in the crontab, and by the configuration, which means `--store`, our own environment
-//! or a configuration file. Our working directory may be a link that each deployment moves to a new release, and `folder` follows it.
+//! The store can be named in two places: by TENURE_STORE in the crontab, and by the configuration, which means
+//! `--store`, our own environment or a configuration file.
 
 use std::rc::Rc;
 
@@ -16,10 +16,11 @@ use crate::shared::output::count;
 use crate::shared::process::folder;
 use crate::shared::store::StoreChoice;
 
-/// Chooses the store: the configured one, or else that in the crontab, or else the user's default file. `store_option` is `--store`.
+/// Chooses the store: the configured one, or else that in the crontab, or else the user's default file. `store_option`
+/// is `--store`.
 ///
-/// It fails if the crontab names another store than the configuration. Under the system's cron, the crontab's TENURE_STORE would be the
-/// store of its jobs, so we must not ignore it.
+/// It fails if the crontab names another store than the configuration. Under the system's cron, the crontab's
+/// TENURE_STORE would be the store of its jobs, so we must not ignore it.
 pub(super) fn store_of(crontab: &Crontab, store_option: Option<&str>, options: &Cron) -> Result<StoreChoice> {
     let file = options.file().display();
     let configured = StoreChoice::configured(store_option)?;
@@ -33,10 +34,12 @@ pub(super) fn store_of(crontab: &Crontab, store_option: Option<&str>, options: &
             None => StoreChoice::default_file(),
         };
     };
+
     let error_at_line = |message: String| Failure::usage(format!("{file}:{line}: {message}"));
     // A URL that is given to `StoreChoice::of` wins over the configuration, so this is the crontab's store.
     let in_crontab = StoreChoice::of(Some(url)).map_err(|failure| error_at_line(failure.message))?;
     let Some(configured) = configured else { return Ok(in_crontab) };
+
     let url_in_crontab = in_crontab.url_without_password();
     if url_in_crontab != configured.url_without_password() {
         let configured_url_and_source = configured.name();
@@ -64,7 +67,8 @@ pub(super) struct Reloader<'a> {
 impl Reloader<'_> {
     /// Reads the crontab again, and returns its jobs; `None` if the old jobs stay.
     ///
-    /// If a change has not taken effect, it says so in the log. A `request` is a `tenure cron --reload` that waits, and gets the same answer.
+    /// If a change has not taken effect, it says so in the log. A `request` is a `tenure cron --reload` that waits, and
+    /// gets the same answer.
     pub(super) fn reload(&mut self, request: Option<Request>) -> Option<Vec<Rc<Job>>> {
         let mut new_jobs = None;
         let problem = match self.read_crontab() {
@@ -82,7 +86,7 @@ impl Reloader<'_> {
                 Some(problem)
             }
         };
-        // If we follow no link, the jobs stay in our present folder, even after a deployment has made a new release. We warn of that.
+
         if let Some(warning) = folder::warning(self.resolved_store) {
             self.log.event("folder-kept", &warning);
         }
@@ -92,27 +96,27 @@ impl Reloader<'_> {
         new_jobs
     }
 
-    /// Reads the crontab again, and compares its store with the one that we use. If it accepts the jobs, it updates `url_in_crontab`.
+    /// Reads the crontab again, and compares its store with the one that we use. If it accepts the jobs, it updates
+    /// `url_in_crontab`.
     ///
     /// The error says why the old jobs have to stay.
     fn read_crontab(&mut self) -> Result<Reloaded, String> {
         let file = self.options.file().display();
-        // This fails if our working directory is a link that leads nowhere.
         folder::check()?;
-        // We only read a regular file again. If the crontab is a pipe, the first read has emptied it, so a second read would remove all
-        // jobs.
+        // If the crontab is a pipe, the first read has emptied it, so a second read would remove all jobs.
         if folder::resolve_in_present_release(self.options.file()).metadata().is_ok_and(|found| !found.is_file()) {
             return Err(format!("{file} is no regular file, so it cannot be read again without a restart"));
         }
-        // The closure writes each warning about the crontab to our log.
+
         let read_result = crontab::read(self.options, self.root, &|event, text| self.log.report(event, text));
         let crontab = read_result.map_err(|failure| failure.message)?;
+
         let has_crontab_url_changed = crontab.store_url() != self.url_in_crontab;
         let store_problem = match store_of(&crontab, self.store_option, self.options) {
             // A restart would choose the store that we use. The only possible problem is a new password in the crontab.
             Ok(store) if store.url() == self.chosen_store.url() => self.overruled_password(&crontab),
-            // In all other cases, a restart would choose another store or fail. If the crontab is the cause, its jobs are meant for another
-            // store, so we refuse them.
+            // In all other cases, a restart would choose another store or fail. If the crontab is the cause, its jobs
+            // are meant for another store, so we refuse them.
             Ok(_) if has_crontab_url_changed => {
                 return Err(format!("{file}: TENURE_STORE has changed, which needs a restart"));
             }
@@ -124,23 +128,27 @@ impl Reloader<'_> {
             )),
             Err(failure) => Some(format!("kept the old store, but the next start would fail: {}", failure.message)),
         };
+
         self.url_in_crontab = crontab.store_url();
         Ok(Reloaded { jobs: crontab.jobs, store_problem: store_problem.or_else(|| self.missing_store_file()) })
     }
 
-    /// Describes the problem if the crontab has a new URL with a password that we would not use, because the configured URL of the same store
-    /// wins. `None` if that is not the case. Only call this after [`store_of`] has accepted the crontab and has chosen our store again.
+    /// Describes the problem if the crontab has a new URL with a password that we would not use, because the configured
+    /// URL of the same store wins. `None` if that is not the case. Only call this after [`store_of`] has accepted the
+    /// crontab and has chosen our store again.
     fn overruled_password(&self, crontab: &Crontab) -> Option<String> {
         let StoreVariable { url, line } = crontab.store.as_ref()?;
         // `url_in_crontab` is still the URL from before this reload.
         let is_new = self.url_in_crontab.as_ref() != Some(url);
-        // `store_of` has found that the crontab's URL names our store, but it has left the passwords out of that comparison. Without a
-        // configured store, `chosen_store` would have exactly the crontab's URL. So a difference means that we use the configured URL.
+        // `store_of` has found that the crontab's URL names our store, but it has left the passwords out of that
+        // comparison. Without a configured store, `chosen_store` would have exactly the crontab's URL. So a difference
+        // means that we use the configured URL.
         let uses_configured_url = url != self.chosen_store.url();
         let is_overruled = is_new && uses_configured_url && has_secrets(url);
         if !is_overruled {
             return None;
         }
+
         Some(format!(
             "kept the old login: the new TENURE_STORE of {}:{line} only reaches the commands, because tenure itself uses {}. \
              Change the password there too, which needs a restart",

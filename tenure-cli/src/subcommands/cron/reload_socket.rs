@@ -1,5 +1,5 @@
-//! `tenure cron --reload`, and the socket on which the daemon answers it. A signal has no answer, so `systemctl reload` would
-//! succeed even if the reload had failed.
+//! `tenure cron --reload`, and the socket on which the daemon answers it. A signal has no answer, so `systemctl reload`
+//! would succeed even if the reload had failed.
 //!
 //! A connection is the request. The daemon reloads, writes one answer, and closes the connection.
 
@@ -26,7 +26,8 @@ pub(super) const VARIABLE: &str = "TENURE_RELOAD_SOCKET";
 /// The pause after we could not accept a connection, as at the limit of open files.
 const AFTER_ERROR: Duration = Duration::from_secs(1);
 
-/// The daemon's answer. After an upgrade, the daemon and `tenure cron --reload` have different versions, and both must understand it.
+/// The daemon's answer. After an upgrade, the daemon and `tenure cron --reload` have different versions, and both must
+/// understand it.
 #[derive(Deserialize, Serialize)]
 struct Answer {
     /// The change that has not taken effect.
@@ -101,16 +102,18 @@ impl Request {
             follows_link: folder::follows_link(),
             store_variable_hash: store_variable_hash(),
         };
-        // The stream is non-blocking, so a stuck `tenure cron --reload` cannot hold up the daemon. If the write fails, that process
-        // gets no complete answer, and reports an error.
+
+        // The stream is non-blocking, so a stuck `tenure cron --reload` cannot hold up the daemon. If the write fails,
+        // that process gets no complete answer, and reports an error.
         let _ = self.0.write_all(output::json(&answer).as_bytes());
     }
 }
 
-/// Asks the daemon to reload, and fails unless all changes have taken effect. This runs in the process of `tenure cron --reload`.
+/// Asks the daemon to reload, and fails unless all changes have taken effect. This runs in the process of
+/// `tenure cron --reload`.
 ///
-/// systemd starts this process with the folder and the environment that a new daemon would get. So if our folder or our TENURE_STORE
-/// differs from that of the running daemon, the daemon needs a restart.
+/// systemd starts this process with the folder and the environment that a new daemon would get. So if our folder or our
+/// TENURE_STORE differs from that of the running daemon, the daemon needs a restart.
 pub(super) fn request_reload() -> Result<()> {
     let path = path().ok_or_else(|| {
         Failure::usage(format!(
@@ -120,19 +123,20 @@ pub(super) fn request_reload() -> Result<()> {
     let answer = request_and_await_answer(&path).map_err(|error| {
         Failure::new(SYSTEM, format!("no `tenure cron` answers on {}: {error}. Restart the service", path.display()))
     })?;
+
     if let Some(problem) = answer.problem {
         return Err(Failure::usage(problem));
     }
-    // If we have no TENURE_STORE ourselves, there is nothing to compare.
     let has_other_store = store_variable_hash().is_some_and(|ours| answer.store_variable_hash != Some(ours));
     if has_other_store {
         return Err(Failure::usage("TENURE_STORE has changed in the service's environment, which needs a restart"));
     }
+
     let Some(daemon_folder) = answer.folder else {
         return Err(Failure::usage("the service's working directory has been removed, which needs a restart"));
     };
-    // A daemon that follows a link such as `current` reaches each new deployment by itself. Any other daemon stays in the folder in which
-    // it has started. That must be our folder or one of its subfolders.
+    // A daemon that follows a link such as `current` reaches each new deployment by itself. Any other daemon stays in
+    // the folder in which it has started. That must be our folder or one of its subfolders.
     if !answer.follows_link
         && let Some(our_folder) = working_directory_unless_home()
         && !Path::new(&daemon_folder).starts_with(&our_folder)
@@ -151,8 +155,8 @@ fn request_and_await_answer(path: &Path) -> io::Result<Answer> {
     Ok(serde_json::from_reader(io::BufReader::new(stream))?)
 }
 
-/// Our working directory, or `None` if that is the home. A service that starts in the home may have a script that takes the daemon to any
-/// other folder, so a comparison would say nothing.
+/// Our working directory, or `None` if that is the home. A service that starts in the home may have a script that takes
+/// the daemon to any other folder, so a comparison would say nothing.
 fn working_directory_unless_home() -> Option<String> {
     if env::var_os("HOME").is_some_and(|home| folder::is_working_directory(Path::new(&home))) {
         return None;

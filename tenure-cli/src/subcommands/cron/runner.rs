@@ -1,10 +1,5 @@
-//! The future of one job: it waits for the job's slots, makes one attempt at a time, and follows the edits of the job's line.
-//!
-//! * A job's line is its entry in the crontab, as a [`Job`]. A reload of the crontab may edit or remove it.
-//! * A slot is a time at which a job is due. The library's `Scheduler` finds the due slots, and records the missed ones in the store.
-//! * A `Plan` is the job as the library sees it: its name, its schedule and its limits.
-//! * A run is a child process `tenure run`, which tries to take the job's lock and to make one attempt at a slot.
-//! * An alert reports a failure or a missed slot. A hook is the user's `--on-failure` command, which is started for each alert.
+//! The future of one job: it waits for the job's slots, makes one attempt at a time, and follows the edits of the job's
+//! line.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -77,10 +72,10 @@ impl<'a> Runner<'a> {
 
     /// Runs one job until its line is removed and its last run has ended.
     ///
-    /// Each round of the loop runs one schedule, which lasts until a reload changes the job's [`Timing`] or removes its line, or until an
-    /// error. A run that is under way at such a reload goes on into the next round.
+    /// Each round of the loop runs one schedule, which lasts until a reload changes the job's [`Timing`] or removes its
+    /// line, or until an error. A run that is under way at such a reload goes on into the next round.
     pub(super) async fn run_job(&self, mut latest_line: watch::Receiver<LatestLine>) {
-        // We remember the error that we have logged last, so that we do not log it again each minute.
+        // The error that we have logged last, so that we do not log it again each minute.
         let mut reported_error = None;
         let mut unfinished_run: Option<UnfinishedRun<'_>> = None;
         loop {
@@ -93,22 +88,22 @@ impl<'a> Runner<'a> {
                 continue;
             };
 
-            // We drive two futures side by side: the schedule of this line, and the run that an earlier line may have left unfinished.
-            // The schedule starts no run of its own until `earlier_run_has_ended` is true.
+            // The schedule goes on beside the unfinished run of an earlier line, but starts no run until that has
+            // ended.
             let mut earlier_run = unfinished_run.take();
             let earlier_run_has_ended = watch::Sender::new(earlier_run.is_none());
             let schedule_then_pause = async {
                 let ended = self
                     .run_schedule(&job, &mut latest_line, &mut reported_error, earlier_run_has_ended.subscribe())
                     .await;
-                // The schedule may have ended during an outage of the store. It then never reports the end of that outage to `alerts`,
-                // and the next outage would raise no alert. So we make `alerts` forget the outage now.
+                // A schedule that ends during an outage never reports the end of that outage, so the next one would
+                // raise no alert.
                 self.alerts.forget_outage(&job.name);
                 match ended {
                     Ok(run_under_way) => run_under_way,
                     Err(error) => {
                         self.report_error(&job, &latest_line, &error, &mut reported_error);
-                        // We pause before the next round. An edit may correct the error, so an edit ends the pause.
+                        // An edit may correct the error, so it ends the pause.
                         clock::timeout(AFTER_ERROR, latest_line.changed()).await;
                         None
                     }
@@ -120,9 +115,10 @@ impl<'a> Runner<'a> {
                 }
                 earlier_run = None;
                 earlier_run_has_ended.send_replace(true);
-                // This future never ends, so that only the schedule ends the `select!` below.
+                // Only the schedule may end the `select!` below.
                 pending().await
             };
+
             let run_left_by_schedule = tokio::select! {
                 run_under_way = schedule_then_pause => run_under_way,
                 never = finish_earlier_run => never,
@@ -132,8 +128,7 @@ impl<'a> Runner<'a> {
         }
     }
 
-    /// Logs why the job cannot be scheduled, raises an alert, and stores the cause in `reported`. It does nothing if `reported` has the
-    /// same cause already.
+    /// Logs why the job cannot be scheduled, and raises an alert, unless `reported` has the same cause already.
     fn report_error(
         &self,
         job: &Rc<Job>,
@@ -145,17 +140,18 @@ impl<'a> Runner<'a> {
         if reported.as_ref() == Some(&cause) {
             return;
         }
+
         *reported = Some(cause.clone());
         self.log.job_event("error", &job.name, &format!("{} {cause}", job.name));
-        // The alert uses the hook of the latest line. If the line was removed meanwhile, it uses that of `job`.
         let line_for_alert = latest_line.borrow().clone().unwrap_or(job.clone());
         self.alerts.raise(line_for_alert, cause);
     }
 
     /// Starts a run for each due slot, one at a time, until the job's line is removed or gets another [`Timing`].
     ///
-    /// If a run is under way at that moment, it returns that run, and the caller must drive it to its end. `first_line` is the line with
-    /// which the schedule begins, and `latest_line` gets its edits. `reported_error` is the error that the caller has logged last.
+    /// If a run is under way at that moment, it returns that run, and the caller must drive it to its end. `first_line`
+    /// is the line with which the schedule begins, and `latest_line` gets its edits. `reported_error` is the error that
+    /// the caller has logged last.
     async fn run_schedule(
         &self,
         first_line: &Rc<Job>,
@@ -166,22 +162,18 @@ impl<'a> Runner<'a> {
         let timing = Timing::of(first_line);
         let (zone, schedule) = tokio::select! {
             biased;
-            // The line is removed or gets another timing while we still wait for the store.
             _ = latest_line.wait_for(|line| timing.job_if_unchanged(line).is_none()) => return Ok(None),
             prepared = self.choose_zone_and_check_lock(first_line) => prepared?,
         };
         // The wait for the store is over, so the next outage needs a new alert.
         self.alerts.forget_outage(&first_line.name);
+
         let plan = Rc::new(first_line.plan(&self.client, schedule)?);
         let mut scheduler = Scheduler::new(&plan);
-        // `follow_history` returns a sender. Until we drop that sender, the job's failures and missed slots raise alerts. We send each
-        // edit of the line through it, so that the alerts use the latest hook.
+        // The job raises alerts until we drop this sender. Each edit goes through it, so that they use the latest hook.
         let alerts_line_sender = self.alerts.follow_history(plan.clone(), first_line.clone());
-        // The sender keeps the latest line that we have sent, and `borrow` reads that line.
         let report = |notice| self.report_notice(&alerts_line_sender.borrow(), notice);
 
-        // We wait until the run of an earlier line has ended. Meanwhile, the scheduler records in the store which slots we miss.
-        // The reason `Busy` says that a run of this job was still under way.
         let no_delay = Duration::ZERO;
         let record_missed_slots = scheduler.watch(no_delay, GapReason::Busy, report);
         tokio::select! {
@@ -190,21 +182,22 @@ impl<'a> Runner<'a> {
             () = forward_edits_until_timing_changes(latest_line, &timing, &alerts_line_sender) => return Ok(None),
             never = record_missed_slots => match never {},
         }
+
         loop {
             let Some(job) = timing.job_if_unchanged(&latest_line.borrow_and_update()) else { return Ok(None) };
             alerts_line_sender.send_replace(job.clone());
-            // The scheduler stores the line's file, number and command, for `tenure jobs` to show.
+            // `tenure jobs` shows this.
             scheduler.describe(&job.file, job.line as u32, &job.label);
+
             let (slot, permit) = tokio::select! {
                 biased;
-                // After a reload, we look at the line again.
                 _ = latest_line.changed() => continue,
                 due = self.wait_for_slot_and_permit(&job.name, &mut scheduler, report) => due?,
             };
 
             let order = Order { job, zone: zone.clone(), slot: slot.time(), is_triggered: slot.is_triggered };
             let mut run = self.run_attempt(order, permit).boxed_local();
-            // If the run is still under way when the next slot comes, we begin to miss slots. So the recording is delayed until that slot.
+            // We only begin to miss slots if the run lasts until the next one.
             let delay = slot.until_next();
             let record_missed_slots = scheduler.watch(delay, GapReason::Busy, report);
             let outcome = tokio::select! {
@@ -213,17 +206,18 @@ impl<'a> Runner<'a> {
                 () = forward_edits_until_timing_changes(latest_line, &timing, &alerts_line_sender) => None,
                 never = record_missed_slots => match never {},
             };
-            // The job has got as far as a run, so an earlier error is over. If that error comes back, it has to be logged again.
+
+            // The job has got as far as a run, so an earlier error is over. If that error comes back, it has to be
+            // logged again.
             *reported_error = None;
             let Some(outcome) = outcome else {
-                // The line was removed or got another timing during the run, so the caller has to finish the run.
+                // The line was removed or got another timing during the run.
                 return Ok(Some(finish_run(run, plan.clone(), alerts_line_sender).boxed_local()));
             };
-            // Each of these calls tells the scheduler how long to pause before it looks for a due slot again.
+
+            // The outcome decides how long the scheduler pauses.
             match outcome {
-                // Another machine had the lock, or has made the attempt.
                 Outcome::Skipped => scheduler.busy(&slot),
-                // `ended` sets the usual pause after an attempt.
                 Outcome::Succeeded => scheduler.ended(&slot),
                 // `failed` may set a longer pause, so that another machine gets the next attempt.
                 Outcome::Failed => scheduler.failed(&slot),
@@ -234,8 +228,8 @@ impl<'a> Runner<'a> {
 
     /// Returns the job's time zone, and its schedule in that zone.
     ///
-    /// It fails if `tenure cron` was itself started under the job's lock, as by `tenure run NAME -- tenure cron`, because the job could then
-    /// never get that lock.
+    /// It fails if `tenure cron` was itself started under the job's lock, as by `tenure run NAME -- tenure cron`,
+    /// because the job could then never get that lock.
     async fn choose_zone_and_check_lock(&self, job: &Rc<Job>) -> tenure::Result<(String, Schedule)> {
         let (zone, schedule) = self.choose_zone(job).await;
         if let Err(failure) = fail_if_outer_tenure_holds(&self.client, &job.name).await {
@@ -246,11 +240,10 @@ impl<'a> Runner<'a> {
 
     /// Returns the time zone of a job, and its schedule in that zone.
     ///
-    /// If the crontab gives no zone, the job has this machine's zone. But if each machine used its own, a daily job would run once for each
-    /// zone. So we then prefer the zone that another machine has stored, and log that.
+    /// If the crontab gives no zone, the job has this machine's zone. But if each machine used its own, a daily job
+    /// would run once for each zone. So we then prefer the zone that another machine has stored, and log that.
     async fn choose_zone(&self, job: &Rc<Job>) -> (String, Schedule) {
         let stored_zone = if job.is_machine_zone { self.stored_zone(job).await } else { None };
-        // The stored zone only wins if it is valid here, and gives another schedule than ours. `job.when` is the cron expression.
         if let Some(zone) = stored_zone
             && let Ok(schedule) = Schedule::cron(&job.when, Some(&zone))
             && schedule.to_string() != job.schedule.to_string()
@@ -271,7 +264,6 @@ impl<'a> Runner<'a> {
     /// It waits through an outage of the store, and raises an alert if the outage is long.
     async fn stored_zone(&self, job: &Rc<Job>) -> Option<String> {
         let started_at = clock::now();
-        // A short outage raises no alert. How long it may last depends on the time between the job's latest slot and its next one.
         let tolerated_outage = longest_outage(&job.schedule, clock::wall());
         let alert_at = started_at + tolerated_outage;
         let alert_if_long = |error: &str| {
@@ -279,6 +271,7 @@ impl<'a> Runner<'a> {
                 self.alerts.raise_outage(job.clone(), error);
             }
         };
+
         let stored = self.read_job_after_any_outage(job, alert_if_long).await?;
         let (_fields, zone) = stored.schedule.rsplit_once(" in ")?;
         Some(zone.to_owned())
@@ -286,7 +279,8 @@ impl<'a> Runner<'a> {
 
     /// Warns of each removed job that an operator has paused.
     ///
-    /// A job's default name depends on its line, so an edit removes the job and adds one with a new name. The new job is not paused.
+    /// A job's default name depends on its line, so an edit removes the job and adds one with a new name. The new job
+    /// is not paused.
     pub(super) async fn warn_of_pauses(&self, removed: Vec<Rc<Job>>) {
         for job in removed {
             let name = &job.name;
@@ -304,14 +298,14 @@ impl<'a> Runner<'a> {
 
     /// Reads the job from the store. It waits through an outage, and calls `while_down` with the error again and again.
     ///
-    /// Returns `None` if the store does not have the job, and after a permanent error. The scheduler reports those errors.
+    /// Returns `None` if the store does not have the job, and after a permanent error. The scheduler reports those
+    /// errors.
     async fn read_job_after_any_outage(&self, job: &Rc<Job>, while_down: impl Fn(&str)) -> Option<JobInfo> {
         loop {
             let answer = self.client.job(job.name.as_str()).info().await;
             let error = match answer {
                 Ok(stored) => return stored,
                 Err(error) if error.is_transient() => {
-                    // This logs the outage, unless another job has done so.
                     self.outage.begin(&job.name, &error);
                     error
                 }
@@ -319,9 +313,10 @@ impl<'a> Runner<'a> {
                 Err(error) if error.kind() == ErrorKind::Overloaded => error,
                 Err(_) => return None,
             };
-            // The store is down or overloaded, so we try again after a pause.
+
             clock::sleep(PROBE_INTERVAL).await;
-            // During an outage this job sends no requests. `probe_outage` asks the store for all jobs together, and ends the outage.
+            // During an outage this job sends no requests. `probe_outage` asks the store for all jobs together, and
+            // ends the outage.
             while self.outage.is_under_way() {
                 while_down(&error.to_string());
                 clock::sleep(PROBE_INTERVAL).await;
@@ -337,30 +332,28 @@ impl<'a> Runner<'a> {
         report: impl Fn(Notice),
     ) -> tenure::Result<(Slot<'p>, SemaphorePermit<'_>)> {
         loop {
-            // This waits until a slot is due, and nobody holds the job's lock.
             let mut slot = scheduler.due_and_free(&report).await?;
             if let Some(permit) = self.parallel_limit.try_acquire() {
                 return Ok((slot, permit));
             }
-            // While we wait for a permit, the scheduler records in the store which slots we miss.
-            // The reason `NoRoom` says that --parallel allowed no more runs.
+
             let no_delay = Duration::ZERO;
             let record_missed_slots = scheduler.watch(no_delay, GapReason::NoRoom, &report);
             let permit = tokio::select! {
                 permit = self.parallel_limit.acquire(name) => permit,
                 never = record_missed_slots => match never {},
             };
-            // A later slot may have become due during the wait. If so, this moves `slot` on to the latest one.
+
+            // A later slot may have become due during the wait.
             slot.catch_up(clock::wall())?;
-            // Another machine has often run the slot meanwhile. We ask the store first, because that costs less than starting a run.
+            // Another machine has often run the slot meanwhile. We ask the store first, because that costs less than
+            // starting a run.
             let no_retries = Duration::ZERO;
             let ignore_warning = |_warning: String| ();
             match slot.check(no_retries, ignore_warning).await {
-                // The store has no reason to skip the slot.
                 Ok(None) => return Ok((slot, permit)),
-                // The store has a reason to skip the slot, or has failed. In both cases we start no run.
                 Ok(Some(_)) | Err(_) => {
-                    // `ended` makes the scheduler pause as after an attempt, before it looks for a due slot again.
+                    // The slot is to be skipped, or the store has failed. The scheduler pauses as after an attempt.
                     scheduler.ended(&slot);
                     drop(permit);
                 }
@@ -368,8 +361,7 @@ impl<'a> Runner<'a> {
         }
     }
 
-    /// Starts a `tenure run` for the slot in the `order`, waits for its end, and returns the outcome. It holds the permit of --parallel
-    /// until then.
+    /// Starts a run, and holds the permit of --parallel until it has ended.
     async fn run_attempt(&self, order: Order, _permit: SemaphorePermit<'_>) -> Outcome {
         let name = &order.job.name;
         self.running.borrow_mut().insert(name.clone());
@@ -384,7 +376,7 @@ impl<'a> Runner<'a> {
             }
         };
         self.log_if_killed(name, status);
-        // `began` is the attempt that the run has announced to us. It is `None` if the run has ended without making an attempt.
+
         match began {
             Some(_) if status.success() => Outcome::Succeeded,
             Some(began) => {
@@ -399,6 +391,7 @@ impl<'a> Runner<'a> {
                     // The run is a new process, so it may have computed the slots with newer time zone data than ours.
                     reload_zones();
                 }
+
                 let has_store_failed = status.code() == Some(i32::from(STORE));
                 let reason = if has_store_failed { GapReason::StoreFailed } else { GapReason::CannotStart };
                 let cause = error.unwrap_or_else(|| format!("its process has ended ({})", Ending::from(status)));
@@ -420,8 +413,8 @@ impl<'a> Runner<'a> {
 
     /// Raises an alert for a failed attempt if the store no longer has the job.
     ///
-    /// Usually the alert comes from the job's history in the store. But that is gone if somebody ran `tenure jobs forget` during the run, or
-    /// if the store has lost its data.
+    /// Usually the alert comes from the job's history in the store. But that is gone if somebody ran
+    /// `tenure jobs forget` during the run, or if the store has lost its data.
     async fn alert_if_unrecorded(&self, job: &Rc<Job>, began: Began, status: ExitStatus) {
         let answer = clock::timeout(LOOKUP_LIMIT, self.client.job(job.name.as_str()).info()).await;
         let Some(Ok(stored)) = answer else { return };
@@ -436,12 +429,10 @@ impl<'a> Runner<'a> {
     fn report_notice(&self, job: &Rc<Job>, notice: Notice) {
         let name = &job.name;
         match notice {
-            // The store has been failing for long enough to need an alert.
             Notice::Outage(error) => self.alerts.raise_outage(job.clone(), &error),
             Notice::Recovered => self.alerts.forget_outage(name),
-            // The store had another schedule for this job.
             Notice::OtherSchedule(message) => self.log.job_event("other-schedule", name, &message),
-            // The scheduler has just begun to wait for an error to pass. An outage is logged only once for all jobs.
+            // An outage is logged only once for all jobs.
             Notice::Waits(error) if error.is_transient() => self.outage.begin(name, &error),
             Notice::Waits(error) => self.log.job_event("waiting", name, &format!("{name} waits: {error}")),
         }

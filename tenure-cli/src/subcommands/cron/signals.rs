@@ -44,6 +44,7 @@ impl Signals {
             let stream = unix::signal(SignalKind::from_raw(signal as i32)).map_err(cannot_listen)?;
             self.streams.push((signal, stream));
         }
+
         // Our parent may have blocked these signals, and CHLD too. Without CHLD, we would not notice the end of a run.
         let needed: SigSet = signals.iter().copied().chain([Signal::SIGCHLD]).collect();
         needed.thread_unblock().map_err(|errno| cannot_listen(io::Error::from(errno)))
@@ -55,8 +56,8 @@ impl Signals {
             match poll_fn(|context| self.poll_any(context)).await {
                 signal if RELOAD.contains(&signal) => return Received::Reload,
                 signal if STOP.contains(&signal) => return Received::Stop(signal),
-                // We do not log XFSZ, which says that a file is too large. That file may be our log, and a message would then cause the
-                // next XFSZ.
+                // We do not log XFSZ, which says that a file is too large. That file may be our log, and a message
+                // would then cause the next XFSZ.
                 Signal::SIGXFSZ => {}
                 signal => {
                     let message = format!("ignored {signal}. Send HUP to reload the file, or TERM to stop");

@@ -1,6 +1,7 @@
 //! The part of a command that the store gets, such as `manage.py send_mail --batch …`.
 //!
-//! Any argument of an unknown program may be a password. So we only keep words whose place or form shows that they are none.
+//! Any argument of an unknown program may be a password. So we only keep words whose place or form shows that they are
+//! none.
 
 use super::name;
 
@@ -39,10 +40,11 @@ pub(super) fn without_secrets(command: &str) -> String {
         expects_program: false,
         expects_task: false,
     };
+
     for word in &words {
         label.add(word);
     }
-    // Several hidden words in a row become one mark.
+
     label.shown.dedup();
     if label.shown.is_empty() { HIDDEN.to_owned() } else { whole(&label.shown.join(" ")) }
 }
@@ -63,9 +65,6 @@ struct Label<'a> {
 }
 
 impl<'a> Label<'a> {
-    /// Shows the next word of the command or hides it, and then notes what the word says about the one after it.
-    ///
-    /// A task runner is a program such as `rake`, whose first argument names a task.
     fn add(&mut self, untrimmed_word: &'a str) {
         let word = untrimmed_word.trim_matches(['(', ')', ';']);
         let file = file_name(word);
@@ -73,19 +72,20 @@ impl<'a> Label<'a> {
         let is_main_program = self.main_program == Some(file);
         let is_script = is_script(word);
         let is_at_task_position = self.expects_task;
-        // A task may be a program itself, as `rake` is in `bundle exec rake`. A script such as `manage.py` is a program too.
+        // A task may be a program itself, as `rake` is in `bundle exec rake`. A script such as `manage.py` is a program
+        // too.
         let may_be_program = self.expects_program || is_at_task_position || is_script || is_main_program;
-        // Only a program can be a task runner. Elsewhere, `wp` or `git` may be a user's name, and we would show the password after it.
+        // Only a program can be a task runner. Elsewhere, `wp` or `git` may be a user's name, and we would show the
+        // password after it.
         let is_task_runner = may_be_program && TASK_RUNNERS.split(' ').any(|runner| runner == file);
         // In `python -m NAME`, the name counts as a task.
         let is_module_option = word == "-m" && self.follows_python;
         let is_task = is_at_task_position && is_name(word);
-        // The word after an option may be its value, whatever it looks like. Options before the first shown word do not count.
+        // The word after an option may be its value, whatever it looks like. Options before the first shown word do not
+        // count.
         let may_be_option_value = has_shown_a_word && self.follows_option;
         let is_harmless_file = (is_task_runner || is_script) && !may_be_option_value;
 
-        // We show a task as it is, and a program or script without its folders. Any other word counts as an argument if the label has
-        // begun, and is left out if the label is still empty.
         if is_module_option || is_task {
             self.shown.push(word);
         } else if is_main_program || is_harmless_file {
@@ -94,7 +94,6 @@ impl<'a> Label<'a> {
             self.add_argument(word);
         }
 
-        // The rest of this function sets the expectations for the next word.
         let ends_command = untrimmed_word.ends_with(';');
         let precedes_program = BEFORE_PROGRAM.iter().any(|start| file.starts_with(start));
         // A task may be followed by a program, as `exec` is in `bundle exec rake`.
@@ -102,8 +101,8 @@ impl<'a> Label<'a> {
         // The tasks `run` and `exec` are followed by another task, as in `npm run build`.
         let starts_further_task = is_at_task_position && ["run", "exec"].contains(&word);
         self.expects_task = (is_task_runner && !may_be_option_value) || is_module_option || starts_further_task;
-        // The word after an option such as `-p` may be its value, but the word after `--key=value` is not. So we test `file`, which is
-        // empty for a word with `=`.
+        // The word after an option such as `-p` may be its value, but the word after `--key=value` is not. So we test
+        // `file`, which is empty for a word with `=`.
         self.follows_option = file.starts_with('-');
         self.follows_python = file.starts_with("python");
     }

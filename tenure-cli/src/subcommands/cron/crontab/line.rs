@@ -24,7 +24,6 @@ pub(super) enum Line<'a> {
     },
 }
 
-/// Finds out whether the line is a comment, a variable or a job, and splits it into its parts.
 pub(super) fn read(line: &str) -> Result<Line<'_>, String> {
     let line = line.trim_start();
     if let Some(comment) = line.strip_prefix('#') {
@@ -36,6 +35,7 @@ pub(super) fn read(line: &str) -> Result<Line<'_>, String> {
     if line.is_empty() {
         return Ok(Line::Ignored);
     }
+
     if let Some((left, right)) = line.split_once('=')
         && let Some(name) = variable_name(left)
     {
@@ -46,8 +46,9 @@ pub(super) fn read(line: &str) -> Result<Line<'_>, String> {
         };
         return Ok(Line::Variable { name, value });
     }
+
     let (when, rest) = line.split_at(schedule_length(line));
-    // The line does not begin with a schedule. The message does not quote it, because such a line may hold a password.
+    // The message does not quote the line, which may hold a password.
     if when.is_empty() {
         return Err("this is neither a variable nor a job. Write NAME=VALUE, or five fields and a command".to_owned());
     }
@@ -55,7 +56,8 @@ pub(super) fn read(line: &str) -> Result<Line<'_>, String> {
     Ok(Line::Job { when, rest: rest.trim_start() })
 }
 
-/// The name in the text before a line's first `=`. `None` unless that text is one word, because a job's command may have a `=` too.
+/// The name in the text before a line's first `=`. `None` unless that text is one word, because a job's command may
+/// have a `=` too.
 fn variable_name(text: &str) -> Option<&str> {
     let name = unquoted(text.trim_end())?;
     if name.is_empty() || name.contains(char::is_whitespace) {
@@ -66,7 +68,8 @@ fn variable_name(text: &str) -> Option<&str> {
 
 /// Whether an ordinary comment was probably meant as `# tenure: NAME OPTIONS`, and is misspelt.
 ///
-/// The caller only warns of such a comment. Its job may already run under a default name, and accepting NAME would rename that job.
+/// The caller only warns of such a comment. Its job may already run under a default name, and accepting NAME would
+/// rename that job.
 pub(super) fn resembles_options(line: &str) -> bool {
     let comment = line.trim_start_matches(BYTE_ORDER_MARK).trim_start();
     let text = comment.trim_start_matches('#').trim_start().to_lowercase();
@@ -75,8 +78,9 @@ pub(super) fn resembles_options(line: &str) -> bool {
     let has_only_letters_of_tenure = first_word.chars().all(|letter| "tenure".contains(letter));
     // This is true of `tenure` itself, and of misspellings such as `tenur` and `tenrue`.
     let resembles_tenure = first_word.starts_with("te") && first_word.len() >= 5 && has_only_letters_of_tenure;
-    // The comment might also be a sentence about tenure. So the rest must be a name alone, or have an option as its first or
-    // second word.
+
+    // The comment might also be a sentence about tenure. So the rest must be a name alone, or have an option as its
+    // first or second word.
     let words: Vec<&str> = rest.split_whitespace().filter(|word| word.contains(char::is_alphanumeric)).collect();
     let is_only_name = words.len() == 1;
     let has_early_option = words.iter().take(2).any(|word| word.starts_with('-'));
@@ -96,17 +100,17 @@ fn unquoted(text: &str) -> Option<&str> {
 
 /// Where the schedule ends, in bytes; 0 if the line does not begin with a schedule.
 fn schedule_length(line: &str) -> usize {
-    // AWS writes its schedules as `cron(…)` and `rate(…)`. They end after the closing bracket.
+    // These are the schedules of AWS.
     if line.starts_with("cron(") || line.starts_with("rate(") {
         return line.find(')').map_or(0, |bracket| bracket + 1);
     }
+
     let first_word = line.split_whitespace().next().unwrap_or_default();
     let mut rest = line;
     for (index, word) in line.split_whitespace().enumerate() {
         if !belongs_to_schedule(first_word, index, word) {
             break;
         }
-        // We cut the word off, together with the spaces before it.
         rest = &rest.trim_start()[word.len()..];
     }
     line.len() - rest.len()
@@ -115,14 +119,15 @@ fn schedule_length(line: &str) -> usize {
 /// Whether the `word` at this `index` of a line is a part of the schedule, if all words before it are.
 fn belongs_to_schedule(first_word: &str, index: usize, word: &str) -> bool {
     if index == 0 {
-        // The first field gives minutes or seconds, which have no names such as `mon`. So a word that begins with a letter is not that
-        // field. The exception is `H`, which Jenkins allows in place of a number.
+        // The first field gives minutes or seconds, which have no names such as `mon`. So a word that begins with a
+        // letter is not that field. The exception is `H`, which Jenkins allows in place of a number.
         let begins_with_name = word.starts_with(|c: char| c.is_alphabetic() && c != 'H');
         return word.starts_with('@') || (is_field(word) && !begins_with_name);
     }
+
     if first_word.eq_ignore_ascii_case("@every") {
-        // A period may have several words, such as `1h 30m`. The word right after `@every` only has to look like a field, so that
-        // a misspelt period stays in the schedule. The parser of schedules then reports it.
+        // A period may have several words, such as `1h 30m`. The word right after `@every` only has to look like a
+        // field, so that a misspelt period stays in the schedule. The parser of schedules then reports it.
         let begins_period = index == 1;
         return is_duration(word) || (begins_period && is_field(word));
     }
@@ -130,10 +135,11 @@ fn belongs_to_schedule(first_word: &str, index: usize, word: &str) -> bool {
     if first_word.starts_with('@') {
         return false;
     }
+
     match index {
         1..5 => is_field(word),
-        // A schedule with seconds or a year has six or seven fields. If we stopped at five, its last field would run as the command.
-        // `is_last_field` accepts a word that could be a weekday or a year.
+        // A schedule with seconds or a year has six or seven fields. If we stopped at five, its last field would run as
+        // the command.
         5..7 => Schedule::is_last_field(word),
         _ => false,
     }
@@ -171,6 +177,7 @@ pub(super) fn command_and_input(rest: &str) -> (String, Option<String>) {
             Some(other) => command.push(other),
         }
     }
+
     let mut input = String::new();
     while let Some(character) = chars.next() {
         match character {
@@ -183,6 +190,7 @@ pub(super) fn command_and_input(rest: &str) -> (String, Option<String>) {
             other => input.push(other),
         }
     }
+
     if !input.is_empty() && !input.ends_with('\n') {
         input.push('\n');
     }
@@ -193,13 +201,16 @@ pub(super) fn command_and_input(rest: &str) -> (String, Option<String>) {
 pub(super) fn is_cut_by_mistake(command: &str, input: &str) -> bool {
     // A shell cannot split the command if the cut has left a quote open.
     let Some(words) = shlex::split(command) else { return true };
-    // The command may end in a shell comment. To find out, we append a word: a shell only ignores that word if it is in a comment.
+
+    // The command may end in a shell comment. To find out, we append a word: a shell only ignores that word if it is in
+    // a comment.
     let words_after_appending = shlex::split(&format!("{command} word"));
     let ends_in_comment = words_after_appending == Some(words);
     if ends_in_comment {
         // A cut within a comment does no harm.
         return false;
     }
+
     let has_open_bracket = command.matches(['(', '{']).count() > command.matches([')', '}']).count();
     let has_open_backtick = command.matches('`').count() % 2 == 1;
     // The cut may be in the middle of a URL, an assignment, an option, or a format such as `date +%F`.
@@ -214,7 +225,6 @@ pub(super) fn is_cut_by_mistake(command: &str, input: &str) -> bool {
 pub(super) fn takes_lock(command: &str, name: &str) -> bool {
     let words: Vec<_> = command.split_whitespace().map(|word| word.trim_matches(['"', '\'', '(', ';'])).collect();
     let is_tenure = |word: &&str| word.rsplit('/').next() == Some("tenure");
-    // We split the words at each `tenure`, and skip the words before the first one.
     let mut after_each_tenure = words.split(is_tenure).skip(1);
     after_each_tenure.any(|arguments| names_lock(arguments, name))
 }
@@ -223,7 +233,8 @@ pub(super) fn takes_lock(command: &str, name: &str) -> bool {
 fn names_lock(arguments: &[&str], name: &str) -> bool {
     let mut is_after_subcommand = false;
     for &word in arguments {
-        // tenure's own arguments end here. What follows is the command that tenure runs, or the next command of the shell.
+        // tenure's own arguments end here. What follows is the command that tenure runs, or the next command of the
+        // shell.
         let begins_other_command = ["--", "-c", "&&", "||", "|"].contains(&word);
         if begins_other_command {
             return false;

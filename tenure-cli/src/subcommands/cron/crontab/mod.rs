@@ -1,7 +1,8 @@
 //! Reads a user's crontab into jobs. It needs no store.
 //!
-//! `parser.rs` turns the lines into the jobs of `job.rs`. `line.rs` has the syntax of a line, `options.rs` the comment above a job,
-//! `name.rs` the default names, `repeats.rs` the lines that share one, and `label.rs` the part of a command that is stored.
+//! `parser.rs` turns the lines into the jobs of `job.rs`. `line.rs` has the syntax of a line, `options.rs` the comment
+//! above a job, `name.rs` the default names, `repeats.rs` the lines that share one, and `label.rs` the part of a
+//! command that is stored.
 
 mod job;
 mod label;
@@ -50,11 +51,12 @@ pub(super) type Report<'a> = &'a dyn Fn(&Value, &str);
 
 /// Reads the crontab into jobs, and passes each warning to `report`. It fails if the file has any error.
 ///
-/// `root` is clap's definition of the whole command, with which the options in a comment `# tenure: NAME OPTIONS` are parsed.
+/// `root` is clap's definition of the whole command, with which the options in a comment `# tenure: NAME OPTIONS` are
+/// parsed.
 pub(super) fn read(cron: &Cron, root: &clap::Command, report: Report<'_>) -> Result<Crontab> {
     let file = cron.file().display();
-    // We may have been started in a link such as `current`, which a deployment has since pointed to a new release. Our process is
-    // still in the old release, so a relative path would lead to the old crontab.
+    // We may have been started in a link such as `current`, which a deployment has since pointed to a new release. Our
+    // process is still in the old release, so a relative path would lead to the old crontab.
     let path = folder::resolve_in_present_release(cron.file());
     let bytes = read_file(&path).map_err(|why| Failure::usage(format!("{file}: {why}")))?;
     let mut parser = Parser::new(cron, given_app(cron)?, root);
@@ -72,21 +74,19 @@ pub(super) fn read(cron: &Cron, root: &clap::Command, report: Report<'_>) -> Res
     }
     fail_if_any(&errors, &parser.file, report)?;
 
-    // A job without a name in a comment gets a default name, which begins with the application's name or else with the file's name.
     let has_default_names = parser.jobs.iter().any(|job| job.options.name.is_none());
     if parser.jobs.is_empty() {
         warn(None, "the file has no jobs");
     } else if has_default_names && parser.namer.has_generic_prefix() {
-        // The default names begin with a file name that many applications have, such as "crontab".
         let text = "set --app or TENURE_APP, so that the names of these jobs cannot collide with those of another \
                     application on this store. This renames the jobs that have no name in a comment";
         warn(None, text);
     }
-    // All jobs share one list of the file's variables, which is only complete now. Each job knows how many of them stand above it.
+
+    // The shared list of variables is only complete now.
     let all_variables: Arc<[Variable]> = Arc::from(parser.variables);
     for job in &mut parser.jobs {
         job.variables.all = all_variables.clone();
-        // These two options of `tenure cron` apply to all jobs.
         job.options.inherit(cron.keep_output, cron.on_failure.as_deref());
     }
     Ok(Crontab { jobs: parser.jobs, store: parser.store, has_empty_store: parser.has_empty_store })
@@ -105,11 +105,12 @@ fn given_app(cron: &Cron) -> Result<Option<String>> {
     Ok(Some(app))
 }
 
-/// Gives each line of the file to the parser, and then checks for jobs that have the same default name. Returns the errors.
+/// Returns the errors.
 fn parse(bytes: &[u8], parser: &mut Parser) -> Vec<String> {
     // Old Macs end a line with a carriage return alone.
     let line_end = if bytes.contains(&b'\n') { b'\n' } else { b'\r' };
-    // The parser only warns of a `# tenure:` without a job when it sees the next line. So we add an empty line after the last one.
+    // The parser only warns of a `# tenure:` without a job when it sees the next line. So we add an empty line after
+    // the last one.
     let empty_line: &[u8] = b"";
     let mut errors = Vec::new();
     for line in bytes.split(|byte| *byte == line_end).chain([empty_line]) {
@@ -120,12 +121,14 @@ fn parse(bytes: &[u8], parser: &mut Parser) -> Vec<String> {
             break;
         }
     }
-    // Jobs with the same default name are numbered, as in `backup-2`, and the check below proposes these names to the user. A line with
-    // an error gets no number, so the later lines would get wrong ones. So we skip the check after an error.
+
+    // Jobs with the same default name are numbered, as in `backup-2`, and the check below proposes these names to the
+    // user. A line with an error gets no number, so the later lines would get wrong ones. So we skip the check after an
+    // error.
     if !errors.is_empty() {
         return errors;
     }
-    // Each repeat is a group of jobs with the same default name. Exact copies only get a warning.
+
     for repeat in parser.names.repeats(&parser.jobs) {
         if !repeat.is_error {
             parser.warnings.push(Warning { line: repeat.line, text: repeat.message });
@@ -156,8 +159,8 @@ fn read_file(path: &Path) -> Result<Vec<u8>, String> {
     let cannot_read = |error: io::Error| format!("cannot read the crontab: {error}");
     let file = File::open(path).map_err(cannot_read)?;
     let mut bytes = Vec::new();
-    // We read one byte more than the limit. If we get that byte, the file is too large.
     file.take(FILE_MAX + 1).read_to_end(&mut bytes).map_err(cannot_read)?;
+
     if bytes.len() as u64 > FILE_MAX {
         return Err("the file is larger than 1 MiB. Check that it is the crontab, or split it".to_owned());
     }

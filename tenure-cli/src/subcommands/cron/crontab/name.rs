@@ -1,6 +1,7 @@
 //! The default name of a job, such as `shop/backup.sh-5c1f09ab`.
 //!
-//! Machines with different versions must compute the same name, or each of them runs the job. So this rule can never change.
+//! Machines with different versions must compute the same name, or each of them runs the job. So this rule can never
+//! change.
 
 use std::hash::Hasher;
 
@@ -39,10 +40,8 @@ impl Wrapper {
         while let [option, rest @ ..] = words
             && option.starts_with('-')
         {
-            // An example is `-n10`.
             let has_number_attached =
                 self.numeric_options.iter().any(|known| option.strip_prefix(known).is_some_and(is_number));
-            // An example is `-n 10`.
             let has_number_in_next_word =
                 self.numeric_options.contains(option) && rest.first().is_some_and(|next| is_number(next));
             if self.flags.contains(option) || has_number_attached {
@@ -60,7 +59,8 @@ impl Wrapper {
 /// Makes the names of one file's jobs.
 pub(super) struct Namer {
     app: String,
-    /// The hash of the variables so far, if the application has no name. They are then our best way to tell two applications apart.
+    /// The hash of the variables so far, if the application has no name. They are then our best way to tell two
+    /// applications apart.
     variables_hasher: Option<SipHasher13>,
 }
 
@@ -81,8 +81,8 @@ impl Namer {
     }
 
     pub(super) fn add_variable(&mut self, name: &str, value: &str) {
-        // We leave out the variables that do not change what a command does. For example, two machines with different values of CRON_TZ must
-        // give a job the same name, so that they notice the difference and do not both run it.
+        // We leave out the variables that do not change what a command does. For example, two machines with different
+        // values of CRON_TZ must give a job the same name, so that they notice the difference and do not both run it.
         if let Some(hasher) = &mut self.variables_hasher
             && !["CRON_TZ", "MAILTO", "MAILFROM", "TENURE_STORE"].contains(&name)
         {
@@ -92,15 +92,15 @@ impl Namer {
 
     /// The default name of a job: the application, the program, and a hash of the job's line.
     ///
-    /// `when` is the line's schedule, `rest` is all that follows it, and `command` is `rest` without the input after a `%`.
+    /// `when` is the line's schedule, `rest` is all that follows it, and `command` is `rest` without the input after a
+    /// `%`.
     pub(super) fn name(&self, when: &str, rest: &str, command: &str) -> String {
-        // If the application has no name, the hash also covers the file's variables: we continue with a copy of their hasher.
-        // Otherwise `variables_hasher` is `None`, and the hash starts empty.
         let mut hasher = self.variables_hasher.unwrap_or_default();
         hasher.write(when.to_lowercase().as_bytes());
         for word in rest.split_whitespace() {
             hasher.write(format!(" {word}").as_bytes());
         }
+
         let upper_half = hasher.finish() >> 32;
         let program = program(command).unwrap_or_else(|| "job".to_owned());
         format!("{}/{program}-{upper_half:08x}", self.app)
@@ -117,8 +117,7 @@ pub(super) fn program(command: &str) -> Option<String> {
     let mut parts = words.split_inclusive(ends_part).map(program_and_arguments);
     let main_part = parts.find(|part| does_real_work(part))?;
 
-    // We look at the words before the first option, without their folders. Of `python3 /srv/report.py --daily`, these are `python3`
-    // and `report.py`. We choose the first that is not one of the `RUNNERS`, here `report.py`. If all are runners, we choose the last.
+    // Of `python3 /srv/report.py --daily`, we choose `report.py`.
     let before_options = main_part.iter().take_while(|word| !word.starts_with('-'));
     let files: Vec<&str> = before_options.map(|word| file_name(word)).collect();
     let first_after_runners = files.iter().find(|file| !is_runner(file));
@@ -142,16 +141,18 @@ fn program_and_arguments(part: &[String]) -> Vec<&str> {
     words.iter().copied().filter(|word| !word.is_empty() && !word.contains(['=', '>'])).collect()
 }
 
-/// If the words begin with one of the [`WRAPPERS`], as in `nice -n 10 backup`, this returns the command that the wrapper starts.
+/// If the words begin with one of the [`WRAPPERS`], as in `nice -n 10 backup`, this returns the command that the
+/// wrapper starts.
 ///
-/// It returns `None` for any other program, and also if we do not know one of the wrapper's arguments. If we guessed where the command
-/// begins, an argument could become the name of the program, and an argument may be a secret.
+/// It returns `None` for any other program, and also if we do not know one of the wrapper's arguments. If we guessed
+/// where the command begins, an argument could become the name of the program, and an argument may be a secret.
 fn wrapped_command<'a, 'w>(words: &'a [&'w str]) -> Option<&'a [&'w str]> {
     // Assignments such as `LANG=C` may stand before the program.
     let program_index = words.iter().position(|word| !word.contains('='))?;
     let program = file_name(words[program_index]);
     let wrapper = WRAPPERS.iter().find(|wrapper| wrapper.name == program)?;
     let operands = wrapper.skip_options(&words[program_index + 1..])?;
+
     // `timeout` has a time before the command, and `flock` has a file.
     let command = match (wrapper.name, operands) {
         ("timeout", [time, command @ ..]) if is_number(time) => command,
@@ -159,6 +160,7 @@ fn wrapped_command<'a, 'w>(words: &'a [&'w str]) -> Option<&'a [&'w str]> {
         ("timeout" | "flock", _) => return None,
         _ => operands,
     };
+
     let first_word = command.first()?;
     let is_option_or_redirection = first_word.starts_with('-') || first_word.contains(['<', '>']);
     if is_option_or_redirection { None } else { Some(command) }

@@ -1,4 +1,5 @@
-//! The comment `# tenure: NAME OPTIONS` above a job. The definition of `tenure run` checks it, so both know the same options.
+//! The comment `# tenure: NAME OPTIONS` above a job. The definition of `tenure run` checks it, so both know the same
+//! options.
 
 use std::ffi::OsString;
 use std::time::Duration;
@@ -8,7 +9,8 @@ use clap::{ArgMatches, Command};
 
 use crate::shared::store::without_password;
 
-/// The words of `tenure run` that give a schedule or a command. The job's line in the crontab gives both, so the comment must not.
+/// The words of `tenure run` that give a schedule or a command. The job's line in the crontab gives both, so the
+/// comment must not.
 const SCHEDULE_OR_COMMAND_WORDS: [&str; 6] = ["--cron", "--every", "--command", "-c", "--exact-slot", "--"];
 
 #[derive(Debug, PartialEq)]
@@ -58,11 +60,10 @@ pub(super) struct Reader {
 }
 
 impl Reader {
-    /// `root` is clap's definition of the whole command, from which we take that of `tenure run`.
     pub(super) fn new(root: &Command) -> Self {
         let run = root.find_subcommand("run").expect("the subcommand exists").clone();
-        // A comment need not name its job, so we make the name optional. `mut_arg` moves an argument to the end, so we give both positional
-        // arguments an index, which keeps the name before the command.
+        // A comment need not name its job, so we make the name optional. `mut_arg` moves an argument to the end, so we
+        // give both positional arguments an index, which keeps the name before the command.
         let run = run
             .disable_help_flag(true)
             .mut_arg("name", |name| name.required(false).index(1))
@@ -70,15 +71,17 @@ impl Reader {
         Self { run }
     }
 
-    /// Parses and checks a job's name and options. `comment` is the text after `# tenure:`.
+    /// `comment` is the text after `# tenure:`.
     pub(super) fn read(&mut self, comment: &str) -> Result<Options, String> {
         let mut words = shlex::split(comment).ok_or("a quote in the options is not closed. Close it")?;
         let matches = self.parse(&words)?;
         check(&matches)?;
-        // Each `tenure run` gets the words as its arguments. It must not get --on-failure, because `tenure cron` runs that command itself.
+
+        // Each `tenure run` gets these words, but `tenure cron` runs the hook itself.
         remove_option(&mut words, "--on-failure");
-        // The value of --tz goes into the field `zone`. `tenure cron` adds a --tz to each run, so the words must not have one too.
+        // `tenure cron` gives each run a --tz of its own.
         remove_option(&mut words, "--tz");
+
         let on_failure = value::<OsString>(&matches, "on_failure").map(|hook| hook.to_string_lossy().into_owned());
         Ok(Options {
             words,
@@ -100,7 +103,9 @@ impl Reader {
                 return Err(format!("the line below gives the schedule and the command. Leave out {option}"));
             }
         }
-        // `tenure run` needs a command, and accepts the options of a job only with a schedule. So we add placeholders for both.
+
+        // `tenure run` needs a command, and accepts the options of a job only with a schedule. So we add placeholders
+        // for both.
         let mut arguments = vec!["run", "--every=1s"];
         arguments.extend(words.iter().map(String::as_str));
         arguments.extend(["--", "true"]);
@@ -124,10 +129,12 @@ fn check(matches: &ArgMatches) -> Result<(), String> {
                    the wait, give --late";
         return Err(why.to_owned());
     }
+
     // With `# tenure: name=backup`, the job would get the name "name=backup".
     if value::<String>(matches, "name").is_some_and(|name| name.starts_with("name=")) {
         return Err("the job's name stands alone. Leave out `name=`".to_owned());
     }
+
     // `tenure run` would refuse this too, but only when the job is due.
     if let Some(grace) = value::<Duration>(matches, "grace")
         && let Some(ttl) = value::<Duration>(matches, "ttl")

@@ -1,7 +1,8 @@
 //! Turns the lines of a crontab into jobs, one line after another, and warns of common mistakes.
 //!
-//! A comment `# tenure: NAME OPTIONS` directly above a job gives the job its name and options. It may go on over several such lines. A job
-//! without a name gets a default name from the `Namer`, which begins with the name of the application, or else with that of the file.
+//! A comment `# tenure: NAME OPTIONS` directly above a job gives the job its name and options. It may go on over
+//! several such lines. A job without a name gets a default name from the `Namer`, which begins with the name of the
+//! application, or else with that of the file.
 
 use std::collections::HashMap;
 use std::env;
@@ -60,17 +61,18 @@ pub(super) struct Parser {
     /// Whether --app or the environment has named the application.
     has_app: bool,
     pub(super) names: Names,
-    /// Lets the library check the options.
+    /// Only lets the library check the options, so it needs no real store.
     client: Client,
 }
 
 impl Parser {
-    /// `app` is the application's name from --app or the environment, and `root` is clap's definition of the whole command.
+    /// `app` is the application's name from --app or the environment.
     pub(super) fn new(cron: &Cron, app: Option<String>, root: &clap::Command) -> Self {
         let namer = match &app {
             Some(app) => Namer::of_app(app),
             None => Namer::of_file(&cron.file().file_stem().unwrap_or_default().to_string_lossy()),
         };
+
         Self {
             file: cron.file().display().to_string(),
             keep_commands: cron.keep_commands,
@@ -89,29 +91,27 @@ impl Parser {
             namer,
             has_app: app.is_some(),
             names: Names::default(),
-            // This client only lets the library check a job's options, so it needs no real store.
             client: Client::new(tenure::store::Memory::new()),
         }
     }
 
-    /// Reads the next line of the file, and adds its job, its variable or its options to the parser's state.
     pub(super) fn read_line(&mut self, bytes: &[u8]) -> Result<(), String> {
         self.line_number += 1;
-        // A `# tenure:` comment only applies to the next line. If a job is commented out, its name must not pass to a later job.
+        // A `# tenure:` comment only applies to the next line. If a job is commented out, its name must not pass to a
+        // later job.
         let comment_above = self.comment.take();
         let text = String::from_utf8_lossy(bytes);
         let line = line::read(text.trim_start_matches(line::BYTE_ORDER_MARK).trim_end_matches('\r'))?;
         let is_ignored = matches!(line, Line::Ignored);
-        // Only two kinds of line make use of a `# tenure:` comment above them: a job, and a further line of that comment.
         let can_use_comment_above = matches!(line, Line::Options(_) | Line::Job { .. });
 
-        // The previous line was an ordinary comment, but it looks like a misspelt `# tenure:` and stands where one would.
         if self.previous_line_resembles_options && can_use_comment_above {
             self.warn_of_line_above(
                 "this comment is ignored. If it has a job's name or options, begin it with `# tenure:`",
             );
         }
         self.previous_line_resembles_options = is_ignored && line::resembles_options(&text);
+
         if !is_ignored {
             check_encoding_and_length(bytes, comment_above.as_deref())?;
         }
@@ -123,7 +123,8 @@ impl Parser {
             Line::Ignored => Ok(()),
             Line::Options(further_words) => {
                 let words = comment_above.unwrap_or_default() + "\n" + further_words;
-                // Parsing the whole comment at each line would take quadratic time. But a line may need the ones above it.
+                // Parsing the whole comment at each line would take quadratic time. But a line may need the ones above
+                // it.
                 if self.options_reader.read(further_words).is_err() {
                     self.options_reader.read(&words)?;
                 }
@@ -173,11 +174,12 @@ impl Parser {
 
     /// Checks a variable whose value is not empty, and warns if it will not work as under cron.
     ///
-    /// Two variables also change the parser. TENURE_APP sets how the default names of later jobs begin. TENURE_STORE sets `self.store`.
+    /// Two variables also change the parser. TENURE_APP sets how the default names of later jobs begin. TENURE_STORE
+    /// sets `self.store`.
     fn interpret_variable(&mut self, name: &str, value: &str) -> Result<(), String> {
         match name {
-            // The value should be a zone, which is one word. With three words or more, a job's schedule and command probably follow the
-            // zone on the same line, as in `CRON_TZ=UTC @daily cmd`.
+            // The value should be a zone, which is one word. With three words or more, a job's schedule and command
+            // probably follow the zone on the same line, as in `CRON_TZ=UTC @daily cmd`.
             "CRON_TZ" | "TZ" if value.split_whitespace().count() > 2 => {
                 return Err(format!("{name} needs a line of its own. Move the job to the next line"));
             }
@@ -219,7 +221,7 @@ impl Parser {
         self.value("CRON_TZ").is_none() && !is_default_zone
     }
 
-    /// Checks a job's line, names the job, and adds it to `self.jobs`. A job that can never run only gets a warning, and is left out.
+    /// A job that can never run only gets a warning, and is left out.
     ///
     /// `when` is the line's schedule, `rest` is all that follows it, and `options` are from the comment above the line.
     fn add_job(&mut self, when: String, rest: &str, options: Options) -> Result<(), String> {
@@ -227,14 +229,14 @@ impl Parser {
             self.warn("@reboot is not run. Start the command as a service, or by `tenure lead` if only one machine may run it");
             return Ok(());
         }
-        // The comment's --tz wins over CRON_TZ, and that wins over the --tz of `tenure cron`.
+
         let given_zone = options.zone.as_deref().or(self.value("CRON_TZ")).or(self.zone.as_deref());
-        // The job has this machine's zone if no zone is given, or if the given one is "localtime".
         let is_machine_zone = given_zone.is_none_or(|zone| zone.eq_ignore_ascii_case("localtime"));
         let zone = match given_zone {
             Some(zone) => zone.to_owned(),
             None => self.machine_zone.clone()?,
         };
+
         let schedule = match Schedule::cron(&when, Some(&zone)) {
             Ok(schedule) => schedule,
             Err(_) if Schedule::never_matches(&when) => {
@@ -245,7 +247,6 @@ impl Parser {
         };
         self.warn_of_schedule(&when, &schedule);
 
-        // As in cron, the first `%` ends the command, and the text after it is the command's stdin.
         let (command, input) = line::command_and_input(rest);
         self.check_command(&command)?;
         if input.as_ref().is_some_and(|input| line::is_cut_by_mistake(&command, input)) {
@@ -270,7 +271,6 @@ impl Parser {
             name,
             file: self.file.clone(),
             line: self.line_number,
-            // The label is the text of the command that is stored, and that all readers of the store can see.
             label: if self.keep_commands { label::whole(&command) } else { label::without_secrets(&command) },
             when,
             zone,
@@ -279,11 +279,10 @@ impl Parser {
             options,
             command,
             input: input.unwrap_or_default(),
-            // The list of all variables is filled in after the last line of the file.
             variables: Variables { all: Arc::default(), count_above: self.variables.len() },
         };
         self.check_with_library(&job).map_err(|error| error.to_string())?;
-        // This registers the name. If an earlier job has the same default name, we get it back with a number behind it.
+
         job.name = self.names.register(job.name, self.jobs.len());
         self.jobs.push(job);
         self.has_empty_store |= self.latest.contains_key("TENURE_STORE") && self.value("TENURE_STORE").is_none();
@@ -294,7 +293,8 @@ impl Parser {
         for warning in schedule.warnings() {
             self.warn(warning);
         }
-        // The library turns a backward range such as 22-2 into a list of its values. So its text of the schedule then has more commas.
+        // The library turns a backward range such as 22-2 into a list of its values. So its text of the schedule then
+        // has more commas.
         let has_backward_range = schedule.to_string().matches(',').count() > when.matches(',').count();
         if has_backward_range {
             self.warn(format!(
@@ -325,8 +325,9 @@ impl Parser {
         if first.starts_with('-') {
             return Err(format!("flags of other crons, such as {}, are not supported. Leave it out", excerpt(first)));
         }
-        // In a system crontab, a user's name stands before the command. So `first` may be a user if a second word follows.
-        // But a second word that begins with `-` is an option, which shows that `first` is the program.
+
+        // In a system crontab, a user's name stands before the command. So `first` may be a user if a second word
+        // follows. But a second word that begins with `-` is an option, which shows that `first` is the program.
         let may_have_user_column = words.next().is_some_and(|second| !second.starts_with('-'));
         // Some users have the name of a program, such as `mail` and `node`. We take such a word as the program.
         if may_have_user_column && is_user(first) && !self.is_program(first) {
@@ -335,6 +336,7 @@ impl Parser {
                  `tenure cron` as that user"
             ));
         }
+
         if command.contains("# tenure:") || command.contains("#tenure:") {
             self.warn("`# tenure:` is ignored behind a command. Move it above the line");
         }

@@ -1,6 +1,8 @@
-//! Lines that have the same default name. They are numbered by their order, so an edit would give one the name of another.
+//! Lines that have the same default name. They are numbered by their order, so an edit would give one the name of
+//! another.
 //!
-//! A process that starts cannot know the file's earlier order. So such lines need names in comments, unless they are exact copies.
+//! A process that starts cannot know the file's earlier order. So such lines need names in comments, unless they are
+//! exact copies.
 
 use std::collections::HashMap;
 
@@ -26,8 +28,8 @@ impl Names {
         self.jobs.get(name).map(|jobs| jobs[0])
     }
 
-    /// Records that the job at `index` asks for this name, and returns the name that it gets. That has a number behind it if an earlier job
-    /// has asked for the same name.
+    /// Records that the job at `index` asks for this name, and returns the name that it gets. That has a number behind
+    /// it if an earlier job has asked for the same name.
     ///
     /// Earlier versions have stored these names, so this rule can never change.
     pub(super) fn register(&mut self, name: String, index: usize) -> String {
@@ -44,6 +46,7 @@ impl Names {
     pub(super) fn repeats(&self, jobs: &[Job]) -> Vec<Repeat> {
         let mut groups: Vec<&Vec<usize>> = self.jobs.values().filter(|indices| indices.len() > 1).collect();
         groups.sort();
+
         let mut repeats = Vec::new();
         for indices in groups {
             let group: Vec<&Job> = indices.iter().map(|index| &jobs[*index]).collect();
@@ -55,11 +58,12 @@ impl Names {
 
 /// The message for two or more jobs that have asked for the same name.
 ///
-/// It proposes the comments for all of them together. If only some lines got a comment, the numbers of the others would change.
+/// It proposes the comments for all of them together. If only some lines got a comment, the numbers of the others would
+/// change.
 fn describe_repeat(jobs: &[&Job]) -> Repeat {
-    // If the user has not named a job, it has a default name. We propose a crontab comment for each such job, which keeps that name.
     let with_default_name = jobs.iter().filter(|job| job.options.name.is_none());
     let proposals = with_default_name.map(|job| proposed_comment(job)).collect::<Vec<_>>().join(", ");
+
     // Among exact copies, it does not matter which job gets which name, so they only get a warning.
     let is_error = jobs.iter().any(|job| !is_copy(job, jobs[0]));
     let first_line = jobs[0].line;
