@@ -1,4 +1,5 @@
-//! The options of all subcommands, and the explanation of a wrong command line. The comments on options are their help texts.
+//! The options of all subcommands, and the explanation of a wrong command line. The comments on options are their help
+//! texts.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -19,13 +20,13 @@ use crate::subcommands::Subcommand;
 #[command(after_long_help = help!("help/tenure.txt", "help/stores.txt", "help/exit_codes.txt"), max_term_width = 100)]
 pub(crate) struct Cli {
     /// Where the locks are: `sqlite:PATH`, `postgres://HOST/DB`, `redis://HOST`, `redis-sentinel://`,
-    /// `redis-cluster://`, `redlock://`, `ring://`, `etcd://` or `kubernetes://`; `--help` explains them [env: TENURE_STORE]
-    /// [default: from the configuration file, or else a file of this user]
+    /// `redis-cluster://`, `redlock://`, `ring://`, `etcd://` or `kubernetes://`; `--help` explains them [env:
+    /// TENURE_STORE] [default: from the configuration file, or else a file of this user]
     #[arg(long, global = true, value_name = "URL", help_heading = "Options of all commands")]
     pub(crate) store: Option<String>,
 
-    /// The timeout for one request to the store, 1ms to 10m. Raise it for a slow store; holders and waiters also use later
-    /// answers [env: TENURE_OP_TIMEOUT] [default: 2s]
+    /// The timeout for one request to the store, 1ms to 10m. Raise it for a slow store; holders and waiters also use
+    /// later answers [env: TENURE_OP_TIMEOUT] [default: 2s]
     #[arg(long, global = true, value_name = "DUR", value_parser = op_timeout::parse)]
     #[arg(help_heading = "Options of all commands")]
     pub(crate) op_timeout: Option<Duration>,
@@ -42,13 +43,14 @@ pub(crate) struct Cli {
 pub(crate) fn explain(mut error: clap::Error) -> ExitCode {
     explain_unexpected_word(&mut error);
     let whole_text = error.render().to_string();
-    // clap quotes a wrong argument in full, however long it is. This cuts such words.
+    // clap quotes a wrong argument in full, however long it is.
     let short_text = cut_long_words(&whole_text);
-    // The user has given no subcommand, and the text of this error is the help.
+
     if error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand {
         let _ = print(&short_text);
         return ExitCode::from(NO_SUBCOMMAND);
     }
+
     // clap also returns an error for `--help` and `--version`, but prints those to stdout.
     let is_mistake = error.use_stderr();
     if is_mistake && asks_for_json() {
@@ -70,13 +72,15 @@ fn asks_for_json() -> bool {
 
 /// Adds a tip to an error about an unexpected word, and removes secrets from that word.
 ///
-/// Most often the user has forgotten `--` before the command to run, or `--store` before a URL, which may have a password.
+/// Most often the user has forgotten `--` before the command to run, or `--store` before a URL, which may have a
+/// password.
 fn explain_unexpected_word(error: &mut clap::Error) {
     let usage = error.get(ContextKind::Usage).map(ToString::to_string).unwrap_or_default();
     // clap stores the unexpected word under one of these three keys, depending on the kind of the error.
     for context in [ContextKind::InvalidArg, ContextKind::InvalidSubcommand, ContextKind::InvalidValue] {
         let Some(ContextValue::String(word)) = error.get(context) else { continue };
-        // A ticket is the secret JSON object that `tenure acquire` prints. We must not show it.
+
+        // A ticket is a secret, so we must not show it.
         let is_ticket = word.starts_with('{');
         let shown_word = if is_ticket { "{…}".to_owned() } else { excerpt(&without_password(word)) };
         let tip = match error.kind() {
@@ -92,8 +96,8 @@ fn explain_unexpected_word(error: &mut clap::Error) {
             }
             _ => None,
         };
+
         if let Some(tip) = tip {
-            // Our tip replaces the suggestions of clap.
             error.remove(ContextKind::SuggestedSubcommand);
             error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![StyledStr::from(tip)]));
         }
@@ -101,9 +105,9 @@ fn explain_unexpected_word(error: &mut clap::Error) {
     }
 }
 
-/// A tip for a `word` that a subcommand has refused. `usage` is the subcommand's usage line, such as `Usage: tenure release [OPTIONS]`.
+/// A tip for a `word` that a subcommand has refused. `usage` is the subcommand's usage line, such as
+/// `Usage: tenure release [OPTIONS]`.
 fn tip_for_unknown_argument(usage: &str, word: &str) -> Option<String> {
-    // The usage line of `run` or `lead` ends with the command to run.
     let takes_command = usage.contains("-- <CMD>");
     let is_option = word.starts_with('-');
     if takes_command && is_option {
@@ -117,13 +121,14 @@ fn tip_for_unknown_argument(usage: &str, word: &str) -> Option<String> {
     }
 }
 
-/// Suggests one of our subcommands to a user who has typed the `word` of another tool, such as `unlock`. `usage` is the usage
-/// line of the command that has refused the word.
+/// Suggests one of our subcommands to a user who has typed the `word` of another tool, such as `unlock`. `usage` is the
+/// usage line of the command that has refused the word.
 fn meant_subcommand(usage: &str, word: &str) -> Option<String> {
     // The parent is the subcommand before `word`. In `Usage: tenure jobs [OPTIONS]`, it is the third word. In
     // `Usage: tenure [OPTIONS]`, the third word is a placeholder, so there is no parent.
     let third_word = usage.split_whitespace().nth(2);
     let parent = third_word.filter(|third_word| !third_word.starts_with(['[', '<', '-']));
+
     let meant = match (parent, word) {
         (None | Some("jobs"), "history" | "log" | "logs" | "show" | "info") => "`tenure jobs history NAME`",
         (None, "trigger" | "retry" | "pause" | "resume" | "forget") => &format!("`tenure jobs {word} NAME`"),

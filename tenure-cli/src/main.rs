@@ -39,22 +39,19 @@ fn main() -> std::process::ExitCode {
     use crate::shared::supervisor::watchdog;
     use crate::subcommands::completions;
 
-    // If we are the first process of a container, this runs the subcommand in a child process, and waits for its exit code.
     if let Some(code) = init::run_if_first_process() {
         return code;
     }
-    // If a shell has asked us to complete an argument, this answers and exits.
     completions::answer(Cli::command);
+
     let mut arguments = std::env::args_os();
     // `tenure run` and `tenure lead` start this program again as helpers, which are hidden subcommands.
-    // `nth(1)` takes the subcommand, and leaves the arguments after it in `arguments`.
     match arguments.nth(1) {
-        // This helper becomes the user's command.
         Some(argument) if argument == exec::NAME => return exec::run(arguments),
-        // This helper kills the user's command before the lock expires, if `tenure run` or `tenure lead` cannot do that.
         Some(argument) if argument == watchdog::NAME => return watchdog::run(),
         _ => {}
     }
+
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
         Err(error) => return args::explain(error),
@@ -64,12 +61,12 @@ fn main() -> std::process::ExitCode {
         Ok(()) => tenure::block_on(cli.subcommand.run(cli.store.as_deref(), Cli::command, out)),
         Err(failure) => Err(failure),
     };
+
     match result {
         Ok(code) => ExitCode::from(code),
         Err(failure) => {
             let code = failure.code;
-            // If the store has not answered in time, the message gets the hint to raise `--op-timeout`. A quorum or a ring is a store
-            // of several nodes, and also has a time limit for each node. Its hint names both limits.
+            // A quorum or a ring also has a time limit for each node, so its hint names both limits.
             let has_nodes = || StoreChoice::of(cli.store.as_deref()).is_ok_and(|store| store.is_quorum_or_ring());
             let has_slow_nodes = failure.is_unanswered && has_nodes();
             let hint = if has_slow_nodes { op_timeout::HINT_FOR_NODES } else { op_timeout::HINT };

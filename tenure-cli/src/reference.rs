@@ -32,7 +32,8 @@ fn page() -> String {
 
 /// Appends the Markdown blocks for a command and its subcommands to `blocks`.
 ///
-/// Commands share some options and help sections. `written` collects those that the page has already, so that each appears once.
+/// Commands share some options and help sections. `written` collects those that the page has already, so that each
+/// appears once.
 fn describe(command: &Command, blocks: &mut Vec<String>, written: &mut HashSet<String>) {
     let name = full_name(command);
     let usage_of_clap = command.clone().render_usage().to_string();
@@ -69,8 +70,8 @@ fn describe(command: &Command, blocks: &mut Vec<String>, written: &mut HashSet<S
     }
 }
 
-/// Returns a list item for each option that is not in `written` yet, and adds those options to `written`. A last item names the
-/// options that the page has explained before.
+/// Returns a list item for each option that is not in `written` yet, and adds those options to `written`. A last item
+/// names the options that the page has explained before.
 fn list_options(command: &Command, written: &mut HashSet<String>) -> Vec<String> {
     let mut items = Vec::new();
     let mut repeated = Vec::new();
@@ -81,7 +82,8 @@ fn list_options(command: &Command, written: &mut HashSet<String>) -> Vec<String>
         if is_new {
             items.push(format!("* {option}: {meaning}"));
         } else if !arg.is_global_set() && !arg.is_positional() {
-            // We name only the ordinary options again: every command has the global ones, and the usage line shows the positional ones.
+            // We name only the ordinary options again: every command has the global ones, and the usage line shows the
+            // positional ones.
             repeated.push(option);
         }
     }
@@ -91,7 +93,8 @@ fn list_options(command: &Command, written: &mut HashSet<String>) -> Vec<String>
     items
 }
 
-/// The paragraphs of a help text that stand under a heading, except for the examples. Other pages of the manual cover the rest.
+/// The paragraphs of a help text that stand under a heading, except for the examples. Other pages of the manual cover
+/// the rest.
 fn sections(help: &str) -> Vec<&str> {
     let mut included = Vec::new();
     let mut is_in_wanted_section = false;
@@ -123,7 +126,8 @@ fn full_name(command: &Command) -> &str {
 /// All names of an option, such as `-w`, `--wait <DUR>`.
 fn spelling(arg: &Arg) -> String {
     let mut names = Vec::new();
-    // `{arg}` prints the long name, or the short one if there is no long one. So an option with both needs its short name added.
+    // `{arg}` prints the long name, or the short one if there is no long one. So an option with both needs its short
+    // name added.
     if arg.get_long().is_some()
         && let Some(short) = arg.get_short()
     {
@@ -152,8 +156,8 @@ fn meaning(arg: &Arg) -> String {
     meaning.replace('\n', " ")
 }
 
-/// Turns a paragraph of a help text into Markdown. A heading becomes a Markdown heading, and a single line of prose stays prose.
-/// Everything else becomes a code block, which keeps its layout.
+/// Turns a paragraph of a help text into Markdown. A heading becomes a Markdown heading, and a single line of prose
+/// stays prose. Everything else becomes a code block, which keeps its layout.
 fn paragraph(text: &str) -> String {
     match split_heading(text) {
         Some((heading, rest)) => format!("### {heading}\n\n{}", paragraph(rest)),

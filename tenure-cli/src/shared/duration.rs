@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use tenure::internals::parse_duration;
 
-/// The longest duration: a hundred years. Added to the present time, much longer ones do not fit into the system's clocks.
+/// The longest duration: a hundred years. Added to the present time, much longer ones do not fit into the system's
+/// clocks.
 const LONGEST: Duration = Duration::from_secs(36_500 * 86_400);
 
 /// Parses `500ms`, `30s`, `5m` or `1h30m`. A number without a unit means seconds, as in flock(1).
@@ -17,7 +18,6 @@ pub(crate) fn parse(text: &str) -> Result<Duration, String> {
     if duration > LONGEST { Err("give at most 36500d".to_owned()) } else { Ok(duration) }
 }
 
-/// The message for an invalid `text`: the parser's `help`, and usually a hint about seconds.
 fn error_message(text: &str, help: impl Display) -> String {
     // The parser has its own advice for an ambiguous comma, as in `1,800s`, so we add no hint then.
     if text.contains(',') { help.to_string() } else { format!("{help}; a number alone is seconds") }

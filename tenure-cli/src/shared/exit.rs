@@ -46,11 +46,12 @@ pub(crate) enum End {
 }
 
 impl End {
-    /// Makes our process end as the command has ended. If INT, TERM or HUP has killed the command, this kills our own process with
-    /// the same signal, and does not return. Otherwise it returns our exit code.
+    /// Makes our process end as the command has ended. If INT, TERM or HUP has killed the command, this kills our own
+    /// process with the same signal, and does not return. Otherwise it returns our exit code.
     ///
-    /// Our parent process treats death by a signal differently from an exit code. A shell ends its script if a command dies of
-    /// Ctrl-C, but goes on if the command exits. For systemd, a service that exits with 143 after TERM has failed.
+    /// Our parent process treats death by a signal differently from an exit code. A shell ends its script if a command
+    /// dies of Ctrl-C, but goes on if the command exits. For systemd, a service that exits with 143 after TERM has
+    /// failed.
     pub(crate) fn exit_code_or_raise_signal(self) -> u8 {
         match self {
             Self::Code(code) => code,
@@ -58,7 +59,6 @@ impl End {
                 // The first process of a container cannot die of its own signal.
                 let is_first_process = std::process::id() == 1;
                 if [SIGINT, SIGTERM, SIGHUP].contains(&signal) && !is_first_process {
-                    // This kills our process.
                     let _ = emulate_default_handler(signal);
                 }
                 signalled(signal)

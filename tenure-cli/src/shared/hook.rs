@@ -1,5 +1,4 @@
-//! Runs the *hook*, which is the user's command of `--on-failure`. It reports that an attempt at a job has failed, or that a
-//! scheduled time (a *slot*) was missed.
+//! Runs the *hook*, which is the user's command of `--on-failure`. It reports a failed attempt or a missed slot.
 
 use std::io;
 use std::process::{Child, Command, Stdio};
@@ -35,9 +34,9 @@ impl From<&Alert> for FailedAttempt {
 
 /// Runs the hook of the job `name`, and waits until it ends. If the hook fails or runs too long, the error says why.
 ///
-/// `prepare` gets the command line of a helper process, which runs its arguments as a program. It must append the hook's program
-/// and arguments, and may set variables, a folder and the output. Each call of `next_signal` waits for a signal that we then
-/// forward to the hook.
+/// `prepare` gets the command line of a helper process, which runs its arguments as a program. It must append the
+/// hook's program and arguments, and may set variables, a folder and the output. Each call of `next_signal` waits for a
+/// signal that we then forward to the hook.
 pub(crate) async fn run(
     name: &str,
     failed: &FailedAttempt,
@@ -46,6 +45,7 @@ pub(crate) async fn run(
 ) -> Result<(), String> {
     let mut hook = start(name, failed, prepare).map_err(|error| format!("cannot start it: {error}"))?;
     let pid = Pid::from_raw(hook.id() as i32);
+
     let give_up_at = clock::now() + LIMIT;
     loop {
         if let Some(status) = hook.try_wait().map_err(|error| error.to_string())? {
@@ -56,7 +56,6 @@ pub(crate) async fn run(
             let _ = hook.wait();
             return Err(format!("it had not ended after {}", duration::text(LIMIT)));
         }
-        // We pause for up to `POLL` before the next check, and forward a signal that comes meanwhile.
         if let Some(signal) = clock::timeout(POLL, next_signal()).await {
             send_to_hook(pid, signal);
         }
@@ -78,10 +77,10 @@ fn start(
     failed: &FailedAttempt,
     prepare: impl FnOnce(&mut Command) -> io::Result<()>,
 ) -> io::Result<Child> {
-    // The hook must have no terminal, because a prompt would suspend it. So we start our own program as a helper. The helper leaves
-    // the terminal, and then replaces itself with the hook's program.
+    // The hook must have no terminal, because a prompt would suspend it.
     let mut helper = exec::without_terminal()?;
     prepare(&mut helper)?;
+
     helper
         .env("TENURE_NAME", name)
         .env("TENURE_SLOT", slot_name(failed.slot))
@@ -91,6 +90,5 @@ fn start(
         .env("TENURE_CAUSE", failed.cause.replace('\0', " "))
         .stdin(Stdio::null())
         .spawn()
-        // If the helper does not start, the error gets a hint about a missing /proc or /dev.
         .map_err(exec::explain_failed_start_of_helper)
 }

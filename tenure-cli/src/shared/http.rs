@@ -1,4 +1,5 @@
-//! The HTTP server of the exporter and of `tenure ui`. It limits the number of connections, and the size and time of a request.
+//! The HTTP server of the exporter and of `tenure ui`. It limits the number of connections, and the size and time of a
+//! request.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -39,17 +40,20 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    /// Listens on `address`. From now on, INT and TERM no longer kill the process, but make [`serve`](Self::serve) return.
+    /// Listens on `address`. From now on, INT and TERM no longer kill the process, but make [`serve`](Self::serve)
+    /// return.
     pub(crate) async fn bind(address: SocketAddr) -> Result<Self> {
         let listen_for = |kind| signal(kind).map_err(|error| Failure::system("cannot listen for signals", error));
         let interrupt = listen_for(SignalKind::interrupt())?;
         let terminate = listen_for(SignalKind::terminate())?;
+
         let listener = TcpListener::bind(address).await.map_err(|error| cannot_listen(address, &error))?;
         let address = listener.local_addr().map_err(|error| Failure::system("cannot read the port", error))?;
         Ok(Self { listener, address, interrupt, terminate })
     }
 
-    /// Answers requests until the process receives INT or TERM. `answer` may take up to `answer_limit` for each request.
+    /// Answers requests until the process receives INT or TERM. `answer` may take up to `answer_limit` for each
+    /// request.
     ///
     /// `store_reads` is the caller's endless loop that reads the store. It runs beside the connections.
     pub(crate) async fn serve(
@@ -62,21 +66,20 @@ impl Server {
         let mut store_reads = pin!(store_reads);
         // The client also needs time to send its request, and to read the response.
         let connection_limit = answer_limit + 2 * CLIENT_TIMEOUT;
+
         loop {
             tokio::select! {
                 biased;
                 _ = self.interrupt.recv() => return,
                 _ = self.terminate.recv() => return,
-                // This arm only drives the reads, which never end.
                 never = &mut store_reads => match never {},
-                // This drives all open connections, and removes one that has ended.
                 Some(_) = connections.next() => {}
                 accepted = self.listener.accept(), if connections.len() < MAX_CONNECTIONS => match accepted {
                     Ok((stream, _)) => {
                         let connection = serve_connection(stream, &answer);
                         connections.push(clock::timeout(connection_limit, connection));
                     }
-                    // `accept` fails if we have too many open files, for example. We try again after a short pause.
+                    // `accept` fails if we have too many open files, for example.
                     Err(_) => clock::sleep(Duration::from_millis(100)).await,
                 },
             }
@@ -87,9 +90,10 @@ impl Server {
 async fn serve_connection(stream: TcpStream, answer: &impl AsyncFn(Request) -> Response) {
     let mut server = http1::Builder::new();
     server.timer(TokioTimer::new()).header_read_timeout(CLIENT_TIMEOUT).max_buf_size(LONGEST_REQUEST);
-    // Without keep-alive, idle clients cannot use up all `MAX_CONNECTIONS`. With `half_close`, a client that has closed its sending
-    // side still gets the response.
+    // Without keep-alive, idle clients cannot use up all `MAX_CONNECTIONS`. With `half_close`, a client that has closed
+    // its sending side still gets the response.
     server.keep_alive(false).half_close(true);
+
     let service = service_fn(|request| async move { Ok::<_, Infallible>(answer(request).await) });
     let _ = server.serve_connection(TokioIo::new(stream), service).await;
 }

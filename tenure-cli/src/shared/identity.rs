@@ -1,7 +1,7 @@
 //! The metadata that `tenure run` writes into the store with its request, for `tenure ls` and others.
 //!
-//! It has the fields of the library's own metadata, the user, and the program's name. It never has the program's arguments:
-//! those may be secrets.
+//! It has the fields of the library's own metadata, the user, and the program's name. It never has the program's
+//! arguments: those may be secrets.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -41,7 +41,6 @@ pub(crate) fn purpose(given: Option<&str>) -> Option<String> {
 
 /// The link to the CI job that runs us: the workflow run in GitHub Actions, the job in GitLab, or the build in Jenkins.
 fn job_link() -> Option<String> {
-    // An empty variable counts as unset.
     let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
     if variable("GITHUB_ACTIONS").is_some() {
         let server = variable("GITHUB_SERVER_URL")?;
@@ -65,14 +64,14 @@ fn without_credentials(link: &str) -> Option<String> {
     if !["http", "https"].contains(&scheme) {
         return None;
     }
-    // The authority is `user:password@host:port`.
+
     let authority_end = after_scheme.find(['/', ';', '?', '#']).unwrap_or(after_scheme.len());
     let (authority, after_authority) = after_scheme.split_at(authority_end);
     // If a password contains a slash, as in `user:pass/word@host`, the split has put its end into `after_authority`.
     if after_authority.contains('@') {
         return None;
     }
-    // The host is the part after the last `@`, and the path is the part before the first `;`, `?` or `#`.
+
     let host = authority.rsplit('@').next()?;
     let path = after_authority.split([';', '?', '#']).next()?;
     let safe_link = format!("{scheme}://{host}{path}");
@@ -88,7 +87,6 @@ pub(crate) fn user() -> String {
     }
 }
 
-/// The machine's name.
 pub(crate) fn host() -> String {
     rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
@@ -102,8 +100,8 @@ pub(crate) struct Program {
 
 impl Program {
     pub(crate) fn of(holder: &Holder) -> Self {
-        // The metadata of `tenure run` always has a pid. If the library has found none, the metadata is not ours, or was too long
-        // for the library to parse. We do not parse such metadata either.
+        // The metadata of `tenure run` always has a pid. If the library has found none, the metadata is not ours, or
+        // was too long for the library to parse. We do not parse such metadata either.
         if holder.pid.is_none() {
             return Self::default();
         }

@@ -56,8 +56,8 @@ impl Output {
     }
 }
 
-/// Writes `text` to stdout, and a line end unless it has one or ends with a terminal sequence. Exits if nobody reads any
-/// more, as in `tenure ls | head -1`.
+/// Writes `text` to stdout, and a line end unless it has one or ends with a terminal sequence. Exits if nobody reads
+/// any more, as in `tenure ls | head -1`.
 pub(crate) fn print(text: &str) -> Result<()> {
     match write_with_line_end(text) {
         Ok(()) => Ok(()),
@@ -77,8 +77,8 @@ fn write_with_line_end(text: &str) -> io::Result<()> {
     out.flush()
 }
 
-/// `text` with all characters escaped that could control a terminal or reverse the reading direction. Names and metadata come
-/// from anybody who can write to the store.
+/// `text` with all characters escaped that could control a terminal or reverse the reading direction. Names and
+/// metadata come from anybody who can write to the store.
 pub(crate) fn printable(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     for character in text.chars() {
@@ -123,8 +123,8 @@ fn cut(text: &str, characters: usize) -> String {
     }
 }
 
-/// Serializes `value` as one line of JSON. It also escapes the control characters that JSON allows unescaped (U+007F to U+009F),
-/// because they could control a terminal.
+/// Serializes `value` as one line of JSON. It also escapes the control characters that JSON allows unescaped (U+007F to
+/// U+009F), because they could control a terminal.
 pub(crate) fn json(value: &impl Serialize) -> String {
     let plain = serde_json::to_string(value).expect("only text and numbers are printed here");
     let mut shown = String::with_capacity(plain.len());
@@ -154,7 +154,6 @@ pub(crate) fn paint(style: u8, text: &str) -> String {
 pub(crate) fn table(header: &[&str], rows: &[Vec<String>]) -> String {
     let header: Vec<String> = header.iter().map(ToString::to_string).collect();
     let mut widths = vec![0; header.len()];
-    // We measure each cell as `table_line` prints it, which is with its control characters escaped.
     for row in once(&header).chain(rows) {
         for (column, width) in widths.iter_mut().enumerate() {
             let cell_width = printable(&row[column]).chars().count();
@@ -165,6 +164,7 @@ pub(crate) fn table(header: &[&str], rows: &[Vec<String>]) -> String {
     if let Some(last) = widths.last_mut() {
         *last = 0;
     }
+
     let mut table = paint(BOLD, &table_line(&header, &widths));
     for row in rows {
         table += &table_line(row, &widths);

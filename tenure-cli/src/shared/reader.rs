@@ -1,4 +1,5 @@
-//! Reads a whole store again and again, for the exporter and for `tenure ui`. A slow read goes on while the store answers pings.
+//! Reads a whole store again and again, for the exporter and for `tenure ui`. A slow read goes on while the store
+//! answers pings.
 
 use std::future::ready;
 use std::time::{Duration, Instant};
@@ -17,8 +18,8 @@ use crate::shared::{clock, duration};
 const REST_FACTOR: u32 = 4;
 /// The pause between two pings during a read.
 const PING_PAUSE: Duration = Duration::from_secs(1);
-/// The limit for one answer. It can be long, because the pings notice a store that is down. It only has to end a request that
-/// hangs while others are answered.
+/// The limit for one answer. It can be long, because the pings notice a store that is down. It only has to end a
+/// request that hangs while others are answered.
 const OP_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// What to read, and how often.
@@ -65,12 +66,13 @@ pub(crate) struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    /// Connects to the store. Wrong options and a wrong URL are errors. If the store is down, this prints a message and still
-    /// returns a reader, because the store may come back.
+    /// Connects to the store. Wrong options and a wrong URL are errors. If the store is down, this prints a message and
+    /// still returns a reader, because the store may come back.
     pub(crate) async fn open(store: &'a StoreChoice, plan: Plan<'a>, out: Output) -> Result<Self> {
         if plan.timeout.is_zero() {
             return Err(Failure::usage("--timeout must not be zero: give 8s or so"));
         }
+
         out.say(&format!("using {}", store.name()));
         let mut reader = Self { store, plan, out, client: None, is_down: false };
         match within(reader.plan.timeout, reader.connect()).await {
@@ -109,8 +111,8 @@ impl<'a> Reader<'a> {
             self.client = None;
         }
 
-        // A read puts load on the store, so we let the store rest in proportion to the read's duration. A store that we could
-        // not reach has done no work, and needs no rest.
+        // A read puts load on the store, so we let the store rest in proportion to the read's duration. A store that we
+        // could not reach has done no work, and needs no rest.
         let rest = if was_reached { REST_FACTOR * took } else { Duration::ZERO };
         let pause = self.plan.pause.max(rest);
         Sample { contents, began, took, next_read: began + took + pause }
@@ -118,13 +120,13 @@ impl<'a> Reader<'a> {
 
     /// Reads the store, and pings it meanwhile. The first ping that fails ends the read.
     async fn read_while_up<L: From<LockInfo>>(&self, client: Client) -> Result<Contents<L>> {
-        // This future only ends with the error of a failed ping.
         let ping_until_down = async {
             loop {
                 clock::sleep(PING_PAUSE).await;
                 within(self.plan.timeout, ping(&client)).await?;
             }
         };
+
         tokio::select! {
             biased;
             contents = self.read_contents(&client) => contents,
@@ -132,14 +134,16 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Returns a client whose store has just answered. It pings the store with the saved client, or else opens the store and saves
-    /// the new client.
+    /// Returns a client whose store has just answered. It pings the store with the saved client, or else opens the
+    /// store and saves the new client.
     async fn connect(&mut self) -> Result<Client> {
         if let Some(client) = &self.client {
             ping(client).await?;
             return Ok(client.clone());
         }
-        // Opening gives a client with the usual time limit. We need a longer limit, so we only keep that client's store.
+
+        // Opening gives a client with the usual time limit. We need a longer limit, so we only keep that client's
+        // store.
         let usual_client = self.store.open_to_monitor().await?;
         let open_store = usual_client.store().clone();
         drop(usual_client);
@@ -150,15 +154,13 @@ impl<'a> Reader<'a> {
 
     /// Reads the locks and the jobs that the plan asks for.
     ///
-    /// It fails as a whole if the store is down. If the store is up but cannot list its locks or its jobs, it succeeds, and the
-    /// error is in the field `locks` or `jobs`.
+    /// It fails as a whole if the store is down. If the store is up but cannot list its locks or its jobs, it succeeds,
+    /// and the error is in the field `locks` or `jobs`.
     async fn read_contents<L: From<LockInfo>>(&self, client: &Client) -> Result<Contents<L>> {
         let mut locks = Ok(Vec::new());
         let mut skipped = 0;
         if self.plan.locks {
             let max_locks = self.plan.most_locks_to_read;
-            // `list_matching` calls this closure with the name of each lock, and only reads the locks that it accepts. We count all
-            // names that match the pattern, but only accept the first `max_locks` of them.
             let mut matching_names = 0;
             let count_and_accept = |name: &str| {
                 if !matches(self.plan.pattern, name) {
@@ -167,22 +169,21 @@ impl<'a> Reader<'a> {
                 matching_names += 1;
                 matching_names <= max_locks
             };
+
             let listing = client.list_matching(count_and_accept);
-            // To learn whether a lease was released before, `tenure release` briefly holds an internal lock. We hide such *probes*.
+            // `tenure release` briefly holds an internal lock, to learn whether a lease was released before.
             let locks_of_users = listing.try_filter(|lock| ready(!receipt::is_probe(lock)));
             locks = match locks_of_users.map_ok(L::from).try_collect().await {
                 Ok(listed) => Ok(listed),
-                // This store cannot list locks. We keep the error for `locks`, and go on to the jobs.
                 Err(error) if error.kind() == ErrorKind::Unsupported => Err(Failure::from(error)),
                 Err(error) => return Err(Failure::from(error)),
             };
             skipped = matching_names.saturating_sub(max_locks);
         }
+
         let jobs = match self.read_jobs(client).await {
             Ok(jobs) => Ok(jobs),
-            // The store is down, so the whole read fails.
             Err(error) if error.is_transient() => return Err(Failure::from(error)),
-            // The store is up, but cannot list jobs. We keep the error for `jobs`.
             Err(error) => Err(Failure::from(error)),
         };
         Ok(Contents { locks, skipped, jobs })
@@ -191,7 +192,6 @@ impl<'a> Reader<'a> {
     async fn read_jobs(&self, client: &Client) -> tenure::Result<Vec<JobInfo>> {
         let mut jobs = if self.plan.jobs { client.jobs().await? } else { Vec::new() };
         jobs.retain(|job| matches(self.plan.pattern, &job.name));
-        // `false` sorts before `true`, so the troubled jobs come first.
         jobs.sort_by_key(|job| !is_troubled(job));
         Ok(jobs)
     }
@@ -202,7 +202,8 @@ pub(crate) fn is_troubled(job: &JobInfo) -> bool {
     job.has_failed() || job.overdue || job.unreadable.is_some()
 }
 
-/// Checks that the store answers. `Denied` counts as an answer, because a user who may read need not have the right to ping.
+/// Checks that the store answers. `Denied` counts as an answer, because a user who may read need not have the right to
+/// ping.
 async fn ping(client: &Client) -> Result<()> {
     match client.store().ping().await {
         Err(error) if error.kind() == ErrorKind::Denied => Ok(()),
@@ -210,7 +211,6 @@ async fn ping(client: &Client) -> Result<()> {
     }
 }
 
-/// The result of `request`, or an error after `limit`.
 async fn within<T>(limit: Duration, request: impl Future<Output = Result<T>>) -> Result<T> {
     match clock::timeout(limit, request).await {
         Some(result) => result,
@@ -226,7 +226,8 @@ fn matches(pattern: &str, name: &str) -> bool {
     let suffix = middle_parts.pop().unwrap_or_default();
 
     let Some(mut unmatched) = name.strip_prefix(prefix) else { return false };
-    // Each middle part must occur after the one before it. Its first occurrence leaves the most text for the later parts.
+    // Each middle part must occur after the one before it. Its first occurrence leaves the most text for the later
+    // parts.
     for part in middle_parts {
         let Some((_, after_part)) = unmatched.split_once(part) else { return false };
         unmatched = after_part;

@@ -17,7 +17,8 @@ use crate::shared::store::{StoreChoice, op_timeout};
 const OUTAGE: Duration = Duration::from_secs(10);
 /// The pause between two tries.
 const PAUSE: Duration = Duration::from_millis(250);
-/// The default limit for an answer after the first try has failed. A store that has just accepted a connection may only be slow.
+/// The default limit for an answer after the first try has failed. A store that has just accepted a connection may only
+/// be slow.
 const SLOW_REPLY: Duration = Duration::from_secs(8);
 
 /// Parses the value of `--for`.
@@ -27,8 +28,8 @@ pub(crate) fn parse_term(text: &str) -> Result<Duration, String> {
     if valid.contains(&term) { Ok(term) } else { Err("give 10ms to 7d".to_owned()) }
 }
 
-/// Opens the store, runs `action` with a client, and closes the client. It repeats both the opening and `action` during a short
-/// outage, such as a failover.
+/// Opens the store, runs `action` with a client, and closes the client. It repeats both the opening and `action` during
+/// a short outage, such as a failover.
 pub(crate) async fn run_with_retries<T>(
     store: &StoreChoice,
     mut action: impl AsyncFnMut(&Client) -> tenure::Result<T>,
@@ -39,15 +40,18 @@ pub(crate) async fn run_with_retries<T>(
         let message = format!("{} does not exist: give the store that `tenure acquire` used", store.name());
         return Err(Failure::new(STORE, message));
     };
-    // All tries share one store. A late answer to an earlier try shows that store how slow a server is, so it gives later tries more
-    // time. But closing a client ends the wait for late answers. So each try adds its client to this list, and we close all at the end.
+
+    // All tries share one store. A late answer to an earlier try shows that store how slow a server is, so it gives
+    // later tries more time. But closing a client ends the wait for late answers. So each try adds its client to this
+    // list, and we close all at the end.
     let mut clients = vec![first_client.clone()];
     let try_action = async |which_try| {
         let default_limit = match which_try {
             Try::First => op_timeout::DEFAULT,
             Try::Later => SLOW_REPLY,
         };
-        // The time limit is a setting of the client. So each try builds its own client, on the store that is already open.
+        // The time limit is a setting of the client. So each try builds its own client, on the store that is already
+        // open.
         let open_store = first_client.store().clone();
         let client = Client::builder(open_store).op_timeout(op_timeout::given_or(default_limit)).build()?;
         let result = action(&client).await;
@@ -55,6 +59,7 @@ pub(crate) async fn run_with_retries<T>(
         result
     };
     let result = retry_during_outage(try_action).await;
+
     for client in clients.iter().rev() {
         client.close().await;
     }
@@ -67,8 +72,8 @@ enum Try {
     Later,
 }
 
-/// Repeats `attempt` after each temporary failure of the store, until [`OUTAGE`] has passed. It always makes a second try, even if
-/// the first one has used up that time.
+/// Repeats `attempt` after each temporary failure of the store, until [`OUTAGE`] has passed. It always makes a second
+/// try, even if the first one has used up that time.
 async fn retry_during_outage<T>(mut attempt: impl AsyncFnMut(Try) -> tenure::Result<T>) -> tenure::Result<T> {
     let give_up_at = clock::now() + OUTAGE;
     let mut which_try = Try::First;
@@ -80,12 +85,12 @@ async fn retry_during_outage<T>(mut attempt: impl AsyncFnMut(Try) -> tenure::Res
         if which_try == Try::Later && clock::now() >= give_up_at {
             return Err(error);
         }
+
         clock::sleep(PAUSE).await;
         which_try = Try::Later;
     }
 }
 
-/// The lease as JSON.
 pub(crate) fn describe_as_json(lease: &Lease) -> Value {
     json!({ "name": lease.name(), "fence": lease.fence().get(), "until": timestamp(clock::wall() + lease.remaining()) })
 }

@@ -1,7 +1,8 @@
-//! A receipt for a released lease. A released lease and a lost one are both gone from the store, but only the loss is an error.
+//! A receipt for a released lease. A released lease and a lost one are both gone from the store, but only the loss is
+//! an error.
 //!
-//! A *tombstone* is the id of a released request, which the store refuses for a while. The receipt is such a tombstone, under a key
-//! of its own. So it expires on every store, and the lock's own key stays free for other libraries.
+//! The receipt is a tombstone under a key of its own. So it expires on every store, and the lock's own key stays free
+//! for other libraries.
 
 use std::time::Duration;
 
@@ -19,7 +20,6 @@ const KEPT: Duration = Duration::from_secs(24 * 3600);
 /// The request whose tombstone is the receipt.
 const ID: RequestId = RequestId::new(1);
 
-/// Leaves a receipt for the ticket's lease.
 pub(crate) async fn leave(client: &Client, ticket: &Ticket) -> Result<()> {
     let release = Release { id: ID, tombstone: KEPT, fence: 0 };
     apply(client, ticket, Op::Release(release)).await?;
@@ -28,8 +28,8 @@ pub(crate) async fn leave(client: &Client, ticket: &Ticket) -> Result<()> {
 
 /// Whether there is a receipt for the ticket's lease.
 ///
-/// It tries to acquire the receipt's key with the request id [`ID`]. The store refuses that id if it has the tombstone. We cannot
-/// simply read the key, because a store of several nodes (a quorum) leaves tombstones out of what it reads.
+/// It tries to acquire the receipt's key with the request id [`ID`]. The store refuses that id if it has the tombstone.
+/// We cannot simply read the key, because a store of several nodes (a quorum) leaves tombstones out of what it reads.
 pub(crate) async fn exists(client: &Client, ticket: &Ticket) -> Result<bool> {
     // This request asks for as little as it can: a short hold, no entry in the queue, and no owner.
     let request = Acquire {
@@ -46,12 +46,15 @@ pub(crate) async fn exists(client: &Client, ticket: &Ticket) -> Result<bool> {
         // Zero lets the store choose the fence.
         fence: 0,
     };
-    // If the request is granted, we let it expire. A release could leave a tombstone on a quorum, which would look like a receipt.
+
+    // If the request is granted, we let it expire. A release could leave a tombstone on a quorum, which would look like
+    // a receipt.
     let outcome = apply(client, ticket, Op::Acquire(request)).await?;
     Ok(outcome == Outcome::Refused(Refusal::AlreadyReleased))
 }
 
-/// Whether this is no user's lock, but the request of [`exists`], which holds the record for a second if there is no receipt.
+/// Whether this is no user's lock, but the request of [`exists`], which holds the record for a second if there is no
+/// receipt.
 pub(crate) fn is_probe(lock: &LockInfo) -> bool {
     lock.name.starts_with(PREFIX) && lock.holders.iter().any(|holder| holder.id == ID)
 }

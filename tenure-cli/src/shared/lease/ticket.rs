@@ -1,5 +1,5 @@
-//! Writes and reads a *ticket*, which is the JSON text with which a later process extends or releases a lease. A ticket is a
-//! secret, so it is never an argument, and never part of a message.
+//! Writes and reads a *ticket*, which is the JSON text with which a later process extends or releases a lease. A ticket
+//! is a secret, so it is never an argument, and never part of a message.
 
 use std::fs::{File, Permissions};
 use std::io::{self, Read, Write, stdout};
@@ -20,13 +20,14 @@ const ADVICE: &str =
 
 /// Hands the ticket to the user: in `file` if there is one, and otherwise on stdout.
 ///
-/// `lease_json` describes the lease, and is only given with --json. It is always printed, and gets the ticket as a field if there is
-/// no file.
+/// `lease_json` describes the lease, and is only given with --json. It is always printed, and gets the ticket as a
+/// field if there is no file.
 pub(crate) fn give(ticket: &Ticket, file: Option<&Path>, lease_json: Option<Value>) -> Result<()> {
     if let Some(path) = file {
         write(path, ticket)
             .map_err(|error| Failure::system(&format!("cannot write the ticket to {}", path.display()), error))?;
     }
+
     let is_in_file = file.is_some();
     let line = match lease_json {
         Some(mut lease_json) => {
@@ -38,7 +39,9 @@ pub(crate) fn give(ticket: &Ticket, file: Option<&Path>, lease_json: Option<Valu
         None if is_in_file => return Ok(()),
         None => ticket.encode(),
     };
-    // We do not use `output::print`, which exits with 0 if the pipe is closed. A ticket that nobody has read must be an error.
+
+    // We do not use `output::print`, which exits with 0 if the pipe is closed. A ticket that nobody has read must be an
+    // error.
     writeln!(stdout(), "{line}").map_err(|error| Failure::system("cannot write the ticket to stdout", error))
 }
 
@@ -61,6 +64,7 @@ pub(crate) fn read(file: Option<&Path>) -> Result<Ticket> {
     if let Some(ticket) = Ticket::decode(text).ok().or_else(|| with_quotes_restored(text)) {
         return Ok(ticket);
     }
+
     let source = match file {
         Some(path) => path.display().to_string(),
         None => VARIABLE.to_owned(),
@@ -68,7 +72,6 @@ pub(crate) fn read(file: Option<&Path>) -> Result<Ticket> {
     Err(Failure::usage(format!("{source} has {}: {ADVICE}", describe_invalid(text))))
 }
 
-/// The ticket in the environment.
 pub(crate) fn from_variable() -> Result<Ticket> {
     read(None)
 }
@@ -79,6 +82,7 @@ fn read_file(path: &Path) -> Result<String> {
     if name.starts_with('{') {
         return Err(Failure::usage(format!("--ticket-file needs a path: {ADVICE}")));
     }
+
     let unreadable = |error: io::Error| Failure::usage(format!("cannot read the ticket from {name}: {error}"));
     let file = File::open(path).map_err(unreadable)?;
     io::read_to_string(file.take(LONGEST)).map_err(unreadable)
@@ -86,8 +90,9 @@ fn read_file(path: &Path) -> Result<String> {
 
 /// Says what is wrong with a text that is no ticket, and does not quote it.
 fn describe_invalid(text: &str) -> &'static str {
-    // A shell may have left only the start or the end of a ticket. For example, Bash expands `export T={a,b}` to `T=a T=b`, which leaves
-    // the end. We recognize the start by the first field, `version`, and the end by the last field, `tombstone`.
+    // A shell may have left only the start or the end of a ticket. For example, Bash expands `export T={a,b}` to
+    // `T=a T=b`, which leaves the end. We recognize the start by the first field, `version`, and the end by the last
+    // field, `tombstone`.
     let has_ticket_field = text.contains("version:") || text.contains("tombstone:");
     let has_quotes = text.contains('"');
     if text.is_empty() {
@@ -99,20 +104,23 @@ fn describe_invalid(text: &str) -> &'static str {
     }
 }
 
-/// Reads a ticket whose quotes a shell has removed, as happens in `eval`, `ssh` and `source`: `{version:1,store:redis,…}`.
+/// Reads a ticket whose quotes a shell has removed, as happens in `eval`, `ssh` and `source`:
+/// `{version:1,store:redis,…}`.
 fn with_quotes_restored(text: &str) -> Option<Ticket> {
     let mut rest = text.strip_prefix("{version:")?.strip_suffix('}')?;
     let mut fields = Map::new();
-    // A ticket begins with the fields `version`, `store` and `name`. The name may contain commas and colons, so we cannot tell from
-    // the front where it ends. So this loop cuts off all later fields from the back, beginning with the last one.
+
+    // The name may contain commas and colons, so we cannot tell from the front where it ends. The fields after it are
+    // cut off from the back.
     for field in ["tombstone", "expires", "term_ms", "limit", "permits", "fence", "owner", "id"] {
         let (before, unquoted) = rest.rsplit_once(&format!(",{field}:"))?;
-        // `owner` and `id` are strings. The other fields are numbers or booleans, which are valid JSON without quotes.
+        // The other fields are numbers or booleans, which are valid JSON without quotes.
         let is_text = field == "owner" || field == "id";
         let value = if is_text { Value::from(unquoted) } else { unquoted.parse::<Value>().ok()? };
         fields.insert(field.to_owned(), value);
         rest = before;
     }
+
     let (version, store_and_name) = rest.split_once(",store:")?;
     let (store, name) = store_and_name.split_once(",name:")?;
     fields.insert("version".to_owned(), version.parse::<Value>().ok()?);
@@ -121,7 +129,6 @@ fn with_quotes_restored(text: &str) -> Option<Ticket> {
     serde_json::from_value(Value::Object(fields)).ok()
 }
 
-/// Whether this is the ticket of that holder.
 pub(crate) fn is_of(ticket: &Ticket, holder: &Holder) -> bool {
     holder.owner.as_deref() == Some(ticket.owner())
 }

@@ -26,7 +26,8 @@ const MIN_TIME_TO_CONNECT: Duration = Duration::from_secs(1);
 const RETRY_SLOW_STORE_FOR: Duration = Duration::from_secs(60);
 /// If connecting has failed for this long, we say so.
 const REPORT_AFTER: Duration = Duration::from_millis(1500);
-/// How long we look for a failure before we say that the store is back. It is twice the default node_timeout of a quorum.
+/// How long we look for a failure before we say that the store is back. It is twice the default node_timeout of a
+/// quorum.
 const PING_LIMIT: Duration = Duration::from_millis(500);
 /// The store gets this long to grant a free lock, even if connecting has used up --wait.
 const MIN_TIME_FOR_GRANT: Duration = Duration::from_millis(500);
@@ -54,7 +55,8 @@ impl Stop {
     }
 }
 
-/// Awaits `future`. If a signal that would end a process comes first, this drops the future, and returns a [`Stop`] for that signal.
+/// Awaits `future`. If a signal that would end a process comes first, this drops the future, and returns a [`Stop`] for
+/// that signal.
 pub(crate) async fn unless_signalled<T>(signals: &mut Signals, future: impl Future<Output = T>) -> Result<T, Stop> {
     tokio::select! {
         biased;
@@ -67,19 +69,18 @@ pub(crate) async fn unless_signalled<T>(signals: &mut Signals, future: impl Futu
 ///
 /// - With zero, this function adds no retries.
 /// - With another limit, we try again after each temporary failure, until the limit has passed.
-/// - Without a limit, we only try again if the store may be slow, and only for a minute. A misspelt host must not hang for ever.
+/// - Without a limit, we only try again if the store may be slow, and only for a minute. A misspelt host must not hang
+///   for ever.
 pub(crate) async fn open(store: &StoreChoice, wait: Option<Duration>, reporter: Reporter<'_>) -> Result<Client> {
     reporter.say(&Event::Store(store.name()));
-    // This warns if no store is configured, because the lock then only covers this machine.
     reporter.warn_if_local(store);
     if wait == Some(Duration::ZERO) {
         return store.open().await;
     }
+
     let start = clock::now();
     let mut last_failure = None;
     let mut has_reported_outage = false;
-    // This closure runs after each failed attempt, and `took` is the duration of that attempt. It returns whether to try again. If so,
-    // it also saves the failure, and reports a longer outage once.
     let after_failure = |failure: &Failure, took| {
         let waited = clock::now() - start;
         let tries_again = match wait {
@@ -89,6 +90,7 @@ pub(crate) async fn open(store: &StoreChoice, wait: Option<Duration>, reporter: 
         if !tries_again {
             return false;
         }
+
         last_failure = Some(failure.message.clone());
         if waited >= REPORT_AFTER && !has_reported_outage {
             has_reported_outage = true;
@@ -96,6 +98,7 @@ pub(crate) async fn open(store: &StoreChoice, wait: Option<Duration>, reporter: 
         }
         true
     };
+
     let limit = match wait {
         Some(wait) => wait.max(MIN_TIME_TO_CONNECT),
         // We need no timeout here, because `after_failure` gives up after `RETRY_SLOW_STORE_FOR`.
@@ -108,13 +111,14 @@ pub(crate) async fn open(store: &StoreChoice, wait: Option<Duration>, reporter: 
         return Err(Failure::new(STORE, format!("the store did not accept a connection within {limit}{why}")));
     };
     let client = opened?;
+
     if has_reported_outage {
         report_if_back(&client, reporter).await;
     }
     let has_retried = last_failure.is_some();
     if has_retried {
-        // During the outage, jobs on other machines could not store their results, so their runs may look interrupted now. This call
-        // tells the client that the store has only just come back. The client then waits for those results before it raises an alert.
+        // During the outage, jobs on other machines could not store their results, so their runs may look interrupted
+        // now. The client must wait for those results before it raises an alert.
         opened_after_outage(&client);
     }
     Ok(client)
@@ -131,14 +135,14 @@ async fn report_if_back(client: &Client, reporter: Reporter<'_>) {
     }
 }
 
-/// How much of `wait` is left after connecting has taken `spent`, but at least [`MIN_TIME_FOR_GRANT`]. A shorter `wait` stays as it is.
+/// How much of `wait` is left after connecting has taken `spent`, but at least [`MIN_TIME_FOR_GRANT`]. A shorter `wait`
+/// stays as it is.
 pub(crate) fn remaining_wait(wait: Option<Duration>, spent: Duration) -> Option<Duration> {
     let wait = wait?;
     let at_least = wait.min(MIN_TIME_FOR_GRANT);
     Some(wait.saturating_sub(spent).max(at_least))
 }
 
-/// A builder for the lock that the options describe.
 pub(crate) fn lock_builder(client: &Client, request: &Request, ttl: Duration) -> LockBuilder {
     let name = request.name.as_str();
     let builder = match request.slots {
@@ -176,7 +180,6 @@ impl Miss {
     }
 }
 
-/// Sorts the outcome of an acquisition that has run in [`unless_signalled`].
 fn held_or_miss<T>(outcome: Result<tenure::Result<Option<T>>, Stop>) -> Result<T, Miss> {
     match outcome.map_err(Miss::Signal)? {
         Ok(Some(held)) => Ok(held),
@@ -187,8 +190,9 @@ fn held_or_miss<T>(outcome: Result<tenure::Result<Option<T>>, Stop>) -> Result<T
 
 /// Awaits `acquire`, which takes the lock, and meanwhile tells the user whom we wait for.
 ///
-/// The wait can end without the lock in three ways: the lock stays busy (`acquire` gives `None` or a timeout), `acquire` fails, or a
-/// signal comes. In each case we leave the lock's queue, close the client, and return how the subcommand must end.
+/// The wait can end without the lock in three ways: the lock stays busy (`acquire` gives `None` or a timeout),
+/// `acquire` fails, or a signal comes. In each case we leave the lock's queue, close the client, and return how the
+/// subcommand must end.
 pub(crate) async fn wait_for<T>(
     acquire: impl Future<Output = tenure::Result<Option<T>>>,
     client: &Client,
@@ -201,7 +205,6 @@ pub(crate) async fn wait_for<T>(
     let outcome = tokio::select! {
         biased;
         outcome = unless_signalled(signals, acquire) => outcome,
-        // This arm only prints, and never ends.
         never = waiting::report(client, request, reporter) => match never {},
     };
     let miss = match held_or_miss(outcome) {
@@ -209,10 +212,9 @@ pub(crate) async fn wait_for<T>(
         Err(miss) => miss,
     };
 
-    // We have not got the lock. `extra_time` lengthens the limits of our last requests if the store is slow or has failed.
     let extra_time = time_to_withdraw(client, &miss, request.wait_limit());
-    // The message about a busy lock names its holders. We ask for them before `withdraw` closes the client, because a closed
-    // client would have to connect again.
+    // The message about a busy lock names its holders. We ask for them before `withdraw` closes the client, because a
+    // closed client would have to connect again.
     let held_by = if miss.is_busy_or_timeout() {
         ask_for_holders(client, name, LAST_REQUEST_LIMIT + extra_time).await
     } else {
@@ -244,8 +246,8 @@ async fn ask_for_holders(client: &Client, name: &str, limit: Duration) -> Vec<St
     }
 }
 
-/// Acquires the lock if it is free. Otherwise it closes the client, and returns how the subcommand must end. For a busy lock,
-/// that is the exit code 0 without a message.
+/// Acquires the lock if it is free. Otherwise it closes the client, and returns how the subcommand must end. For a busy
+/// lock, that is the exit code 0 without a message.
 pub(crate) async fn if_free(
     lock: &Lock,
     client: &Client,
@@ -258,7 +260,8 @@ pub(crate) async fn if_free(
         Ok(guard) => return Ok(guard),
         Err(miss) => miss,
     };
-    // The store may still have our request, so we withdraw it. The user's `--wait` does not apply to this function, so we pass no limit.
+
+    // The store may still have our request. The user's `--wait` does not apply here.
     let no_wait_limit = None;
     let extra_time = time_to_withdraw(client, &miss, no_wait_limit);
     withdraw(client, ttl, extra_time, reporter, signals).await;
@@ -271,47 +274,49 @@ pub(crate) async fn if_free(
 
 /// Tries the lock once, and gives a slow store up to `ttl` for its answer. `None` if the lock is busy.
 async fn try_patiently(lock: &Lock, ttl: Duration) -> tenure::Result<Option<Guard>> {
-    // If less than half of the ttl is left when the grant arrives, we renew the lock before we use it.
     let least_remaining = ttl / 2;
     let no_wait = Some(Duration::ZERO);
     match lock_and_renew_if_short(lock, no_wait, least_remaining).await {
-        // No reply has come in time, so we go on to the second try below.
         Err(error) if error.is_ambiguous() => {}
         answered => return answered,
     }
-    // The store may only be slow. A try without a wait gives up on a late reply, but a request that waits still accepts one. So the
-    // second try waits for the lock, for up to `ttl`.
+
+    // The store may only be slow. A try without a wait gives up on a late reply, but a request that waits still accepts
+    // one. So the second try waits for the lock, for up to `ttl`.
     match lock_and_renew_if_short(lock, Some(ttl), least_remaining).await {
         Err(error) if error.is_timeout() => Ok(None),
         answered => answered,
     }
 }
 
-/// How much extra time [`withdraw`] gets after a wait has ended without the lock. `wait` is the limit that the user has given.
+/// How much extra time [`withdraw`] gets after a wait has ended without the lock. `wait` is the limit that the user has
+/// given.
 fn time_to_withdraw(client: &Client, miss: &Miss, wait: Option<Duration>) -> Duration {
     match miss {
         // After a signal, the user wants us to end at once.
         Miss::Signal(_) => Duration::ZERO,
         // The store has failed or has not replied, so it may have granted our request without our knowledge.
         Miss::Error(error) if error.is_transient() || error.is_ambiguous() => {
-            // We give the store time to come back, unless the user has set a time by which we must end. A wait of zero is
-            // `--no-wait`, which sets no such time.
+            // We give the store time to come back, unless the user has set a time by which we must end. A wait of zero
+            // is `--no-wait`, which sets no such time.
             let has_time_limit = wait.is_some_and(|wait| !wait.is_zero());
             if has_time_limit { Duration::ZERO } else { RELEASE_LIMIT }
         }
         Miss::Busy | Miss::Error(_) => {
-            // The store works, so we allow four round trips to its slowest node. Without that time, a busy lock on a slow store
-            // would look like an outage.
+            // The store works, so we allow four round trips to its slowest node. Without that time, a busy lock on a
+            // slow store would look like an outage.
             let slowest_round_trip = client.health().iter().filter(|node| node.up).map(|node| node.latency).max();
             4 * slowest_round_trip.unwrap_or_default()
         }
     }
 }
 
-/// Closes the client, which takes back each request that the store may have queued or granted. If we exited without this, a late
-/// grant would leave the lock held for its ttl. Returns whether the client has closed in time, and prints a warning if not.
+/// Closes the client, which takes back each request that the store may have queued or granted. If we exited without
+/// this, a late grant would leave the lock held for its ttl. Returns whether the client has closed in time, and prints
+/// a warning if not.
 ///
-/// It first waits for the short time [`LAST_REQUEST_LIMIT`], and then for `extra_time`. A signal only ends the second wait.
+/// It first waits for the short time [`LAST_REQUEST_LIMIT`], and then for `extra_time`. A signal only ends the second
+/// wait.
 pub(crate) async fn withdraw(
     client: &Client,
     ttl: Duration,
@@ -320,13 +325,14 @@ pub(crate) async fn withdraw(
     signals: &mut Signals,
 ) -> bool {
     let mut close = pin!(client.close());
-    // We ignore signals during the first wait. The program `timeout` sends each signal twice, and the repeat must not end this wait.
+    // We ignore signals during the first wait. The program `timeout` sends each signal twice, and the repeat must not
+    // end this wait.
     let mut is_confirmed = clock::timeout(LAST_REQUEST_LIMIT, &mut close).await.is_some();
     if !is_confirmed {
         let second_wait = unless_signalled(signals, clock::timeout(extra_time, close)).await;
-        // `Err` stands for a signal, and `Ok(None)` for the end of `extra_time`.
         is_confirmed = matches!(second_wait, Ok(Some(_)));
     }
+
     if !is_confirmed {
         reporter.say(&Event::StillQueued { queue_ttl_ms: ms(queue_ttl(client, ttl)), ttl_ms: ms(ttl) });
     }
@@ -335,8 +341,8 @@ pub(crate) async fn withdraw(
 
 /// Acquires the lock, and renews it at once if less than `least_remaining` is left until its deadline.
 ///
-/// With a `wait` of zero, it tries once, and returns `None` if the lock is busy. With another `wait`, a busy lock gives a timeout
-/// error. Without a `wait`, it waits for ever.
+/// With a `wait` of zero, it tries once, and returns `None` if the lock is busy. With another `wait`, a busy lock gives
+/// a timeout error. Without a `wait`, it waits for ever.
 pub(crate) async fn lock_and_renew_if_short(
     lock: &Lock,
     wait: Option<Duration>,
@@ -353,13 +359,15 @@ pub(crate) async fn lock_and_renew_if_short(
             None => lock.lock().await.map(Some),
         };
         let Some(guard) = acquired? else { return Ok(None) };
+
         // A slow reply, or a pause of this process, may have used up most of the ttl.
         if guard.remaining() >= least_remaining {
             return Ok(Some(guard));
         }
+
         let renewed = guard.refresh().await;
-        // We only care whether the renewal has found the lock lost. If it has failed for another reason, the lock is still ours, and the
-        // client goes on renewing it in the background.
+        // We only care whether the renewal has found the lock lost. If it has failed for another reason, the lock is
+        // still ours, and the client goes on renewing it in the background.
         let is_lost = renewed.is_err_and(|error| error.is_lost());
         if !is_lost {
             return Ok(Some(guard));

@@ -1,7 +1,4 @@
-//! What `tenure run` reports on stderr, as text or as JSON lines.
-//!
-//! Some events are about a *job*, which is a command that runs once for each scheduled time. Such a time is a *slot*, and each start
-//! of the command for a slot is an *attempt*.
+//! The events that `tenure run` reports on stderr, as text or as JSON lines.
 
 use std::io::{self, IsTerminal, Write, stderr};
 use std::sync::mpsc::{Sender, channel};
@@ -22,7 +19,8 @@ use crate::shared::view::lock::holders_text;
 pub(crate) enum Event {
     /// Which store is used.
     Store(StoreName),
-    /// No store is configured, so a file of this user is used. `ignored` names a file that was probably meant to give one.
+    /// No store is configured, so a file of this user is used. `ignored` names a file that was probably meant to give
+    /// one.
     MachineOnly {
         #[serde(skip_serializing_if = "Option::is_none")]
         ignored: Option<String>,
@@ -120,12 +118,12 @@ pub(crate) struct Reporter<'a> {
 
 /// Starts a thread that writes lines to stderr until the sender is dropped.
 ///
-/// A paused terminal or a full pipe then only blocks that thread. The main thread must go on, to stop the command in time.
+/// A paused terminal or a full pipe then only blocks that thread. The main thread must go on, to stop the command in
+/// time.
 pub(crate) fn start_writer() -> io::Result<(Sender<String>, JoinHandle<()>)> {
     let (sender, lines) = channel::<String>();
     let thread = thread::Builder::new().spawn(move || {
-        // After `stty tostop`, the terminal sends SIGTTOU to a background process that writes to it. That would suspend us. So we
-        // add the signal to this thread's signal mask, and the terminal then accepts our writes.
+        // After `stty tostop`, the terminal suspends a background process that writes to it, unless SIGTTOU is blocked.
         let _ = SigSet::from(Signal::SIGTTOU).thread_block();
         for line in lines {
             let _ = writeln!(stderr(), "{line}");
@@ -139,7 +137,6 @@ impl<'a> Reporter<'a> {
         Self::named(&options.name, options.quiet, options.verbose, out)
     }
 
-    /// A reporter for the lock `name`.
     pub(crate) fn named(name: &'a str, quiet: bool, verbose: bool, out: Output) -> Self {
         let lowest_level = if quiet {
             Level::Error
@@ -156,8 +153,8 @@ impl<'a> Reporter<'a> {
         Self { writer: Some(writer), ..self }
     }
 
-    /// Warns if no store is configured. Cron lacks the variables of the shell, and its commands often have -q, so -q does not
-    /// hide this.
+    /// Warns if no store is configured. Cron lacks the variables of the shell, and its commands often have -q, so -q
+    /// does not hide this.
     pub(crate) fn warn_if_local(self, store: &StoreChoice) {
         if store.is_default() {
             let ignored = store.why_config_was_ignored().map(str::to_owned);
@@ -183,13 +180,14 @@ impl<'a> Reporter<'a> {
             event: &'a Event,
             name: &'a str,
         }
+
         if level < self.lowest_level {
             return;
         }
+
         let text = event.text(self.name);
         let json = NamedEvent { event, name: self.name };
         match self.writer {
-            // A separate thread writes the line, so that a blocked stderr cannot stop us.
             Some(writer) => {
                 let _ = writer.send(self.out.line(&json, &text));
             }
@@ -288,11 +286,9 @@ impl Event {
                 let reason = if reason.is_empty() { String::new() } else { format!(": {reason}") };
                 format!("skipped the slot {slot} of {name}, which is paused{until}{reason}")
             }
-            // Our own attempt has failed, and the slot has attempts left.
             Event::Failed { slot, attempt, attempts, cause, host: None } if attempt < attempts => {
                 format!("attempt {attempt} of {attempts} at the slot {slot} of {name} failed: {cause}")
             }
-            // The slot's last attempt has failed, either here or on the machine `host`.
             Event::Failed { slot, cause, host, .. } => {
                 let on_host = host.as_ref().map(|host| format!(" on {host}")).unwrap_or_default();
                 format!(

@@ -40,7 +40,8 @@ pub(crate) struct Request {
     #[arg(short = 'E', long, alias = "conflict-exit-code", value_name = "CODE", default_value_t = exit::BUSY)]
     pub(crate) busy_code: u8,
 
-    /// Why the lock is held, in a few words that others see [default: in GitHub Actions, GitLab and Jenkins, the job's link]
+    /// Why the lock is held, in a few words that others see [default: in GitHub Actions, GitLab and Jenkins, the job's
+    /// link]
     #[arg(long, value_name = "TEXT", value_parser = short_text)]
     pub(crate) purpose: Option<String>,
 

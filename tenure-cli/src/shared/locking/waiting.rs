@@ -1,7 +1,7 @@
 //! Reports a wait of more than a second: who holds the lock, our position in the queue, and what is wrong.
 //!
-//! This process may itself be the command of another `tenure run`. We call that one the *outer* `tenure`, and we *run under* its
-//! lock. It passes the lock's fence and holder to us in variables.
+//! This process may itself be the command of another `tenure run`. We call that one the *outer* `tenure`, and we *run
+//! under* its lock. It passes the lock's fence and holder to us in variables.
 
 use std::convert::Infallible;
 use std::io::{Write, stderr};
@@ -35,13 +35,14 @@ pub(crate) fn inherited_fences() -> Vec<u64> {
     fences.split_whitespace().filter_map(|fence| fence.parse().ok()).collect()
 }
 
-/// Fails if an outer `tenure` holds the lock `name`, because we could never get that lock. Without this error, a job would silently
-/// do nothing, and a leader would wait for ever.
+/// Fails if an outer `tenure` holds the lock `name`, because we could never get that lock. Without this error, a job
+/// would silently do nothing, and a leader would wait for ever.
 pub(crate) async fn fail_if_outer_tenure_holds(client: &Client, name: &str) -> Result<()> {
     let fences = inherited_fences();
     if fences.is_empty() {
         return Ok(());
     }
+
     // If the store fails, we find no holder, and let the caller go on.
     let holders = client.info(name).await.map(|info| info.holders).unwrap_or_default();
     let owners = std::env::var(OWNERS).unwrap_or_default();
@@ -51,6 +52,7 @@ pub(crate) async fn fail_if_outer_tenure_holds(client: &Client, name: &str) -> R
         // Different locks can have the same fence, so the holder must also be one of the processes that we run under.
         fences.contains(&fence.get()) && owners.lines().any(|line| line == owner)
     };
+
     if holders.iter().any(has_started_us) {
         let fix = "Remove one of the two, or give it another name";
         return Err(Failure::usage(format!(
@@ -80,13 +82,14 @@ pub(crate) async fn report_outages(mut events: Events, reporter: Reporter<'_>) -
     std::future::pending().await
 }
 
-/// Reports the holders and our position in the queue, until the future is dropped. On a terminal, it redraws a status line every
-/// second. Elsewhere it prints one message.
+/// Reports the holders and our position in the queue, until the future is dropped. On a terminal, it redraws a status
+/// line every second. Elsewhere it prints one message.
 async fn report_queue(client: &Client, request: &Request, reporter: Reporter<'_>) -> Infallible {
     let name = &request.name;
     // A `StatusLine` clears the terminal's line when it is dropped, so we only make one if we may draw.
     let line = if reporter.may_draw() { Some(StatusLine) } else { None };
     let mut has_looked_for_deadlock = false;
+
     loop {
         clock::sleep(INTERVAL).await;
         // If the store fails, `report_outages` says so.
@@ -97,14 +100,13 @@ async fn report_queue(client: &Client, request: &Request, reporter: Reporter<'_>
                 say(&warning, reporter);
             }
         }
+
         let event = waiting_event(&info);
         match &line {
             Some(line) => line.draw(&event.text(&shortened(name))),
             None => {
-                // A warning is printed by default, and an info only with `--verbose` or `--json`.
                 let level = if request.announces_wait { Level::Warning } else { Level::Info };
                 reporter.say_at(level, &event);
-                // We have nothing more to print, but this future must never end.
                 return std::future::pending().await;
             }
         }
@@ -113,11 +115,12 @@ async fn report_queue(client: &Client, request: &Request, reporter: Reporter<'_>
 
 /// Returns a warning if the lock's holder waits for us, so that we would wait for ever.
 ///
-/// That holder is either an outer `tenure`, or an earlier step of our own CI pipeline. Such a step has taken the lock with
-/// `tenure acquire`, and its ticket is in our environment.
+/// That holder is either an outer `tenure`, or an earlier step of our own CI pipeline. Such a step has taken the lock
+/// with `tenure acquire`, and its ticket is in our environment.
 fn warning_of_deadlock(info: &LockInfo) -> Option<Event> {
     let inherited_fences = inherited_fences();
     let our_ticket = ticket::from_variable().ok();
+
     for holder in &info.holders {
         // A holder without a fence uses another library.
         let Some(fence) = holder.fence.map(Fence::get) else { continue };
@@ -134,6 +137,7 @@ fn warning_of_deadlock(info: &LockInfo) -> Option<Event> {
 fn waiting_event(info: &LockInfo) -> Event {
     let since = info.holders.iter().filter_map(|holder| holder.since).min();
     let held_ms = since.map(|since| ms(info.read_at.duration_since(since).unwrap_or_default()));
+
     let is_ours =
         |waiter: &Holder| waiter.pid == Some(std::process::id()) && waiter.host.as_ref() == Some(&identity::host());
     // If the store does not list us yet, all waiters are ahead of us.
@@ -169,6 +173,7 @@ impl StatusLine {
         if is_in_background() {
             return;
         }
+
         let text = unwrapped(&format!("tenure: {}", printable(text)));
         IS_DRAWN.store(true, Relaxed);
         let _ = write!(stderr(), "{CLEAR_LINE}{text}");

@@ -40,7 +40,8 @@ pub(crate) struct Child {
 impl Child {
     /// Starts the command. `request` is the id of the request that holds the lock.
     ///
-    /// The new process first runs our own program as the helper `tenure __exec`, which then replaces itself with the command.
+    /// The new process first runs our own program as the helper `tenure __exec`, which then replaces itself with the
+    /// command.
     ///
     /// Only call this on the main thread: the command dies with the thread that started it.
     pub(crate) fn spawn(
@@ -51,26 +52,26 @@ impl Child {
         out: Output,
     ) -> io::Result<Self> {
         let mut process = Command::new(this_program()?);
-        // A terminal sends Ctrl-C and Ctrl-Z to one process group, and only that group may read from it. So on a terminal, the
-        // command stays in our group. Without a terminal, it gets a new group, which `process_group(0)` creates.
+        // A terminal sends Ctrl-C and Ctrl-Z to one process group, and only that group may read from it. So on a
+        // terminal, the command stays in our group.
         let shares_our_group = super::signals::has_terminal();
         if !shares_our_group {
             process.process_group(0);
         }
-        // A *mark* is a number that all processes of the command inherit, so that we can find them later. We need it if the command is a
-        // daemon, or shares its group with other programs. Otherwise we set none: a process can have only one mark, so ours would replace
-        // that of a `tenure` that has started us.
+
+        // We only set the limit mark where we need it to find the command's processes. A process can have only one, so
+        // ours would replace that of an outer `tenure`.
         if is_daemon || shares_our_group {
             let mark = limit_mark::value(&request.to_string());
-            // The helper reads this variable, and stores the mark as the value of a resource limit, which child processes inherit.
             process.env(limit_mark::VARIABLE, mark.to_string());
         }
-        // We may have been started in a path with a symbolic link, such as `current`, and that link may have changed since. The command
-        // is to start where the link leads now, so it gets that path. `check` fails if the link leads nowhere.
+
+        // A symlink in our path, such as `current`, may have moved. The command is to start where it leads now.
         folder::check().map_err(io::Error::other)?;
         if let Some(folder) = folder::followed_path() {
             process.current_dir(folder);
         }
+
         if let Some(Streams { stdout, stderr }) = setup.streams {
             process.stdout(stdout).stderr(stderr);
         }
@@ -79,9 +80,10 @@ impl Child {
             .args(exec::arguments(out))
             .args(command)
             .envs(setup.environment)
-            // This variable also lets us recognize the command's processes later.
+            // This variable lets us recognize the command's processes later.
             .envs([processes::requests_variable(request)])
             .spawn()?;
+
         let pid = Pid::from_raw(child.id() as i32);
         let group = if shares_our_group { getpgrp() } else { pid };
         let processes = Processes::new(pid, group, request, is_daemon);

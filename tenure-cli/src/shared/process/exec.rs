@@ -1,9 +1,10 @@
 //! `tenure __exec PARENT JSON CMD ARGS…`: runs in the command's process, prepares it, and becomes the command.
 //!
-//! The arguments are the pid of the `tenure` that has started this helper, whether errors are printed as JSON, and the command.
+//! The arguments are the pid of the `tenure` that has started this helper, whether errors are printed as JSON, and the
+//! command.
 //!
-//! The helper either makes the command die with that parent, or takes the terminal from the command of `--on-failure`. Both must
-//! happen between fork and exec, where only a separate program can do them without unsafe code.
+//! The helper either makes the command die with that parent, or takes the terminal from the command of `--on-failure`.
+//! Both must happen between fork and exec, where only a separate program can do them without unsafe code.
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, ErrorKind};
@@ -28,7 +29,8 @@ pub(crate) fn arguments(out: Output) -> [String; 3] {
     [NAME.to_owned(), std::process::id().to_string(), out.json.to_string()]
 }
 
-/// Runs its arguments as a command without a terminal. A prompt fails there, while it would suspend a command in the background.
+/// Runs its arguments as a command without a terminal. A prompt fails there, while it would suspend a command in the
+/// background.
 pub(crate) fn without_terminal() -> io::Result<Command> {
     let mut helper = Command::new(this_program()?);
     let prints_json = false;
@@ -36,30 +38,29 @@ pub(crate) fn without_terminal() -> io::Result<Command> {
     Ok(helper)
 }
 
-/// The main function of the helper. It replaces this process with the command, and only returns if the command does not start.
+/// The main function of the helper. It replaces this process with the command, and only returns if the command does not
+/// start.
 pub(crate) fn run(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let parent = arguments.next().unwrap_or_default();
     let json = arguments.next().unwrap_or_default();
     let program = arguments.next().unwrap_or_default();
 
     if parent == DETACHED {
-        // We start a new session, because a new session has no terminal.
+        // A new session has no terminal.
         let _ = setsid();
     } else {
-        // We ask the kernel to send KILL to this process when its parent dies. TERM would not be enough, because nobody would be
-        // left to make sure that the command ends before the lock expires.
+        // TERM would not be enough, because nobody would be left to make sure that the command ends before the lock
+        // expires.
         #[cfg(target_os = "linux")]
         let _ = nix::sys::prctl::set_pdeathsig(Signal::SIGKILL);
-        // If the parent has died before that call, no signal comes, so we have to end by ourselves. Another process has then adopted
-        // us, so `getppid` no longer returns the pid that we got as an argument.
+
+        // If the parent has died before that call, no signal comes, and another process has adopted us.
         let has_parent_died = parent != getppid().to_string().as_str();
         if has_parent_died {
             return ExitCode::from(signalled(Signal::SIGKILL as i32));
         }
     }
 
-    // Our parent has given us a number in the variable `limit_mark::VARIABLE`. We set an unused resource limit to that number. All
-    // processes of the command inherit the limit, so our parent can recognize them.
     #[cfg(target_os = "linux")]
     limit_mark::apply();
 
@@ -73,12 +74,12 @@ pub(crate) fn run(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
 
 /// Replaces this process with the command. Returns only if that fails.
 fn become_command(program: &OsStr, arguments: &[OsString]) -> io::Error {
-    // `limit_mark::VARIABLE` has only told this helper which mark to set. So we do not pass that variable on to the command.
+    // `limit_mark::VARIABLE` is only meant for this helper.
     let error = Command::new(program).args(arguments).env_remove(limit_mark::VARIABLE).exec();
+
     // A script without `#!` gives this error. glibc then passes the script to the shell, but musl does not.
     if error.raw_os_error() == Some(Errno::ENOEXEC as i32) {
         let mut shell = Command::new("/bin/sh");
-        // The shell gets the program as `$0`, and the arguments as `$@`.
         shell.args(["-c", r#"exec "$0" "$@""#]).arg(program).args(arguments);
         // If this fails too, we report the first error.
         let _ = shell.env_remove(limit_mark::VARIABLE).exec();
@@ -91,11 +92,13 @@ fn explain_failure(program: &str, error: &io::Error) -> String {
     let full_reason = error.to_string();
     // We cut off the suffix, as in `Permission denied (os error 13)`.
     let reason = full_reason.split(" (os error").next().unwrap_or_default();
+
     // The user may have given a whole line of the shell as one argument.
     let is_shell_line = error.kind() == ErrorKind::NotFound && program.contains([' ', '|', ';', '&', '>']);
     if !is_shell_line {
         return format!("cannot run {program}: {reason}");
     }
+
     // We only show the first word, because the rest of the line may have a secret.
     let shown = match program.split_once(' ') {
         Some((first_word, _)) => format!("{first_word} …"),

@@ -1,7 +1,7 @@
 //! The working directory of a daemon, by the path that its user has given.
 //!
-//! Many deployments move a link such as `current` to each new release. The kernel only remembers the folder to which the link led at
-//! our start. So we keep the path, and start each command there. Our own process stays where it is.
+//! Many deployments move a link such as `current` to each new release. The kernel only remembers the folder to which
+//! the link led at our start. So we keep the path, and start each command there. Our own process stays where it is.
 
 use std::env;
 use std::os::unix::fs::MetadataExt;
@@ -20,13 +20,15 @@ struct Given {
 
 /// Saves the path of our working directory for the whole process, so that each later command starts at that path.
 ///
-/// Afterwards, use [`StoreChoice::with_absolute_paths`], so that the URL still names the same store when the link has moved.
+/// Afterwards, use [`StoreChoice::with_absolute_paths`], so that the URL still names the same store when the link has
+/// moved.
 pub(crate) fn follow_link_if_safe_for(store: &StoreChoice) {
-    // A store of several nodes may name a SQLite file by a relative path. If we followed the link, each release would get its own
-    // file, and so its own locks. So we do not save the path for such a store.
+    // A store of several nodes may name a SQLite file by a relative path. If we followed the link, each release would
+    // get its own file, and so its own locks. So we do not save the path for such a store.
     if store.has_relative_nodes() {
         return;
     }
+
     if let Some(path) = given_path() {
         let has_link = path.canonicalize().is_ok_and(|resolved| resolved != path);
         let _ = GIVEN.set(Given { path, has_link });
@@ -48,8 +50,8 @@ pub(crate) fn is_working_directory(path: &Path) -> bool {
     path.is_absolute() && there.dev() == here.dev() && there.ino() == here.ino()
 }
 
-/// The path in which commands start. `None` if we follow none, or if a plain folder was renamed or removed: then they start in our
-/// own folder.
+/// The path in which commands start. `None` if we follow none, or if a plain folder was renamed or removed: then they
+/// start in our own folder.
 pub(crate) fn followed_path() -> Option<&'static Path> {
     let given = GIVEN.get()?;
     if given.has_link || given.path.is_dir() { Some(&given.path) } else { None }
@@ -67,6 +69,7 @@ pub(crate) fn check() -> Result<(), String> {
     if path.is_dir() {
         return Ok(());
     }
+
     Err(format!(
         "the working directory {} leads to no folder. Let its link lead to a release that this user can enter, or \
          restart tenure in a directory that exists",
@@ -108,6 +111,7 @@ pub(crate) fn warning(store: &StoreChoice) -> Option<String> {
     let Some(folder) = current() else {
         return Some("the working directory has been removed, so tenure needs a restart".to_owned());
     };
+
     let advice = if store.has_relative_nodes() {
         "To follow a link, give the store's SQLite files absolute paths outside the releases"
     } else {

@@ -1,7 +1,8 @@
-//! A second mark on a command's processes, for those that clear their environment or overwrite it with a title. Only on Linux.
+//! A second mark on a command's processes, for those that clear their environment or overwrite it with a title. Only on
+//! Linux.
 //!
-//! The mark is the value of the soft limit for file locks. Linux does not enforce that limit, children inherit it, and /proc shows
-//! it. A process has only one such mark, so an inner `tenure` may replace that of an outer one.
+//! The mark is the value of the soft limit for file locks. Linux does not enforce that limit, children inherit it, and
+//! /proc shows it. A process has only one such mark, so an inner `tenure` may replace that of an outer one.
 
 use nix::unistd::Pid;
 use siphasher::sip::SipHasher;
@@ -14,7 +15,8 @@ pub(super) fn value(request: &str) -> u64 {
     SipHasher::new().hash(request.as_bytes()) >> 1
 }
 
-/// Gives this process the mark in [`VARIABLE`]. Under a hard limit that fails, and only the environment marks the process.
+/// Gives this process the mark in [`VARIABLE`]. Under a hard limit that fails, and only the environment marks the
+/// process.
 #[cfg(target_os = "linux")]
 pub(super) fn apply() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};

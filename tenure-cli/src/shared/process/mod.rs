@@ -1,4 +1,5 @@
-//! A command's processes: how and where they start, and the signals that they and we receive. `systemd.rs` reports our own start.
+//! A command's processes: how and where they start, and the signals that they and we receive. `systemd.rs` reports our
+//! own start.
 
 pub(crate) mod child;
 pub(crate) mod exec;

@@ -1,7 +1,8 @@
 //! The processes of a daemon that [`processes`](super::processes) cannot find. Only on Linux.
 //!
-//! A server such as nginx or Redis leaves its group when it goes into the background, and overwrites its environment with its
-//! title. It may also reset its limits. If we adopt orphans, the kernel makes such a process our child when its parent ends.
+//! A server such as nginx or Redis leaves its group when it goes into the background, and overwrites its environment
+//! with its title. It may also reset its limits. If we adopt orphans, the kernel makes such a process our child when
+//! its parent ends.
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -41,12 +42,13 @@ pub(super) fn reap(command: Pid) {
     }
 }
 
-/// Sends TERM to each orphan once, and KILL after `grace`, and waits until all have ended. Call this after the command has ended,
-/// because this function treats every child of ours as an orphan.
+/// Sends TERM to each orphan once, and KILL after `grace`, and waits until all have ended. Call this after the command
+/// has ended, because this function treats every child of ours as an orphan.
 pub(crate) async fn stop(grace: Duration) {
     let kill_at = clock::now() + grace;
     let give_up_at = kill_at + AFTER_KILL;
     let mut has_got_term = HashSet::new();
+
     // When an orphan ends, its own children become ours. So we read the list again in each round.
     while !children().is_empty() && clock::now() < give_up_at {
         for orphan in children() {

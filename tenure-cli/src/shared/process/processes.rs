@@ -1,11 +1,13 @@
-//! Finds and signals all processes of a command: those in its process group, and those that have left it, as timeout(1) does.
+//! Finds and signals all processes of a command: those in its process group, and those that have left it, as timeout(1)
+//! does.
 //!
-//! Without a terminal, the command has a group of its own. On a terminal, it shares our group with other programs, such as those
-//! of a pipeline, or the script that started us.
+//! Without a terminal, the command has a group of its own. On a terminal, it shares our group with other programs, such
+//! as those of a pipeline, or the script that started us.
 //!
-//! In a shared group, and outside of the group, we recognize the command's processes by two *marks* that they inherit. The first
-//! is the id of our lock request in the variable [`REQUESTS`]. The second is the [*limit mark*](limit_mark), a value of a resource
-//! limit, which survives if a process clears its environment. Both only work on Linux, and only for processes of our own user.
+//! In a shared group, and outside of the group, we recognize the command's processes by two *marks* that they inherit.
+//! The first is the id of our lock request in the variable [`REQUESTS`]. The second is the [*limit mark*](limit_mark),
+//! a value of a resource limit, which survives if a process clears its environment. Both only work on Linux, and only
+//! for processes of our own user.
 
 use std::cell::Cell;
 
@@ -27,10 +29,11 @@ pub(crate) struct Processes {
     pub(crate) group: Pid,
     /// The id of the request that was granted the lock.
     request: String,
-    /// Outside of the group, the limit mark only counts if the command is a daemon. An ordinary script may start a server with
-    /// service(8), and that server is meant to outlive the script.
+    /// Outside of the group, the limit mark only counts if the command is a daemon. An ordinary script may start a
+    /// server with service(8), and that server is meant to outlive the script.
     is_daemon: bool,
-    /// Whether [`are_gone`](Self::are_gone) has seen that no process of the group runs. Its id may belong to others then.
+    /// Whether [`are_gone`](Self::are_gone) has seen that no process of the group runs. Its id may belong to others
+    /// then.
     has_group_ended: Cell<bool>,
 }
 
@@ -56,7 +59,8 @@ impl Processes {
 
     /// Signals those processes of the command that are in its group.
     ///
-    /// It does nothing after [`are_gone`](Self::are_gone) has seen their end, because the group's id may belong to others then.
+    /// It does nothing after [`are_gone`](Self::are_gone) has seen their end, because the group's id may belong to
+    /// others then.
     pub(crate) fn signal_group(&self, signal: Signal) {
         if self.has_group_ended.get() {
             return;
@@ -66,7 +70,8 @@ impl Processes {
             let _ = killpg(self.group, signal);
             return;
         }
-        // The group also has other programs, so we search for the command's processes, and signal them one by one.
+
+        // The group also has other programs.
         self.signal_each(self.processes_in_group(), signal);
         if signal == Signal::SIGKILL {
             // We search a second time, because a process may have started another one during the first search.
@@ -74,7 +79,6 @@ impl Processes {
         }
     }
 
-    /// Signals all processes.
     pub(crate) fn signal(&self, signal: Signal) {
         // The group comes first, because the search for the others takes time on a busy machine.
         self.signal_group(signal);
@@ -83,8 +87,9 @@ impl Processes {
 
     /// Signals each of `processes`.
     ///
-    /// The command may itself contain a `tenure run`, which forwards our signal to its own command. We skip the processes of that
-    /// inner command, so that they do not get the signal twice. KILL cannot be forwarded, so we send it to all processes.
+    /// The command may itself contain a `tenure run`, which forwards our signal to its own command. We skip the
+    /// processes of that inner command, so that they do not get the signal twice. KILL cannot be forwarded, so we send
+    /// it to all processes.
     fn signal_each(&self, processes: impl Iterator<Item = Pid>, signal: Signal) {
         for pid in processes {
             let gets_it_from_inner_run = signal != Signal::SIGKILL && self.is_under_inner_run(pid);
@@ -120,7 +125,8 @@ impl Processes {
         }
     }
 
-    /// Whether all processes of the command have ended. It sets `has_group_ended` as soon as those in the group have ended.
+    /// Whether all processes of the command have ended. It sets `has_group_ended` as soon as those in the group have
+    /// ended.
     pub(crate) fn are_gone(&self) -> bool {
         if !self.has_group_ended.get() {
             if self.group_runs() {
@@ -134,7 +140,8 @@ impl Processes {
     /// Whether one of the command's processes in the group still runs.
     fn group_runs(&self) -> bool {
         if cfg!(target_os = "linux") {
-            // We read /proc instead of asking `kill`, which also finds zombies. In a container without an init, zombies stay for ever.
+            // We read /proc instead of asking `kill`, which also finds zombies. In a container without an init, zombies
+            // stay for ever.
             return self.processes_in_group().any(is_running);
         }
         // Without a signal, these calls only check whether there is such a process.
@@ -155,12 +162,14 @@ impl Processes {
         if self.has_own_group() {
             return is_in_group;
         }
+
         // The command shares our group with other programs, so a process in the group need not be the command's.
         if is_in_group {
             self.descends_from_command(pid)
         } else {
-            // Some commands, such as timeout(1), leave the group. We still count the command's own process as in the group. After the
-            // command's end, the system may give its id to another process. So the process must also have our mark.
+            // Some commands, such as timeout(1), leave the group. We still count the command's own process as in the
+            // group. After the command's end, the system may give its id to another process. So the process must also
+            // have our mark.
             pid == self.command && self.is_marked_as_ours(pid)
         }
     }
@@ -168,7 +177,8 @@ impl Processes {
     /// Whether the process or one of its ancestors is the command, or has one of our two marks.
     fn descends_from_command(&self, mut pid: Pid) -> bool {
         loop {
-            // The process may end during the checks below, and then its parent can no longer be read. So we read the parent first.
+            // The process may end during the checks below, and then its parent can no longer be read. So we read the
+            // parent first.
             let next_ancestor = parent(pid);
             if pid == self.command || self.has_request_id(pid) || self.has_limit_mark(pid) {
                 return true;
@@ -183,7 +193,8 @@ impl Processes {
         all_pids(self.command).filter(|pid| !self.is_ours_in_group(*pid) && self.is_marked_as_ours(*pid))
     }
 
-    /// Whether the process has the id of our request in its environment. If the command is a daemon, the limit mark is also enough.
+    /// Whether the process has the id of our request in its environment. If the command is a daemon, the limit mark is
+    /// also enough.
     fn is_marked_as_ours(&self, pid: Pid) -> bool {
         self.has_request_id(pid) || (self.is_daemon && self.has_limit_mark(pid))
     }
@@ -213,12 +224,11 @@ fn requests(pid: Pid) -> Vec<String> {
 
 /// The ids of all processes of the machine. Only known on Linux.
 ///
-/// The id `command` and the higher ids come first. The command's processes are usually among those, so a caller that sends KILL
-/// reaches them before it has examined all older processes.
+/// The id `command` and the higher ids come first. The command's processes are usually among those, so a caller that
+/// sends KILL reaches them before it has examined all older processes.
 fn all_pids(command: Pid) -> impl Iterator<Item = Pid> {
     let mut pids = Vec::new();
     if let Ok(entries) = std::fs::read_dir("/proc") {
-        // Each process has a folder whose name is its id.
         for entry in entries.flatten() {
             if let Some(name) = entry.file_name().to_str()
                 && let Ok(id) = name.parse()
@@ -227,6 +237,7 @@ fn all_pids(command: Pid) -> impl Iterator<Item = Pid> {
             }
         }
     }
+
     let (later, earlier): (Vec<_>, Vec<_>) = pids.into_iter().partition(|pid| *pid >= command);
     later.into_iter().chain(earlier)
 }

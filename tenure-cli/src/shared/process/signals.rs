@@ -21,8 +21,8 @@ const FORWARDED: [Signal; 10] =
 /// The signals that do not end a process by default.
 const HARMLESS: [Signal; 4] = [SIGCHLD, SIGWINCH, SIGCONT, SIGURG];
 
-/// With this signal, `tenure cron` orders a run to kill its command. It cannot use KILL, because a run could not catch that and
-/// pass it on.
+/// With this signal, `tenure cron` orders a run to kill its command. It cannot use KILL, because a run could not catch
+/// that and pass it on.
 pub(crate) const KILL_COMMAND: Signal = SIGALRM;
 
 /// A signal that we have received.
@@ -65,7 +65,8 @@ pub(crate) struct Signals {
 }
 
 impl Signals {
-    /// Catches the signals in [`FORWARDED`] and SIGCHLD from now on, and starts a thread that queues them for the returned value.
+    /// Catches the signals in [`FORWARDED`] and SIGCHLD from now on, and starts a thread that queues them for the
+    /// returned value.
     pub(crate) fn listen() -> io::Result<Self> {
         let mut signals = register()?;
         let (sender, receiver) = unbounded_channel();
@@ -76,11 +77,12 @@ impl Signals {
                 }
             }
         })?;
+
         Ok(Self { receiver, interrupts: 0, signal_to_end: None, alias: None })
     }
 
-    /// The same for a daemon, which may take HUP for an order to read its settings again. On a terminal, HUP says that the terminal
-    /// is gone, so it counts as TERM there.
+    /// The same for a daemon, which may take HUP for an order to read its settings again. On a terminal, HUP says that
+    /// the terminal is gone, so it counts as TERM there.
     pub(crate) fn listen_for_daemon() -> io::Result<Self> {
         let alias = if has_terminal() { Some(Alias { sent: SIGHUP, counts_as: SIGTERM }) } else { None };
         Ok(Self { alias, ..Self::listen()? })
@@ -91,7 +93,8 @@ impl Signals {
         Ok(Self { alias: Some(Alias { sent: KILL_COMMAND, counts_as: SIGKILL }), ..Self::listen()? })
     }
 
-    /// Waits for the next signal, and updates `interrupts` and `signal_to_end`. No signal is lost if the future is dropped.
+    /// Waits for the next signal, and updates `interrupts` and `signal_to_end`. No signal is lost if the future is
+    /// dropped.
     async fn next(&mut self) -> Received {
         // If the thread that queues the signals has ended, no signal can come any more.
         let Some(mut received) = self.receiver.recv().await else { return pending().await };
@@ -100,6 +103,7 @@ impl Signals {
         {
             received.signal = alias.counts_as;
         }
+
         if matches!(received.signal, SIGINT | SIGQUIT) {
             self.interrupts += 1;
         }
@@ -115,15 +119,15 @@ impl Signals {
             if let Some(signal) = self.signal_to_end {
                 return signal;
             }
-            // This sets `signal_to_end` if the signal is one of the three.
             self.next().await;
         }
     }
 
     /// Waits for the next signal, but skips one that the terminal has also sent to the command.
     ///
-    /// The signal may be SIGCHLD, which says that a child has ended. Our children are the command, and any of its descendants that we
-    /// have adopted as orphans. This function reaps the orphans that have ended, but never the command.
+    /// The signal may be SIGCHLD, which says that a child has ended. Our children are the command, and any of its
+    /// descendants that we have adopted as orphans. This function reaps the orphans that have ended, but never the
+    /// command.
     pub(crate) async fn next_to_forward(&mut self, processes: &Processes) -> Signal {
         loop {
             let received = self.next().await;
@@ -153,15 +157,15 @@ pub(crate) fn has_terminal() -> bool {
     File::open("/dev/tty").is_ok()
 }
 
-/// Catches the signals to forward, and SIGCHLD. Those that are ignored already (by nohup, or in a shell's background job) stay
-/// ignored, by us and by the command.
+/// Catches the signals to forward, and SIGCHLD. Those that are ignored already (by nohup, or in a shell's background
+/// job) stay ignored, by us and by the command.
 pub(super) fn register() -> io::Result<SignalsInfo<WithOrigin>> {
     let ignored_mask = ignored_mask();
     let is_ignored = |signal: Signal| {
-        // Bit 0 of the mask stands for signal 1.
         let bit = 1 << (signal as i32 - 1);
         (ignored_mask & bit) != 0
     };
+
     let mut caught: Vec<Signal> = FORWARDED.into_iter().filter(|signal| !is_ignored(*signal)).collect();
     caught.push(SIGCHLD);
     SignalsInfo::new(caught.into_iter().map(|signal| signal as i32))
@@ -189,7 +193,6 @@ impl FromStr for OnLost {
         match text {
             "kill" => Ok(Self::Kill),
             "warn" => Ok(Self::Warn),
-            // The only other valid form is `signal:NAME`.
             _ => match text.strip_prefix("signal:").and_then(parse_signal) {
                 Some(signal) => Ok(Self::Signal(signal)),
                 None => {

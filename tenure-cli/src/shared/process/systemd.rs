@@ -15,10 +15,11 @@ pub(crate) const VARIABLE: &str = "NOTIFY_SOCKET";
 /// How long a start waits for a store that does not answer.
 const REPORT_AT_LATEST_AFTER: Duration = Duration::from_secs(1);
 
-/// Runs `attempt`, which is the first attempt to open the store. It tells systemd that the service has started as soon as the
-/// attempt has succeeded or has taken a second.
+/// Runs `attempt`, which is the first attempt to open the store. It tells systemd that the service has started as soon
+/// as the attempt has succeeded or has taken a second.
 ///
-/// If the attempt fails before that, systemd gets no report. So the attempt must only return errors that end the service.
+/// If the attempt fails before that, systemd gets no report. So the attempt must only return errors that end the
+/// service.
 pub(crate) async fn report_start_after<T>(attempt: impl Future<Output = Result<T>>, out: Output) -> Result<T> {
     let mut attempt = pin!(attempt);
     match clock::timeout(REPORT_AT_LATEST_AFTER, &mut attempt).await {
@@ -27,7 +28,6 @@ pub(crate) async fn report_start_after<T>(attempt: impl Future<Output = Result<T
             Ok(opened)
         }
         Some(Err(failure)) => Err(failure),
-        // The store is slow. We report the start now, and go on waiting for the store.
         None => {
             report_start(out);
             attempt.await

@@ -7,7 +7,6 @@ pub(crate) mod sqlite;
 pub(crate) struct Difference {
     /// A phrase such as "the table clock is missing".
     found: String,
-    /// The fix for this difference.
     fix: String,
     /// Locks and jobs work with it, but they may be slow.
     pub(crate) is_only_slow: bool,
@@ -24,6 +23,7 @@ pub(crate) fn text(differences: &[Difference]) -> String {
     const MOST_SHOWN: usize = 4;
     let shown: Vec<&str> = differences.iter().take(MOST_SHOWN).map(|difference| difference.found.as_str()).collect();
     let mut line = shown.join(", ");
+
     let left_out = differences.len() - shown.len();
     if left_out > 0 {
         line += &format!(", and there are {left_out} more differences");

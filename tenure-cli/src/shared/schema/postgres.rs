@@ -17,8 +17,8 @@ const RESERVED_NAMES: [&str; 7] = ["clock", "id", "lock_name", "new_data", "new_
 /// The parameter of `tenure_clean`. A column of this name only keeps unused rows from being deleted.
 const RESERVED_FOR_CLEANING: &str = "after";
 
-/// Gives the schema with the name `$1`, as the JSON of a [`Schema`]. Postgres may put quotes around each name that it prints,
-/// so this reads the catalogs themselves.
+/// Gives the schema with the name `$1`, as the JSON of a [`Schema`]. Postgres may put quotes around each name that it
+/// prints, so this reads the catalogs themselves.
 const READ_SCHEMA: &str = r#"
     WITH space AS (SELECT oid FROM pg_namespace WHERE nspname = $1),
          ours AS (SELECT * FROM pg_class WHERE relnamespace = (TABLE space) AND starts_with(relname, 'tenure_'))
@@ -92,6 +92,7 @@ pub(crate) async fn differences(server: &PostgresServer) -> Result<Vec<Differenc
             None => {}
         }
     }
+
     // The schema of an earlier version need not have our indexes and functions.
     if !is_migration_current {
         return Ok(differences);
@@ -105,9 +106,9 @@ pub(crate) async fn differences(server: &PostgresServer) -> Result<Vec<Differenc
         } else {
             continue;
         };
-        // Without an index, everything still works, but more slowly.
         differences.push(Difference { is_only_slow: true, ..difference });
     }
+
     for name in expected.functions.iter().filter(|name| !found.functions.contains(name)) {
         differences.push(Difference::new(format!("the function {name} is missing"), MIGRATE));
     }
@@ -118,13 +119,13 @@ async fn read(server: &PostgresServer, schema: &str) -> Result<Schema> {
     let unreadable = |why: String| {
         Error::new(ErrorKind::Unavailable, format!("the schema of {} cannot be read: {why}", server.location()))
     };
+
     let rows = PostgresClient::query(&mut server.clone(), READ_SCHEMA, &[schema]).await;
     let rows = rows.map_err(|error| unreadable(format!("{error:?}")))?;
     // The query gives one row, which is the JSON text.
     serde_json::from_str(&rows.concat()).map_err(|error| unreadable(error.to_string()))
 }
 
-/// The differences of one table.
 fn compare(schema: &str, expected: &Table, found: &Table) -> Vec<Difference> {
     let table = &expected.name;
     let fixes = Fixes { table, full_name: format!("{}.{table}", quoted(schema)) };
@@ -133,6 +134,7 @@ fn compare(schema: &str, expected: &Table, found: &Table) -> Vec<Difference> {
     if !found.is_logged {
         differences.push(Difference::new(format!("the property LOGGED of {table} is missing"), MIGRATE));
     }
+
     differences.extend(compare_columns(expected, found, &fixes));
     differences.extend(compare_positions(expected, found, &fixes));
     if table == "tenure_lock" {
@@ -163,6 +165,7 @@ fn compare_columns(expected: &Table, found: &Table, fixes: &Fixes<'_>) -> Vec<Di
             differences.push(Difference::new(what, fixes.replace_table()));
             continue;
         };
+
         if found_column.kind != *kind {
             let what = format!("the column {table}.{name} has the type {} instead of {kind}", found_column.kind);
             // The migration creates the text columns of names and keys with this collation, which compares bytes.
@@ -179,23 +182,24 @@ fn compare_columns(expected: &Table, found: &Table, fixes: &Fixes<'_>) -> Vec<Di
 
 /// Finds a wrong order of our columns, and additional columns that keep tenure from adding rows.
 ///
-/// Our SQL functions write values by their position. They build whole rows of `tenure_request`, so that table must have no
-/// additional column. In the other tables they fill the first columns. So an additional column is harmless there if it follows all
-/// of ours, and needs no value.
+/// Our SQL functions write values by their position. They build whole rows of `tenure_request`, so that table must have
+/// no additional column. In the other tables they fill the first columns. So an additional column is harmless there if
+/// it follows all of ours, and needs no value.
 fn compare_positions(expected: &Table, found: &Table, fixes: &Fixes<'_>) -> Vec<Difference> {
     let table = &expected.name;
     let mut differences = Vec::new();
-    // These are the positions at which the real table has our columns, in the order in which we expect them.
     let our_positions: Vec<usize> = expected.columns.iter().filter_map(|column| found.position(&column.name)).collect();
     if !our_positions.is_sorted() {
         differences
             .push(Difference::new(format!("the columns of {table} are in another order"), fixes.replace_table()));
     }
+
     for (position, column) in found.columns.iter().enumerate() {
         let is_ours = expected.column(&column.name).is_some();
         if is_ours {
             continue;
         }
+
         let is_before_one_of_ours = our_positions.iter().any(|ours| position < *ours);
         let is_written_in_whole_rows = table == "tenure_request";
         let change = if is_written_in_whole_rows || is_before_one_of_ours {
@@ -240,27 +244,25 @@ fn quoted(name: &str) -> String {
 
 /// Reads the expected schema from the SQL of the migration. That SQL has one line for each column, function and index.
 fn expected() -> Schema {
-    /// The migration lists its indexes in lines such as `('tenure_request_queue', …`, whose first word is the name of the index.
+    /// The migration lists its indexes in lines such as `('tenure_request_queue', …`, whose first word is the name of
+    /// the index.
     const INDEX_PREFIX: &str = "tenure_request_";
 
     let mut schema = Schema::default();
     // The table whose columns the next lines define.
     let mut current_table: Option<Table> = None;
     for line in Postgres::MIGRATION.lines() {
-        // The words have no commas, opening brackets or quotes.
         let words: Vec<&str> = line.split([' ', ',', '(', '\'']).filter(|word| !word.is_empty()).collect();
         if let ["CREATE", "TABLE", .., name] = words[..] {
-            // A table begins with `CREATE TABLE IF NOT EXISTS name (`.
             current_table = Some(Table { name: name.to_owned(), is_logged: true, columns: Vec::new() });
         } else if line.starts_with(')') {
-            // A table ends with a line that begins with `)`.
             if let Some(complete_table) = current_table.take() {
                 schema.tables.push(complete_table);
             }
         } else if let Some(table) = &mut current_table
             && let [name, kind, ..] = words[..]
         {
-            // Each line between those two defines a column, as in `fence bigint NOT NULL,`.
+            // A column, as in `fence bigint NOT NULL,`.
             table.columns.push(Column {
                 name: name.to_owned(),
                 kind: kind.to_owned(),

@@ -11,7 +11,8 @@ use super::Difference;
 
 struct Table {
     name: &'static str,
-    /// A table that has lost its primary key may have several rows with one name. The latest has the highest value in this column.
+    /// A table that has lost its primary key may have several rows with one name. The latest has the highest value in
+    /// this column.
     latest_by: &'static str,
 }
 
@@ -77,14 +78,16 @@ fn repair_file(path: &Path) -> Result<()> {
     if faults(&file)?.is_empty() {
         return Ok(());
     }
+
     let transaction = file.transaction_with_behavior(TransactionBehavior::Immediate)?;
-    // The search above ran without the write lock, so another process may have changed the file since. We therefore search again.
+    // The search above ran without the write lock, so another process may have changed the file since.
     for fault in faults(&transaction)? {
         if let Some(statements) = fault.repair {
             transaction.execute_batch(&statements)?;
         }
     }
     transaction.commit()?;
+
     // The store uses WAL mode, which a file that was restored from a dump does not have.
     file.execute_batch("PRAGMA journal_mode = WAL")
 }
@@ -95,7 +98,8 @@ fn open(path: &Path) -> Result<Connection> {
     Ok(file)
 }
 
-/// Finds the faults of a file by comparing it with a *model*: a new database in memory, which has the right header and tables.
+/// Finds the faults of a file by comparing it with a *model*: a new database in memory, which has the right header and
+/// tables.
 fn faults(file: &Connection) -> Result<Vec<Fault>> {
     let (application_id, create_tables) = SQLITE_SCHEMA;
     let set_application_id = format!("PRAGMA application_id = {application_id};");
@@ -105,8 +109,8 @@ fn faults(file: &Connection) -> Result<Vec<Fault>> {
     let expected_header = Header::of(&model)?;
 
     let mut faults = Vec::new();
-    // A file that was restored from a dump in SQL has our tables, but not the numbers in our header. We recognize it by the two
-    // tables that every store has.
+    // A file that was restored from a dump in SQL has our tables, but not the numbers in our header. We recognize it by
+    // the two tables that every store has.
     let is_restored_dump = found_header == Header::MISSING
         && has_same_columns(file, &model, "record")?
         && has_same_columns(file, &model, "clock")?;
@@ -119,6 +123,7 @@ fn faults(file: &Connection) -> Result<Vec<Fault>> {
         // The file belongs to another program, or has another format. We leave it alone.
         return Ok(Vec::new());
     }
+
     for table in &TABLES {
         if let Some(fault) = fault_of_table(file, &model, table)? {
             faults.push(fault);
@@ -127,11 +132,11 @@ fn faults(file: &Connection) -> Result<Vec<Fault>> {
     Ok(faults)
 }
 
-/// Compares one table with that of `model`, which is a database with the right tables. Returns the first fault that it finds.
+/// Compares one table with that of `model`, which is a database with the right tables. Returns the first fault that it
+/// finds.
 fn fault_of_table(file: &Connection, model: &Connection, table: &Table) -> Result<Option<Fault>> {
     let Table { name: table_name, latest_by } = *table;
     let create_table = statement_to_create(model, table_name)?;
-    // The primary key only matters further down, if the table exists and has the right columns.
     let has_right_key = has_right_primary_key(file, table_name)?;
     let is_missing = columns(file, table_name)?.is_none();
 
@@ -148,8 +153,8 @@ fn fault_of_table(file: &Connection, model: &Connection, table: &Table) -> Resul
     if has_right_key {
         return Ok(None);
     }
-    // The primary key is missing. We copy the rows into a new table that has the key. Of several rows with the same key, the latest
-    // comes last, and so replaces the others.
+
+    // Of several rows with the same key, the latest comes last, and so replaces the others.
     let rebuild = format!(
         "ALTER TABLE {table_name} RENAME TO without_key; {create_table};
                      INSERT OR REPLACE INTO {table_name} SELECT * FROM without_key ORDER BY {latest_by}; DROP TABLE without_key"
@@ -157,7 +162,6 @@ fn fault_of_table(file: &Connection, model: &Connection, table: &Table) -> Resul
     Ok(Some(Fault { found: format!("the primary key {table_name}.name is missing"), repair: Some(rebuild) }))
 }
 
-/// The statement `CREATE TABLE` of a table in the `model`.
 fn statement_to_create(model: &Connection, table: &str) -> Result<String> {
     Ok(query_text(model, "SELECT sql FROM sqlite_schema WHERE name = ?1", table)?.unwrap_or_default())
 }

@@ -54,8 +54,9 @@ pub(super) fn why_ignored(path: &Path) -> Option<String> {
 
 /// The store of the first file that names one.
 ///
-/// If the user's folder is closed to us, as under systemd's `ProtectHome`, we cannot tell whether the user has a file. We skip that
-/// file if the machine's file names a store. Otherwise we fail, because the default store would make the lock local.
+/// If the user's folder is closed to us, as under systemd's `ProtectHome`, we cannot tell whether the user has a file.
+/// We skip that file if the machine's file names a store. Otherwise we fail, because the default store would make the
+/// lock local.
 pub(super) fn first_store_in(files: impl Iterator<Item = PathBuf>) -> Result<Option<Configured>> {
     let mut skipped = None;
     for path in files {
@@ -63,10 +64,10 @@ pub(super) fn first_store_in(files: impl Iterator<Item = PathBuf>) -> Result<Opt
         if is_users_file && is_in_closed_folder(&path) {
             skipped = Some(path);
         } else if let Some(found) = read(&path)? {
-            // The caller warns if we have skipped the user's file.
             return Ok(Some(Configured { skipped, ..found }));
         }
     }
+
     match skipped {
         None => Ok(None),
         Some(path) => Err(Failure::usage(format!(
@@ -85,7 +86,6 @@ fn is_in_closed_folder(path: &Path) -> bool {
 ///
 /// A file that cannot be read is an error: if it were ignored, two commands could use two stores.
 fn read(path: &Path) -> Result<Option<Configured>> {
-    // This builds an error that names the file.
     let file_error = |why: &dyn std::fmt::Display| Failure::usage(format!("{}: {why}", path.display()));
     let file = match File::open(path) {
         Ok(file) => file,
@@ -95,18 +95,21 @@ fn read(path: &Path) -> Result<Option<Configured>> {
         }
         Err(error) => return Err(file_error(&error)),
     };
+
     let mut bytes = Vec::new();
     // We read one byte more than is allowed, which shows whether the file is too large.
     let length = (&file).take(MAX_FILE_SIZE + 1).read_to_end(&mut bytes).map_err(|error| file_error(&error))?;
     if length as u64 > MAX_FILE_SIZE {
         return Err(file_error(&"the file is larger than 1 MiB. It needs only one line: store = \"URL\""));
     }
+
     let text = String::from_utf8(bytes).map_err(|_| file_error(&"the file is not UTF-8. Save it in that encoding"))?;
     let config: Config = toml::from_str(&text).map_err(|error| file_error(&explain_syntax_error(&text, &error)))?;
     let Some(url) = config.store else { return Ok(None) };
     if super::is_relative_file(&url) {
         return Err(file_error(&"a relative path would be a different store in each folder: give sqlite:/PATH"));
     }
+
     let mode = file.metadata().map_err(|error| file_error(&error))?.mode();
     let is_public = (mode & READABLE_BY_ALL) != 0;
     Ok(Some(Configured { url, path: path.to_owned(), is_public, skipped: None }))

@@ -1,7 +1,6 @@
 //! Which store a command uses, who chose it, and how it is opened.
 //!
-//! The *default store* is a SQLite file of the user, for when nothing names a store. A *quorum* and a *ring* are stores that consist
-//! of several other stores, their *nodes*. The library's [`Layout::of`] parses a URL, and fails if the URL is invalid.
+//! The *default store* is a SQLite file of the user, for when nothing names a store.
 
 mod config;
 pub(crate) mod kubernetes;
@@ -120,8 +119,8 @@ impl StoreChoice {
         Self::of(None)
     }
 
-    /// The store that somebody has chosen, or `None` if nobody has. We look in this order: `given` (the option `--store`),
-    /// `TENURE_STORE`, the user's configuration file, and the machine's.
+    /// The store that somebody has chosen, or `None` if nobody has. We look in this order: `given` (the option
+    /// `--store`), `TENURE_STORE`, the user's configuration file, and the machine's.
     pub(crate) fn configured(given: Option<&str>) -> Result<Option<Self>> {
         let variable = match std::env::var("TENURE_STORE") {
             Ok(url) if url.is_empty() => None,
@@ -129,6 +128,7 @@ impl StoreChoice {
             Err(VarError::NotPresent) => None,
             Err(VarError::NotUnicode(_)) => return Err(Failure::usage("TENURE_STORE is not valid UTF-8: give a URL")),
         };
+
         let choice = if let Some(url) = given {
             Self::new(url.to_owned(), Source::Option)
         } else if let Some(url) = variable {
@@ -137,12 +137,14 @@ impl StoreChoice {
             let Some(configured) = config::first_store_in(config_files().into_iter())? else { return Ok(None) };
             Self::from_file(configured)
         };
+
         if scheme(&choice.url) == "memory" {
             let message = "a memory: store excludes nobody, because each process has its own: give sqlite:PATH for the \
                            processes of one machine, or redis://HOST for those of several";
             return Err(choice.invalid(message));
         }
-        // We check a URL from a file at once, so that the error names that file. Any other URL is checked when it is used.
+        // We check a URL from a file at once, so that the error names that file. Any other URL is checked when it is
+        // used.
         if let Source::File { .. } = choice.source {
             choice.check_url()?;
         }
@@ -151,15 +153,15 @@ impl StoreChoice {
 
     /// The SQLite file of this user, for when no store is configured.
     pub(crate) fn default_file() -> Result<Self> {
-        // We only get here if TENURE_STORE has no URL. So if the variable exists, it is empty. CI systems set an empty variable when a
-        // secret is missing. The author of such a pipeline does not want a local lock, so we fail.
+        // We only get here if TENURE_STORE has no URL. So if the variable exists, it is empty. CI systems set an empty
+        // variable when a secret is missing. The author of such a pipeline does not want a local lock, so we fail.
         if std::env::var_os("TENURE_STORE").is_some() {
             return Err(Failure::usage(
                 "TENURE_STORE is empty, and no configuration file names a store. Set it to the store's URL, and check the \
                  secret if it comes from one. For locks on this machine only, unset it",
             ));
         }
-        // If a configuration file exists but names no store, the warning about the default store mentions that file.
+
         let ignored = config_files().iter().find_map(|path| config::why_ignored(path));
         let url = format!("sqlite:{}", encoded(&default_path()?));
         Ok(Self::new(url, Source::Default { ignored }))
@@ -175,7 +177,6 @@ impl StoreChoice {
     pub(crate) fn check(&self) -> Result<()> {
         self.check_url()?;
         for (option, path) in needed_files(&self.url) {
-            // This asks the system whether our effective user may read the file, without opening it.
             if let Err(cause) = accessat(CWD, &path, Access::READ_OK, AtFlags::EACCESS) {
                 // The message leaves the path out, because the user may have written a secret in its place.
                 let message = format!(
@@ -203,8 +204,8 @@ impl StoreChoice {
         (!needed.exists()).then(|| format!("{} does not exist. Create it, or correct the path", needed.display()))
     }
 
-    /// Warns if we have passed over a setting that may name a different store: the kubeconfig's current context, or a configuration
-    /// file of the user that we could not look for.
+    /// Warns if we have passed over a setting that may name a different store: the kubeconfig's current context, or a
+    /// configuration file of the user that we could not look for.
     pub(crate) fn warn_of_other_settings(&self, out: Output) {
         kubernetes::warn_if_overruled(&self.url, out);
         if let Source::File { path, skipped: Some(skipped), .. } = &self.source {
@@ -264,8 +265,8 @@ impl StoreChoice {
         matches!(scheme.as_str(), "redlock" | "redlocks" | "ring" | "rings")
     }
 
-    /// The default pause of a subcommand that reads the store again and again. It is `usual`, but five seconds on Kubernetes, because
-    /// the whole cluster shares the API server.
+    /// The default pause of a subcommand that reads the store again and again. It is `usual`, but five seconds on
+    /// Kubernetes, because the whole cluster shares the API server.
     pub(crate) fn lengthened_on_kubernetes(&self, usual: Duration) -> Duration {
         if is_kubernetes(&self.url) { Duration::from_secs(5) } else { usual }
     }
@@ -285,6 +286,7 @@ impl StoreChoice {
             // We do not show an invalid URL, because it may have a password in the wrong place.
             Err(_) => ("an invalid URL".to_owned(), None),
         };
+
         let store_from = match &self.source {
             Source::Option => "--store".to_owned(),
             Source::Variable => "TENURE_STORE".to_owned(),
@@ -321,11 +323,11 @@ impl StoreChoice {
     async fn open_default_file(&self) -> Result<Client> {
         let path = default_path()?;
         let folder = Path::new(&path).parent().unwrap_or(Path::new("/"));
-        // With `create=all`, the library also creates the folder.
         let error = match open(&format!("{}?create=all", self.url)).await {
             Ok(client) => return Ok(client),
             Err(error) => error,
         };
+
         // If the folder is still missing, the library could not create it, and the error's source says why.
         if let Some(cause) = std::error::Error::source(&error)
             && !folder.is_dir()
@@ -340,11 +342,13 @@ impl StoreChoice {
     pub(crate) async fn open_existing(&self) -> tenure::Result<Option<Client>> {
         let sqlite = SqliteUrl::split(&self.url);
         let url = match sqlite {
-            // Opening a SQLite store normally creates its file, so we append `create=false`. The library uses the last of repeated
-            // options, so this overrides a `create` in `options`. With empty `options`, the URL has `?&`, which the library accepts.
+            // Opening a SQLite store normally creates its file, so we append `create=false`. The library uses the last
+            // of repeated options, so this overrides a `create` in `options`. With empty `options`, the URL has `?&`,
+            // which the library accepts.
             Some(SqliteUrl { path, options }) => format!("sqlite:{path}?{options}&create=false"),
             None => self.url.clone(),
         };
+
         match open(&url).await {
             Ok(client) => Ok(Some(client)),
             Err(error) if sqlite.is_some() && error.kind() == ErrorKind::Missing => Ok(None),
@@ -352,7 +356,8 @@ impl StoreChoice {
         }
     }
 
-    /// Opens the store to judge its health. A missing file is an error here, because it must not look like a healthy store.
+    /// Opens the store to judge its health. A missing file is an error here, because it must not look like a healthy
+    /// store.
     pub(crate) async fn open_to_monitor(&self) -> Result<Client> {
         self.open_existing().await?.ok_or_else(|| {
             let fix = "Check the path. If the file was removed, restart the programs that use it";
@@ -360,11 +365,12 @@ impl StoreChoice {
         })
     }
 
-    /// The value of `TENURE_STORE` for the command that runs under a lock. `None` if a `tenure` in that command finds the same store
-    /// by itself.
+    /// The value of `TENURE_STORE` for the command that runs under a lock. `None` if a `tenure` in that command finds
+    /// the same store by itself.
     ///
-    /// We remove a password that came from --store, because child processes inherit the environment, and logs often show it. We
-    /// still pass the rest of that URL. A `tenure` in the command then fails with an error, instead of silently using another store.
+    /// We remove a password that came from --store, because child processes inherit the environment, and logs often
+    /// show it. We still pass the rest of that URL. A `tenure` in the command then fails with an error, instead of
+    /// silently using another store.
     pub(crate) fn url_for_command(&self) -> Option<String> {
         if let Some(pin) = &self.pin {
             return Some(pin.url.clone());
@@ -407,13 +413,14 @@ impl StoreChoice {
 
     /// The same store with absolute paths in its URL, for a daemon.
     ///
-    /// A deployment may start the daemon in a link such as `current`, and later move that link to a new release. `folder` is the
-    /// path of that link, or `None` for our working directory. The paths in the URL are treated in three ways:
+    /// A deployment may start the daemon in a link such as `current`, and later move that link to a new release.
+    /// `folder` is the path of that link, or `None` for our working directory. The paths in the URL are treated in
+    /// three ways:
     ///
     /// - The path of a SQLite store loses all links, so that it always names the same file.
     /// - Files with passwords and certificates may change with each release, so their paths begin with `folder`.
-    /// - The path of a SQLite node in a quorum or a ring is not changed, because all clients know the node by that path. If a link in
-    ///   it moves later, the open store notices that the file was replaced, and refuses that node.
+    /// - The path of a SQLite node in a quorum or a ring is not changed, because all clients know the node by that
+    ///   path. If a link in it moves later, the open store notices that the file was replaced, and refuses that node.
     pub(crate) fn with_absolute_paths(&self, folder: Option<&Path>) -> Self {
         let source = self.source.clone();
         if let Some(url) = self.resolved_sqlite() {
@@ -426,11 +433,13 @@ impl StoreChoice {
             };
             return Self { url, source, pin };
         }
+
         let url = with_absolute_files(&self.url, folder.unwrap_or(Path::new(".")));
         Self::new(url, source)
     }
 
-    /// The URL of a SQLite file with an absolute path that has no links. `None` for other stores, and if that path is not UTF-8.
+    /// The URL of a SQLite file with an absolute path that has no links. `None` for other stores, and if that path is
+    /// not UTF-8.
     fn resolved_sqlite(&self) -> Option<String> {
         let resolved_path = without_links(&sqlite_path(&self.url)?);
         let path_text = resolved_path.to_str()?;
@@ -471,7 +480,8 @@ fn sqlite_path(url: &str) -> Option<PathBuf> {
     if let Ok(Layout::File(path)) = Layout::of(url) { Some(path) } else { None }
 }
 
-/// The path with all links resolved. If its end does not exist yet, this resolves the part that exists, and appends the rest.
+/// The path with all links resolved. If its end does not exist yet, this resolves the part that exists, and appends the
+/// rest.
 fn without_links(path: &Path) -> PathBuf {
     if let Ok(resolved) = path.canonicalize() {
         return resolved;
@@ -508,8 +518,8 @@ fn scheme(url: &str) -> &str {
     url.split(':').next().unwrap_or_default()
 }
 
-/// Removes any password from a word of the command line and shortens the word, so that a message may quote it. The word may be a
-/// store's URL in the wrong position.
+/// Removes any password from a word of the command line and shortens the word, so that a message may quote it. The word
+/// may be a store's URL in the wrong position.
 pub(crate) fn without_password(word: &str) -> String {
     // A URL without a host has no slashes, as in `ring:?node=…`.
     let looks_like_url = word.contains("://") || word.contains(":?");
@@ -557,7 +567,8 @@ fn user_folder(variable: &str, usual: &str) -> Option<PathBuf> {
     folder(std::env::var_os(variable), std::env::var_os("HOME"), usual)
 }
 
-/// The folder `tenure` in the folder `named`, or else in `home/usual`. As the XDG specification demands, a relative path is ignored.
+/// The folder `tenure` in the folder `named`, or else in `home/usual`. As the XDG specification demands, a relative
+/// path is ignored.
 fn folder(named: Option<OsString>, home: Option<OsString>, usual: &str) -> Option<PathBuf> {
     let absolute = |path: OsString| Some(PathBuf::from(path)).filter(|path| path.is_absolute());
     let folder = match named.and_then(absolute) {
@@ -567,7 +578,8 @@ fn folder(named: Option<OsString>, home: Option<OsString>, usual: &str) -> Optio
     Some(folder.join("tenure"))
 }
 
-/// Opens the store, but creates no SQLite file. If the file does not exist yet, an empty store in memory stands in for it.
+/// Opens the store, but creates no SQLite file. If the file does not exist yet, an empty store in memory stands in for
+/// it.
 pub(crate) async fn open_without_creating(store: &StoreChoice, out: Output) -> Result<Client> {
     if let Some(client) = store.open_existing().await? {
         return Ok(client);

@@ -62,13 +62,12 @@ pub(crate) fn variable<'a>() -> Option<(&'a str, String)> {
     GIVEN.get().map(|limit| (VARIABLE, format!("{}ms", limit.as_millis())))
 }
 
-/// A client with the limit.
 pub(crate) fn client_builder(store: Arc<dyn Store>) -> ClientBuilder {
     Client::builder(store).op_timeout(given_or(DEFAULT))
 }
 
-/// Connects to a server with `attempt`. If the user has given a limit, a server that may only be slow is tried again for that long.
-/// Otherwise there is one attempt.
+/// Connects to a server with `attempt`. If the user has given a limit, a server that may only be slow is tried again
+/// for that long. Otherwise there is one attempt.
 pub(crate) async fn retry_if_slow<T, F: Future<Output = tenure::Result<T>>>(
     attempt: impl Fn() -> F,
 ) -> tenure::Result<T> {
@@ -80,11 +79,11 @@ pub(crate) async fn retry_if_slow<T, F: Future<Output = tenure::Result<T>>>(
     retry_while(attempt, tries_again).await
 }
 
-/// Repeats `attempt` until it succeeds. After each failure, `tries_again` gets the error and the time that the attempt took, and
-/// decides whether to go on.
+/// Repeats `attempt` until it succeeds. After each failure, `tries_again` gets the error and the time that the attempt
+/// took, and decides whether to go on.
 ///
-/// A slow server needs several attempts. After an attempt has timed out, the library still listens for the answer. If that answer
-/// comes late, the library gives the next attempt more time.
+/// A slow server needs several attempts. After an attempt has timed out, the library still listens for the answer. If
+/// that answer comes late, the library gives the next attempt more time.
 pub(crate) async fn retry_while<T, E, F: Future<Output = Result<T, E>>>(
     attempt: impl Fn() -> F,
     mut tries_again: impl FnMut(&E, Duration) -> bool,
@@ -96,6 +95,7 @@ pub(crate) async fn retry_while<T, E, F: Future<Output = Result<T, E>>>(
             Ok(connected) => return Ok(connected),
             Err(error) => error,
         };
+
         let took = clock::now() - began;
         if !tries_again(&error, took) {
             return Err(error);
@@ -104,8 +104,8 @@ pub(crate) async fn retry_while<T, E, F: Future<Output = Result<T, E>>>(
     }
 }
 
-/// Whether the store may only be slow: it was silent, or the attempt has taken too long for a refusal. The long time is our only
-/// sign of a busy file, and of the system's own timeouts, as for a host without a route.
+/// Whether the store may only be slow: it was silent, or the attempt has taken too long for a refusal. The long time is
+/// our only sign of a busy file, and of the system's own timeouts, as for a host without a route.
 pub(crate) fn may_be_slow(failure: &Failure, took: Duration) -> bool {
     failure.is_unanswered || (failure.is_transient && took >= Duration::from_secs(1))
 }

@@ -1,7 +1,6 @@
 //! When to stop a command whose lock can no longer be renewed.
 //!
-//! The *grace* is the time that the command gets to end by itself after TERM. The *watchdog* is a second process, which kills the
-//! command at the deadline unless we give it a later one.
+//! The *grace* is the time that the command gets to end by itself after TERM.
 //!
 //! ```text
 //!     last renewal                             grace        margin
@@ -28,18 +27,19 @@ const CHECK: Duration = Duration::from_secs(1);
 /// The time between two checks while little is left.
 const CHECK_OFTEN: Duration = Duration::from_millis(10);
 
-/// Decides whether to stop the command now, or when to check again. The lock is certainly held for `remaining`, and `is_failing`
-/// says that the last renewal has failed.
+/// Decides whether to stop the command now, or when to check again. The lock is certainly held for `remaining`, and
+/// `is_failing` says that the last renewal has failed.
 pub(crate) fn next_step(remaining: Duration, is_failing: bool, grace: Duration) -> Step {
     if remaining > grace {
         let until_grace = remaining - grace;
-        // A renewal moves the deadline, but the watchdog only learns of that at our next check. Until then it would kill the command at
-        // the old deadline. So the next check must come long before `remaining` is over.
+        // A renewal moves the deadline, but the watchdog only learns of that at our next check. Until then it would
+        // kill the command at the old deadline. So the next check must come long before `remaining` is over.
         let until_watchdog_update = remaining / 2;
         return Step::CheckAfter(CHECK.min(until_grace).min(until_watchdog_update));
     }
-    // The grace has begun. If no renewal has failed, this process was probably suspended, and a renewal is under way now. We give
-    // that renewal the first half of the grace.
+
+    // The grace has begun. If no renewal has failed, this process was probably suspended, and a renewal is under way
+    // now. We give that renewal the first half of the grace.
     let half_of_grace = grace / 2;
     if is_failing || remaining <= half_of_grace {
         return Step::StopWithin(time_to_kill(remaining, grace));
@@ -56,8 +56,8 @@ pub(crate) fn time_to_kill(remaining: Duration, grace: Duration) -> Duration {
 
 /// How long a command gets to end after its lock is lost: the grace, but at most a second.
 ///
-/// `was_stopped` says that we have already told the command to end. If the lock has expired after that, the command has had its
-/// grace, and gets no more time.
+/// `was_stopped` says that we have already told the command to end. If the lock has expired after that, the command has
+/// had its grace, and gets no more time.
 pub(crate) fn time_after_loss(loss: Loss, was_stopped: bool, grace: Duration) -> Duration {
     if was_stopped && loss == Loss::Expired { Duration::ZERO } else { grace.min(Duration::from_secs(1)) }
 }

@@ -15,7 +15,8 @@ use crate::shared::exit::{End, LOST, MAX_HOLD};
 pub(crate) enum Ending {
     /// The command exited by itself with this code.
     Exited(u8),
-    /// A signal ended it, or kept it from starting. `was_sent_to_us` says that our own process had received a signal to end.
+    /// A signal ended it, or kept it from starting. `was_sent_to_us` says that our own process had received a signal to
+    /// end.
     Signalled { signal: i32, was_sent_to_us: bool },
     /// We ended it after this time.
     MaxHold(Duration),

@@ -37,8 +37,9 @@ use crate::shared::store::StoreChoice;
 /// The store gets at least this long to answer a release.
 const SHORTEST_RELEASE: Duration = Duration::from_millis(200);
 
-/// Runs the command under the lock of `guard`, and returns how it has ended. The command gets the variables of `setup`, and also
-/// those that describe the lock and the store. A process may call this any number of times, one after the other.
+/// Runs the command under the lock of `guard`, and returns how it has ended. The command gets the variables of `setup`,
+/// and also those that describe the lock and the store. A process may call this any number of times, one after the
+/// other.
 pub(crate) async fn run_command(
     client: &Client,
     guard: &Guard,
@@ -52,11 +53,13 @@ pub(crate) async fn run_command(
     SigSet::from(Signal::SIGCHLD).thread_unblock().map_err(|errno| cannot_start(io::Error::from(errno)))?;
     setup.environment.extend(variables_of_lock(guard));
     setup.environment.extend(store.variables());
-    // The watchdog is a second process, which kills the command's processes if we are killed or suspended. It starts before the
-    // command, because we could be killed as soon as the command has started other processes.
+
+    // The watchdog starts before the command, because we could be killed as soon as the command has started other
+    // processes.
     let watchdog = start_watchdog(store, guard, options, reporter);
-    // A signal such as Ctrl-C may have come already. The command has not started yet, so it has missed that signal. We check for one
-    // without waiting. If there is one, we do not start the command, and end as if the signal had killed it.
+
+    // A signal such as Ctrl-C may have come already, and the command would miss it. We end as if that signal had killed
+    // the command.
     if let Some(signal) = clock::timeout(Duration::ZERO, signals.next_fatal()).await {
         return Ok(Ending::Signalled { signal: signal as i32, was_sent_to_us: true });
     }
@@ -64,16 +67,16 @@ pub(crate) async fn run_command(
     if !guard.is_held() {
         return Err(Failure::new(LOST, format!("lost the lock {:?} before the command was started", guard.name())));
     }
+
     let child =
         Child::spawn(&options.command, guard.id(), options.is_daemon, setup, reporter.out).map_err(cannot_start)?;
-    // The client's events tell the supervisor when a renewal has failed or succeeded.
     Supervisor::new(child, watchdog, guard, options, reporter).run(client.events(), signals).await
 }
 
 /// The variables that describe the lock to the command.
 ///
-/// This process may itself be the command of an outer `tenure run`. So `FENCES` and `OWNERS` are lists: they name the outer locks
-/// first, and then ours.
+/// This process may itself be the command of an outer `tenure run`. So `FENCES` and `OWNERS` are lists: they name the
+/// outer locks first, and then ours.
 fn variables_of_lock(guard: &Guard) -> [(&'static str, String); 6] {
     let mut all_fences = waiting::inherited_fences();
     all_fences.push(guard.fence().get());
@@ -85,6 +88,7 @@ fn variables_of_lock(guard: &Guard) -> [(&'static str, String); 6] {
         Ok(outer_owners) => format!("{outer_owners}\n{owner}"),
         Err(_) => owner.clone(),
     };
+
     [
         ("TENURE_NAME", guard.name().to_owned()),
         ("TENURE_FENCE", guard.fence().to_string()),
@@ -119,7 +123,7 @@ fn start_watchdog(
 pub(crate) enum KnownLoss {
     /// As an error, because no other line has reported the loss.
     ReportAsError,
-    /// Only with `--verbose` or `--json`.
+    /// Only with `--verbose` or `--json`, because the caller has reported the loss already.
     ReportIfVerbose,
 }
 
@@ -133,8 +137,8 @@ pub(crate) enum Verdict {
 
 /// Releases the lock, reports that, and returns whether the run must fail because the lock had been lost.
 ///
-/// If the store fails, this closes the client, unless the command is a daemon. A daemon's client stays open, and repeats the release
-/// in the background.
+/// If the store fails, this closes the client, unless the command is a daemon. A daemon's client stays open, and
+/// repeats the release in the background.
 pub(crate) async fn release(
     client: &Client,
     guard: Guard,
@@ -144,20 +148,22 @@ pub(crate) async fn release(
 ) -> Verdict {
     let held_ms = ms(guard.held_for());
     let was_known_lost = !guard.is_held();
-    // At its deadline the lock expires by itself. So we wait for the store until then, but at least for `SHORTEST_RELEASE`.
+
+    // At its deadline the lock expires by itself, so we wait for the store until then.
     let limit = guard.remaining().max(SHORTEST_RELEASE);
     let released = match clock::timeout(limit, guard.release()).await {
         Some(released) => released,
         None => Err(Error::new(ErrorKind::Unavailable, "the store does not answer")),
     };
+
     let was_held = match released {
         Ok(()) => true,
         Err(error) if error.is_lost() => false,
         Err(error) => {
             let mut is_released = false;
             if !options.is_daemon {
-                // `close` repeats the release until the store confirms it. It gets as much time as the first try, but at most
-                // `RELEASE_LIMIT`, which is enough for a restart of the store.
+                // `close` repeats the release until the store confirms it. `RELEASE_LIMIT` is enough for a restart of
+                // the store.
                 let close_limit = limit.min(RELEASE_LIMIT);
                 let closed_in_time = clock::timeout(close_limit, client.close()).await;
                 is_released = closed_in_time.is_some();
@@ -169,14 +175,14 @@ pub(crate) async fn release(
             return Verdict::KeepExitCode;
         }
     };
+
     // `was_ours` is the older name of `was_held` in the JSON output.
     let event = Event::Released { held_ms, was_held, was_ours: was_held };
-    // `say` prints the release of a lost lock as an error. If the caller has reported that loss already, it passes `ReportIfVerbose`. We
-    // then use `Level::Info`, which is only printed with `--verbose` or `--json`.
     if was_known_lost && known_loss == KnownLoss::ReportIfVerbose {
         reporter.say_at(Level::Info, &event);
     } else {
         reporter.say(&event);
     }
+
     if !was_held && options.on_lost == OnLost::Kill { Verdict::FailAsLost } else { Verdict::KeepExitCode }
 }

@@ -1,8 +1,7 @@
 //! Supervises the command while the lock is held: forwards signals to it, and stops it before the lock expires.
 //!
-//! The command's *own process* is the one that we have started. Its *processes* also include all that it has started in turn. An
-//! *orphan* is such a process that has left the command's process group, and whose parent has ended. The *grace* is the time
-//! between TERM and KILL. The *watchdog* is a second process of ours, which kills the command if we are suspended or killed.
+//! The command's *own process* is the one that we have started. Its *processes* also include all that it has started in
+//! turn. An *orphan* is such a process that has left the command's process group, and whose parent has ended.
 
 use std::ffi::OsString;
 use std::os::unix::process::ExitStatusExt;
@@ -44,7 +43,7 @@ pub(crate) struct Supervisor<'a> {
     reporter: Reporter<'a>,
     /// How the lock was lost, once we know of it.
     loss: Option<Loss>,
-    /// Whether we have carried out `--on-lost`, which is the user's choice between killing the command, a signal and a warning.
+    /// Whether we have carried out `--on-lost` since the lock last came into danger.
     has_carried_out_on_lost: bool,
     /// Why we have ended the command, if we have.
     stop_reason: Option<StopReason>,
@@ -96,29 +95,33 @@ impl<'a> Supervisor<'a> {
         supervisor
     }
 
-    /// Supervises the command until it has ended, and returns how it has ended. `events` are those of the guard's client.
+    /// Supervises the command until it has ended, and returns how it has ended. `events` are those of the guard's
+    /// client.
     pub(crate) async fn run(mut self, events: Events, signals: &mut Signals) -> Result<Ending> {
         let status = self.wait_for_command(events, signals).await?;
-        // So far, only `pass_on` can have set `end_signal`. So it is a signal that we have received and forwarded to the command.
+        // So far, only `pass_on` can have set `end_signal`. So it is a signal that we have received and forwarded to
+        // the command.
         let forwarded_signal = self.end_signal;
         if forwarded_signal.is_none() {
             // The command may also have got a signal directly, as with Ctrl-C. Its exit status then shows that signal.
             self.end_signal = end_signal_of(status);
         }
-        // No process of a daemon may outlive it, so we end those that are left. If we have stopped the command ourselves, they all
-        // have got TERM already.
+
+        // No process of a daemon may outlive it, so we end those that are left. If we have stopped the command
+        // ourselves, they all have got TERM already.
         let has_stopped_command = self.stop_reason.is_some();
         if self.options.is_daemon && !has_stopped_command && !self.child.processes.are_gone() {
             let group_has_got_term = forwarded_signal == Some(Signal::SIGTERM);
             if group_has_got_term {
-                // The forwarded TERM has reached the process group, but not the orphans. The group must not get TERM again, because
-                // many programs quit without cleaning up when they get a second one.
+                // The forwarded TERM has reached the process group, but not the orphans. The group must not get TERM
+                // again, because many programs quit without cleaning up when they get a second one.
                 self.child.processes.signal_orphans(Signal::SIGTERM);
             } else {
                 self.send_term_to_all();
             }
             self.plan_kill_within(self.options.grace);
         }
+
         self.wait_for_processes(signals).await;
         Ok(match self.stop_reason {
             Some(StopReason::LockLost) => self.report_loss(),
@@ -126,7 +129,6 @@ impl<'a> Supervisor<'a> {
             Some(StopReason::MaxHold) => Ending::MaxHold(self.options.max_hold.unwrap_or_default()),
             None => match status.code() {
                 Some(code) => Ending::Exited(code as u8),
-                // A process without an exit code was killed by a signal.
                 None => Ending::Signalled {
                     signal: status.signal().unwrap_or_default(),
                     was_sent_to_us: forwarded_signal.is_some(),
@@ -137,7 +139,6 @@ impl<'a> Supervisor<'a> {
 
     /// Reports that we have stopped the command because of its lock, and returns that ending.
     fn report_loss(&self) -> Ending {
-        // This says who has taken the lock away, as with `tenure break`, if the store has told us.
         let broken_by = self.guard.broken_by();
         // If no loss is known, we have stopped the command because the lock was about to expire.
         let loss = self.loss.unwrap_or(Loss::Expired);
@@ -146,6 +147,7 @@ impl<'a> Supervisor<'a> {
             None if loss == Loss::Gone => "somebody broke it, or the store lost it".to_owned(),
             None => loss.to_string(),
         };
+
         self.reporter.say(&Event::Stopped { command: self.child.program.clone(), reason: reason.clone() });
         match broken_by {
             Some(by) => Ending::Broken { by },
@@ -160,18 +162,18 @@ impl<'a> Supervisor<'a> {
         let mut check_at = clock::now();
         // The error of the latest renewal, for the message if we have to stop the command.
         let mut renewal_error = None;
+
         loop {
-            // The deadline no longer matters once the lock is lost, or once we stop the command because the lock is about to expire.
+            // The deadline no longer matters once the lock is lost, or once we stop the command because the lock is
+            // about to expire.
             let watches_deadline = self.loss.is_none() && !self.is_stopping_because_of_lock();
             tokio::select! {
                 biased;
                 loss = &mut lost, if self.loss.is_none() => self.handle_loss(loss),
-                // The command's grace is over.
                 () = sleep_until_if_set(self.kill_at) => {
                     self.kill_at = None;
                     self.signal_all_and_report(Signal::SIGKILL);
                 }
-                // The client reports a renewal: `Suspect` if it has failed, and `Renewed` if it has succeeded.
                 Some(event) = events.recv() => match event.kind {
                     EventKind::Suspect { error, .. } => renewal_error = Some(error),
                     EventKind::Renewed { .. } => {
@@ -181,19 +183,16 @@ impl<'a> Supervisor<'a> {
                     }
                     _ => {}
                 },
-                // It is time to check how close the lock is to its expiry.
                 () = clock::sleep_until(check_at), if watches_deadline => {
                     let checked_at = clock::now();
                     let pause = self.check_deadline(renewal_error.clone());
                     check_at = checked_at + pause;
                 }
-                // The command has held the lock for as long as `--max-hold` allows.
                 () = sleep_until_if_set(max_hold_at) => {
                     max_hold_at = None;
                     self.stop_for_max_hold();
                 }
                 signal = signals.next_to_forward(&self.child.processes) => match signal {
-                    // The command may have ended. This arm is the only way out of the loop.
                     Signal::SIGCHLD => {
                         // The watchdog may have killed the command because the lock expired while we were suspended.
                         self.handle_unnoticed_expiry();
@@ -221,8 +220,8 @@ impl<'a> Supervisor<'a> {
         self.plan_kill_within(self.options.grace);
     }
 
-    /// If we were suspended, the lock may have expired, and the watchdog may have killed the command. No timer of ours has noticed
-    /// that loss yet.
+    /// If we were suspended, the lock may have expired, and the watchdog may have killed the command. No timer of ours
+    /// has noticed that loss yet.
     fn handle_unnoticed_expiry(&mut self) {
         if self.loss.is_none() && !self.guard.is_held() {
             self.handle_loss(Loss::Expired);
@@ -234,10 +233,10 @@ impl<'a> Supervisor<'a> {
         self.child.poll().map_err(|error| Failure::system("cannot wait for the command", error))
     }
 
-    /// Passes a signal that we have received on to the command.
     fn pass_on(&mut self, signal: Signal) {
         match signal {
-            // We cannot catch a real KILL. So `tenure cron` asks us with ALRM to kill the command, and `Signals` reports that as KILL.
+            // We cannot catch a real KILL. So `tenure cron` asks us with ALRM to kill the command, and `Signals`
+            // reports that as KILL.
             Signal::SIGKILL => {
                 self.end_signal = Some(Signal::SIGKILL);
                 self.signal_all_and_report(Signal::SIGKILL);
@@ -254,27 +253,28 @@ impl<'a> Supervisor<'a> {
         }
     }
 
-    /// Gives the watchdog the latest deadline, and carries out `--on-lost` if the lock is about to expire. Returns the pause before
-    /// the next check.
+    /// Gives the watchdog the latest deadline, and carries out `--on-lost` if the lock is about to expire. Returns the
+    /// pause before the next check.
     fn check_deadline(&mut self, renewal_error: Option<String>) -> Duration {
         self.send_deadline_to_watchdog();
+
         let remaining = self.guard.remaining();
-        // A hold is suspect if its last renewal has failed.
         let is_failing = self.guard.state() == HoldState::Suspect;
         match next_step(remaining, is_failing, self.options.grace) {
             Step::CheckAfter(pause) => {
-                // The lock is in danger once it has no more than the grace left. `next_step` may answer `CheckAfter` even then, in
-                // order to wait for a renewal that is under way.
+                // The lock is in danger once it has no more than the grace left. `next_step` may answer `CheckAfter`
+                // even then, in order to wait for a renewal that is under way.
                 let is_out_of_danger = remaining > self.options.grace;
                 if is_out_of_danger {
-                    // An earlier danger is over now. If the lock comes into danger again, we must carry out `--on-lost` again.
+                    // An earlier danger is over now. If the lock comes into danger again, we must carry out `--on-lost`
+                    // again.
                     self.has_carried_out_on_lost = false;
                 }
                 pause
             }
-            // The lock is still in danger, and we have reacted already. We only watch whether a renewal succeeds after all.
+            // The lock is still in danger, and we have reacted already. We only watch whether a renewal succeeds after
+            // all.
             Step::StopWithin(_) if self.has_carried_out_on_lost => CHECK_RENEWAL,
-            // The lock has just come into danger. We check again when the command's time is up.
             Step::StopWithin(time_to_end) => {
                 self.reporter.say(&Event::RenewalFailing { remaining_ms: ms(remaining), error: renewal_error });
                 self.carry_out_on_lost(time_to_end);
@@ -283,24 +283,26 @@ impl<'a> Supervisor<'a> {
         }
     }
 
-    /// Tells the watchdog to kill the command shortly before the lock's present deadline. This replaces the time that it had before.
+    /// Tells the watchdog to kill the command shortly before the lock's present deadline. This replaces the time that
+    /// it had before.
     fn send_deadline_to_watchdog(&mut self) {
         if let Some(watchdog) = &mut self.watchdog {
             watchdog.order_kill_after(&self.child.processes, time_to_kill(self.guard.remaining(), self.options.grace));
         }
     }
 
-    /// Records and reports the loss of the lock, and carries out `--on-lost`.
     fn handle_loss(&mut self, loss: Loss) {
         self.loss = Some(loss);
         let event = Event::Lost { reason: loss.to_string() };
-        // If we are going to kill the command, `report_loss` prints the error after the command's end. So this line is no error.
+        // If we are going to kill the command, `report_loss` prints the error after the command's end. So this line is
+        // no error.
         let level = if self.on_lost() == OnLost::Kill { Level::Info } else { Level::Error };
         self.reporter.say_at(level, &event);
         self.carry_out_on_lost(time_after_loss(loss, self.has_carried_out_on_lost, self.options.grace));
     }
 
-    /// What to do if the lock is lost. A command that runs as another user, as with sudo, cannot be signalled. Then we only warn.
+    /// What to do if the lock is lost. A command that runs as another user, as with sudo, cannot be signalled. Then we
+    /// only warn.
     fn on_lost(&self) -> OnLost {
         let on_lost = self.options.on_lost;
         if on_lost == OnLost::Kill && !self.child.processes.may_signal() { OnLost::Warn } else { on_lost }
@@ -308,11 +310,12 @@ impl<'a> Supervisor<'a> {
 
     /// Carries out `--on-lost`. With `kill`, the command's processes get TERM now, and KILL after `time_to_end`.
     ///
-    /// We call this when the lock is about to expire, and again when it is lost. Only the first call sends a signal at once. A later
-    /// call can only bring KILL forward.
+    /// We call this when the lock is about to expire, and again when it is lost. Only the first call sends a signal at
+    /// once. A later call can only bring KILL forward.
     fn carry_out_on_lost(&mut self, time_to_end: Duration) {
         let is_first = !self.has_carried_out_on_lost;
         self.has_carried_out_on_lost = true;
+
         match self.on_lost() {
             OnLost::Kill => {
                 self.stop_reason = Some(StopReason::LockLost);
@@ -326,7 +329,6 @@ impl<'a> Supervisor<'a> {
         }
     }
 
-    /// Sends TERM to all processes of the command.
     fn send_term_to_all(&self) {
         self.signal_all_and_report(Signal::SIGTERM);
         // A suspended process only receives TERM when it continues.
@@ -342,18 +344,20 @@ impl<'a> Supervisor<'a> {
         };
     }
 
-    /// Waits for the command's remaining processes after its own process has ended, so that the caller keeps the lock meanwhile.
+    /// Waits for the command's remaining processes after its own process has ended, so that the caller keeps the lock
+    /// meanwhile.
     ///
     /// The wait ends early if `kill_at` comes, or if the lock is lost.
     async fn wait_for_processes(&mut self, signals: &mut Signals) {
         let is_kill_planned = self.kill_at.is_some();
         if !is_kill_planned && self.end_signal.is_none() {
-            // There is nothing to wait for. Either the command has ended by itself, and we let its background processes run on. Or we
-            // have stopped the command, and have killed all its processes already.
+            // There is nothing to wait for. Either the command has ended by itself, and we let its background processes
+            // run on. Or we have stopped the command, and have killed all its processes already.
             return;
         }
-        // If a kill is planned, the orphans have got TERM already. If none is planned, `end_signal` may have missed them, because
-        // they have left the command's process group. So we send that signal to the orphans now.
+
+        // If a kill is planned, the orphans have got TERM already. If none is planned, `end_signal` may have missed
+        // them, because they have left the command's process group.
         if !is_kill_planned && let Some(signal) = self.end_signal {
             self.child.processes.signal_orphans(signal);
             // While we hold the lock, only `--max-hold` limits how long the remaining processes may take.
@@ -362,11 +366,11 @@ impl<'a> Supervisor<'a> {
                 self.plan_kill_within(rest_of_max_hold + self.options.grace);
             }
         }
+
         let report_at = clock::now() + REPORT_AFTER;
         let mut has_reported_wait = false;
         while !self.child.processes.are_gone() {
-            // This is for `pause_and_forward_signal` at the end of the loop. The report comes one second after the command's end
-            // (`REPORT_AFTER`), so we are in the first second as long as we have not reported.
+            // The report comes one second after the command's end (`REPORT_AFTER`).
             let is_first_second = !has_reported_wait;
             let is_held = self.guard.is_held();
             if is_held {
@@ -380,8 +384,9 @@ impl<'a> Supervisor<'a> {
             // If we have stopped the command because of the loss, its processes have until `kill_at` to clean up.
             let is_cleaning_up = self.is_stopping_because_of_lock() && self.kill_at.is_some();
             if !is_held && !is_cleaning_up {
-                // The lock is lost, so we stop waiting. A planned kill happens now, even if it is not due yet. With `--on-lost kill`, we
-                // also kill if no kill is planned. In all other cases, the processes go on without the lock.
+                // The lock is lost, so we stop waiting. A planned kill happens now, even if it is not due yet. With
+                // `--on-lost kill`, we also kill if no kill is planned. In all other cases, the processes go on without
+                // the lock.
                 if self.kill_at.is_some() || self.options.on_lost == OnLost::Kill {
                     self.signal_all_and_report(Signal::SIGKILL);
                 }
@@ -392,7 +397,6 @@ impl<'a> Supervisor<'a> {
                 return;
             }
 
-            // We pause until the next check or the planned kill.
             let mut pause = if has_reported_wait { POLL_RARELY } else { POLL };
             if let Some(kill_at) = self.kill_at {
                 pause = pause.min(kill_at.saturating_duration_since(clock::now()));
@@ -401,20 +405,23 @@ impl<'a> Supervisor<'a> {
         }
     }
 
-    /// Waits for `pause`. If a fatal signal comes earlier, it forwards that signal to the remaining processes, and returns.
+    /// Waits for `pause`. If a fatal signal comes earlier, it forwards that signal to the remaining processes, and
+    /// returns.
     ///
     /// `is_first_second` says that the command's own process has only just ended.
     async fn pause_and_forward_signal(&self, pause: Duration, is_first_second: bool, signals: &mut Signals) {
-        // `signals.interrupts` counts each INT and QUIT that we receive. We note whether one has come before this pause.
         let had_earlier_interrupt = signals.interrupts > 0;
         let Some(signal) = clock::timeout(pause, signals.next_fatal()).await else { return };
-        // Ctrl-C goes to both us and the command. On a busy machine, we can see the command's end before we receive that Ctrl-C.
-        // We assume this case if the command has just ended because of the same signal, and this is our first interrupt.
+
+        // Ctrl-C goes to both us and the command. On a busy machine, we can see the command's end before we receive
+        // that Ctrl-C. We assume this case if the command has just ended because of the same signal, and this is our
+        // first interrupt.
         let is_late_interrupt = is_first_second && !had_earlier_interrupt && self.end_signal == Some(signal);
         match signal {
             // The user has pressed Ctrl-C only once, and the command has got that already.
             Signal::SIGINT | Signal::SIGQUIT if is_late_interrupt => {}
-            // This is a new interrupt. We forward it as TERM, because shells start background jobs with INT and QUIT ignored.
+            // This is a new interrupt. We forward it as TERM, because shells start background jobs with INT and QUIT
+            // ignored.
             Signal::SIGINT | Signal::SIGQUIT => self.send_term_to_all(),
             _ => self.child.processes.signal(signal),
         }
@@ -424,7 +431,6 @@ impl<'a> Supervisor<'a> {
         self.kill_at.is_some_and(|kill_at| clock::now() >= kill_at)
     }
 
-    /// Signals all processes of the command, and reports it.
     fn signal_all_and_report(&self, signal: Signal) {
         self.child.processes.signal(signal);
         self.reporter.say(&Event::SignalSent { signal: signal.as_str() });
@@ -437,8 +443,8 @@ fn end_signal_of(status: ExitStatus) -> Option<Signal> {
     if status.code() == Some(130) {
         return Some(Signal::SIGINT);
     }
-    // HUP is in this list because the command has died of it. Elsewhere we do not take HUP for an order to end, because it also
-    // tells many programs to read their settings again.
+    // HUP is in this list because the command has died of it. Elsewhere we do not take HUP for an order to end, because
+    // it also tells many programs to read their settings again.
     let end_signals = [Signal::SIGINT, Signal::SIGQUIT, Signal::SIGTERM, Signal::SIGHUP];
     end_signals.into_iter().find(|signal| status.signal() == Some(*signal as i32))
 }

@@ -1,10 +1,10 @@
 //! `tenure __watchdog`: kills the command's processes before the lock expires if `tenure run` cannot.
 //!
-//! A suspended `tenure run` can neither renew the lock nor stop the command. If it is killed, the command dies with it, but not
-//! the processes that the command has started. So this second process receives the deadline through a pipe.
+//! A suspended `tenure run` can neither renew the lock nor stop the command. If it is killed, the command dies with it,
+//! but not the processes that the command has started. So this second process receives the deadline through a pipe.
 //!
-//! When the pipe closes, `tenure run` was killed. Then the watchdog releases the lock as soon as the last process of the
-//! command has ended, so that nobody has to wait until it expires.
+//! When the pipe closes, `tenure run` was killed. Then the watchdog releases the lock as soon as the last process of
+//! the command has ended, so that nobody has to wait until it expires.
 
 use std::fs::File;
 use std::io::{self, Read, Write, stdin};
@@ -42,13 +42,14 @@ pub(crate) struct Watchdog {
 }
 
 impl Watchdog {
-    /// Starts the watchdog's process. Its variables tell it which lock to release, and how to recognize the command's processes.
+    /// Starts the watchdog's process. Its variables tell it which lock to release, and how to recognize the command's
+    /// processes.
     pub(crate) fn start(store: &StoreChoice, guard: &Guard, is_daemon: bool) -> io::Result<Self> {
         let mut process = Command::new(this_program()?)
             .arg0("tenure")
             .arg(NAME)
-            // The URL may have a password. Other users can read a process's arguments but not its environment, and the watchdog
-            // starts nothing that could inherit it.
+            // The URL may have a password. Other users can read a process's arguments but not its environment, and the
+            // watchdog starts nothing that could inherit it.
             .env("TENURE_STORE", store.absolute_url())
             .env_remove(pin::VARIABLE)
             // On Kubernetes, the watchdog must use the same cluster as we do.
@@ -64,8 +65,9 @@ impl Watchdog {
             // The watchdog gets a process group of its own, so that Ctrl-Z does not suspend it together with us.
             .process_group(0)
             .spawn()?;
+
         let pipe = process.stdin.take().ok_or(io::ErrorKind::BrokenPipe)?;
-        // This makes the pipe non-blocking. If the watchdog is suspended, a full pipe must not block us.
+        // If the watchdog is suspended, a full pipe must not block us.
         ioctl_fionbio(&pipe, true)?;
         Ok(Self { process, pipe })
     }
@@ -80,7 +82,8 @@ impl Watchdog {
 
 impl Drop for Watchdog {
     fn drop(&mut self) {
-        // A daemon's supervisor may have reaped the watchdog with the orphans. Its id may belong to another process then.
+        // A daemon's supervisor may have reaped the watchdog with the orphans. Its id may belong to another process
+        // then.
         let is_running = matches!(self.process.try_wait(), Ok(None));
         if is_running {
             let _ = self.process.kill();
@@ -110,7 +113,6 @@ impl Order {
 
     fn decode(bytes: [u8; 16]) -> Self {
         let number = u128::from_ne_bytes(bytes);
-        // Each cast cuts off the higher bits, which belong to the other fields.
         Self {
             command: Pid::from_raw((number >> 96) as i32),
             group: Pid::from_raw((number >> 64) as i32),
@@ -137,8 +139,8 @@ impl Target {
 
 /// The longest time between two checks: timers stop while the machine is suspended.
 const CHECK: Duration = Duration::from_secs(1);
-/// The time between two checks after `tenure run` was killed. It is short, because other processes may get the id of the command's
-/// group soon after its last process has ended.
+/// The time between two checks after `tenure run` was killed. It is short, because other processes may get the id of
+/// the command's group soon after its last process has ended.
 const CHECK_OFTEN: Duration = Duration::from_millis(50);
 
 /// The main function of the watchdog's process. It reads orders from stdin, and ends in one of three ways:
@@ -153,6 +155,7 @@ pub(crate) fn run() -> ExitCode {
     let mut is_pipe_open = true;
     // This is `None` until the first order comes.
     let mut target: Option<Target> = None;
+
     loop {
         let mut wait = if is_pipe_open { CHECK } else { CHECK_OFTEN };
         if let Some(Target { processes, kill_at }) = &target {
@@ -194,10 +197,11 @@ enum Received {
 /// Waits for orders, at most for `limit`.
 fn receive(pipe: &mut File, limit: Duration) -> Received {
     let ready_files = poll(&mut [PollFd::new(pipe.as_fd(), PollFlags::POLLIN)], poll_timeout(limit));
-    // `Ok(1)` means that our one pipe is ready. Anything else is a timeout or an interruption.
+    // Anything but one ready file is a timeout or an interruption.
     if ready_files != Ok(1) {
         return Received::Nothing;
     }
+
     // The buffer takes a whole number of orders, which have 16 bytes each.
     let mut buffer = [0; 512];
     // An error counts as the end of the pipe.
@@ -205,6 +209,7 @@ fn receive(pipe: &mut File, limit: Duration) -> Received {
     if length == 0 {
         return Received::Closed;
     }
+
     // Each order replaces the earlier ones, so we only decode the last 16 bytes.
     match buffer[..length].last_chunk() {
         Some(latest) => Received::Order(Order::decode(*latest)),
@@ -229,6 +234,7 @@ async fn release(left: Duration) -> Option<()> {
     let key = Key::new(name).ok()?;
     let request = std::env::var(REQUEST).ok()?;
     let id = RequestId::parse(&request)?;
+
     // This finds the store in TENURE_STORE, which `Watchdog::start` has set.
     let store = StoreChoice::configured_or_default().ok()?;
     let should_retry = |error: &tenure::Error, attempt_took: Duration| {
@@ -238,10 +244,9 @@ async fn release(left: Duration) -> Option<()> {
     let opened = op_timeout::retry_while(|| store.open_existing(), should_retry).await;
     // `Ok(None)` is a SQLite file that does not exist.
     let Ok(Some(client)) = opened else { return None };
-    // A release can tell the store the hold's latest fence. The watchdog does not know that fence.
+
     let unknown_fence = 0;
-    // With a tombstone, the store refuses this request id for the time `left`. So a late request of the killed process cannot take
-    // the lock again.
+    // The tombstone keeps a late request of the killed process from taking the lock again.
     let release = Op::Release(Release { id, tombstone: left, fence: unknown_fence });
     client.store().apply(&key, &release).await.ok()?;
     Some(())

@@ -1,6 +1,4 @@
 //! A job and its history as JSON, and the slot that a retry would run.
-//!
-//! A *slot* is a time at which the job is due, and a *gap* is a series of slots that did not run.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -196,12 +194,12 @@ pub(crate) fn source_text(job: &JobInfo) -> Option<String> {
 pub(crate) fn latest_slot(job: &JobInfo) -> Option<SystemTime> {
     let schedule = parse_stored_schedule(&job.schedule)?;
     let now_micros = job.read_at.duration_since(UNIX_EPOCH).ok()?.as_micros() as u64;
-    // `around` gives the latest slot that is not after now, and the next one.
     let (slot_micros, _next_slot) = schedule.around(now_micros).ok()?;
     let scheduled_slot = UNIX_EPOCH + Duration::from_micros(slot_micros);
+
     match &job.last_run {
-        // The last run may have a later slot, if its machine had a clock that is ahead, or another schedule. That slot counts then.
-        // A triggered run does not count, because it is outside of the schedule.
+        // The last run may have a later slot, if its machine had a clock that is ahead, or another schedule. That slot
+        // counts then. A triggered run does not count, because it is outside of the schedule.
         Some(run) if !run.triggered => Some(scheduled_slot.max(run.slot)),
         _ => Some(scheduled_slot),
     }

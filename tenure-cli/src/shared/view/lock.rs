@@ -72,14 +72,12 @@ impl<'a> From<&'a Holder> for HolderJson<'a> {
         let Program { user, program } = Program::of(holder);
         Self {
             id: holder.id.to_string(),
-            // If the holder has named no owner, its process stands for it.
             owner: holder.owner.clone().or_else(|| host_and_pid(holder)),
             host: holder.host.as_deref(),
             pid: holder.pid,
             user,
             program,
             purpose: holder.purpose.as_deref(),
-            // An exclusive holder has all permits, which the JSON shows as `null`.
             permits: if holder.permits == Permits::ALL { None } else { Some(holder.permits) },
             since: holder.since.map(timestamp),
             until: holder.until.map(timestamp),
@@ -103,6 +101,7 @@ pub(crate) fn describe_holder(holder: &Holder) -> String {
     // The owner of a lease from `tenure acquire` is a random name, which tells the reader nothing.
     let is_lease = program.as_deref() == Some(ACQUIRE);
     let owner = if is_lease { None } else { holder.owner.clone() };
+
     let known_parts: Vec<String> = [owner, process, program, purpose].into_iter().flatten().collect();
     if !known_parts.is_empty() {
         cut_if_long(&known_parts.join(" "))
@@ -138,7 +137,6 @@ fn kind(info: &LockInfo) -> &'static str {
     if info.limit.is_some() {
         return "slots";
     }
-    // The first holder decides the kind, or the first waiter if nobody holds the lock.
     let first_request = info.holders.first().or(info.waiters.first());
     match first_request {
         None => "free",
@@ -147,7 +145,8 @@ fn kind(info: &LockInfo) -> &'static str {
     }
 }
 
-/// The kind of the lock, for people. A semaphore gives a text such as `2 of 5 slots`, where `slots` is the `word_for_permits`.
+/// The kind of the lock, for people. A semaphore gives a text such as `2 of 5 slots`, where `slots` is the
+/// `word_for_permits`.
 pub(crate) fn kind_text(info: &LockInfo, word_for_permits: &str) -> String {
     if tenure::leader::Leader::of(info).is_some() {
         return "leader".to_owned();
@@ -157,7 +156,6 @@ pub(crate) fn kind_text(info: &LockInfo, word_for_permits: &str) -> String {
     format!("{in_use} of {limit} {word_for_permits}")
 }
 
-/// A table with a row for each lock.
 pub(crate) fn list(locks: &[LockInfo]) -> String {
     let rows: Vec<_> = locks.iter().map(row).collect();
     let is_stale = locks.iter().any(|info| info.stale);
@@ -178,13 +176,14 @@ pub(crate) fn row(info: &LockInfo) -> Vec<String> {
     let earliest_grant = info.holders.iter().filter_map(|holder| holder.since).min();
     let latest_expiry = info.holders.iter().filter_map(|holder| holder.until).max();
     let held_by = match info.holders.as_slice() {
-        // A lock that cannot be read has no holders. This cell then says why it cannot be read.
+        // A lock that cannot be read has no holders.
         [] => info.unreadable.as_deref().map(cut_if_long),
         [one] => Some(describe_holder(one)),
         [one, others @ ..] => Some(format!("{} and {}", describe_holder(one), count(others.len(), "other"))),
     };
     let held_for = earliest_grant.map(|grant| duration_text_between(grant, info.read_at));
     let expires_in = latest_expiry.map(|expiry| duration_text_between(info.read_at, expiry));
+
     let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
     vec![
         info.name.clone(),
@@ -211,6 +210,7 @@ pub(crate) fn details(info: &LockInfo) -> String {
         ("read at", Some(timestamp(info.read_at))),
     ]);
     shown += &warning_if_stale(info.stale);
+
     for (role, requests) in [("holder", &info.holders), ("waiter", &info.waiters)] {
         for (index, request) in requests.iter().enumerate() {
             let title = format!("{role} {}", index + 1);
@@ -232,6 +232,7 @@ fn holder_details(holder: &Holder, read_at: SystemTime) -> String {
         Some(until) => format!("{} (in {})", timestamp(until), duration_text_between(read_at, until)),
         None => "never".to_owned(),
     };
+
     fields([
         ("who", Some(describe_holder(holder))),
         ("fence", holder.fence.map(|fence| fence.to_string())),

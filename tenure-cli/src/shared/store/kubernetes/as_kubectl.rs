@@ -15,7 +15,8 @@ use serde_json::Value;
 /// The longest token, in bytes.
 const MAX_TOKEN: u64 = 64 * 1024;
 
-/// Removes each setting whose value is an empty text, because kubectl ignores such a setting. `kubectl config` itself writes them.
+/// Removes each setting whose value is an empty text, because kubectl ignores such a setting. `kubectl config` itself
+/// writes them.
 pub(super) fn without_empty_texts(mut file: Kubeconfig) -> Kubeconfig {
     if file.current_context.as_deref() == Some("") {
         file.current_context = None;
@@ -32,7 +33,8 @@ pub(super) fn without_empty_texts(mut file: Kubeconfig) -> Kubeconfig {
     file
 }
 
-/// Removes the fields of `settings` that are empty texts. It converts to JSON and back, so that one function works for all types.
+/// Removes the fields of `settings` that are empty texts. It converts to JSON and back, so that one function works for
+/// all types.
 fn remove_empty_texts<T: Serialize + DeserializeOwned>(settings: &mut T) {
     let Ok(Value::Object(mut fields)) = serde_json::to_value(&*settings) else { return };
     fields.retain(|_, value| value != "");
@@ -41,7 +43,8 @@ fn remove_empty_texts<T: Serialize + DeserializeOwned>(settings: &mut T) {
     }
 }
 
-/// The settings of the current context. Their proxy is that of the kubeconfig, or else that of the environment variables.
+/// The settings of the current context. Their proxy is that of the kubeconfig, or else that of the environment
+/// variables.
 ///
 /// We choose the proxy ourselves, because kube would compare NO_PROXY with the proxy's address instead of the server's.
 pub(super) fn config(file: Kubeconfig) -> Result<Config, KubeconfigError> {
@@ -87,35 +90,41 @@ fn is_local(host: &str) -> bool {
 fn is_listed(server: &Uri, no_proxy: &str) -> bool {
     let default_port = if has_tls(server) { 443 } else { 80 };
     let port_of_server = format!(":{}", server.port_u16().unwrap_or(default_port));
-    // We let hyper's `Matcher` compare the server with the list. The matcher needs `.example.com` in place of `*.example.com`.
+
+    // hyper's `Matcher` needs `.example.com` in place of `*.example.com`.
     let list = no_proxy.replace("*.", ".");
     let mut entries = Vec::new();
     for entry in list.split(',') {
-        // The matcher knows no ports, so we remove the server's port. An entry with a different port keeps it, and never matches.
+        // The matcher knows no ports, so we remove the server's port. An entry with a different port keeps it, and
+        // never matches.
         entries.push(entry.trim().trim_end_matches(&port_of_server));
     }
+
     // A `*` stands for all servers. We handle it here, because the matcher would not apply it to an IP address.
     if entries.contains(&"*") {
         return true;
     }
-    // `all` sets a proxy for all servers, and `no` lists the exceptions. We never connect to that proxy, so any address will do.
+
+    // We never connect to this proxy, so any address will do.
     let matcher = Matcher::builder().all("http://proxy").no(entries.join(",")).build();
     let would_use_proxy = matcher.intercept(server).is_some();
     !would_use_proxy
 }
 
-/// Changes `config` so that kube uses the same credentials as kubectl would. If they cannot be used, the error says why, and quotes
-/// none of them.
+/// Changes `config` so that kube uses the same credentials as kubectl would. If they cannot be used, the error says
+/// why, and quotes none of them.
 pub(super) fn choose_login(config: &mut Config) -> Result<(), &'static str> {
     let login = &mut config.auth_info;
     if !has_tls(&config.cluster_url) {
-        // kubectl sends no credentials without TLS. It still sends the name of a user to impersonate, so we keep those settings.
+        // kubectl sends no credentials without TLS. It still sends the name of a user to impersonate, so we keep those
+        // settings.
         login.token = None;
         login.token_file = None;
         login.username = None;
         login.exec = None;
         login.auth_provider = None;
     }
+
     // A token in a file wins over a token in the kubeconfig itself. The latter is only used if the file gives no token.
     if let Some(path) = &login.token_file {
         if let Some(token) = read_token(path) {
@@ -124,13 +133,15 @@ pub(super) fn choose_login(config: &mut Config) -> Result<(), &'static str> {
             return Err("its tokenFile is empty or cannot be read");
         }
     }
+
     // A client certificate wins over a credential plugin, which is the setting `exec`.
     let has_certificate = login.client_certificate.is_some() || login.client_certificate_data.is_some();
     if has_certificate {
         login.exec = None;
     }
-    // kube would panic at a control character in the token. The token has a secret type that hides its text, so we serialize the
-    // settings to JSON to see that text.
+
+    // kube would panic at a control character in the token. The token has a secret type that hides its text, so we
+    // serialize the settings to JSON to see that text.
     let fields = serde_json::to_value(&*login).unwrap_or_default();
     if fields["token"].as_str().is_some_and(|token| token.contains(char::is_control)) {
         return Err("its token has a line break or another control character");

@@ -1,7 +1,6 @@
 //! Builds the Kubernetes store on the client of the crate kube, and logs in again when the credentials have expired.
 //!
-//! A *login* is a kube client with the credentials that the kubeconfig gave at one moment. A *plugin* is a program that the
-//! kubeconfig names to fetch such credentials.
+//! A *plugin* is a program that the kubeconfig names to fetch credentials.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -42,6 +41,7 @@ const ADVICE: &str = "Check that `kubectl get leases` works. If it does, run `ku
 /// Whether an attempt to connect got no answer. The server may only be slow, so later attempts get more time.
 static WAS_SILENT: AtomicBool = AtomicBool::new(false);
 
+/// A kube client with the credentials that the kubeconfig gave at one moment.
 #[derive(Clone)]
 struct Login {
     client: kube::Client,
@@ -58,13 +58,13 @@ pub(super) async fn open(url: &KubernetesUrl) -> Result<Kubernetes> {
     let first_login = log_in().await?;
     let has_plugin = first_login.has_plugin;
     let latest_login = Arc::new(Mutex::new(first_login.clone()));
+
     let runtime = Handle::current();
     let send_request = move |request| send_in_task(&runtime, latest_login.clone(), request, has_plugin);
     let namespace_of_kubeconfig = first_login.client.default_namespace();
-    // `over` builds a store that sends each HTTP request through our closure. A namespace in the URL wins over the kubeconfig's.
+    // A namespace in the URL wins over the kubeconfig's.
     let store = url.over(namespace_of_kubeconfig, send_request)?;
 
-    // If an earlier attempt of this process got no answer, the server may only be slow, so we give it more time.
     let limit = if WAS_SILENT.load(Relaxed) { SLOW_CONNECT_LIMIT } else { CONNECT_LIMIT };
     match clock::timeout(limit, store.ping()).await {
         Some(Ok(())) => Ok(store),
@@ -76,14 +76,14 @@ pub(super) async fn open(url: &KubernetesUrl) -> Result<Kubernetes> {
     }
 }
 
-/// Starts a task on `runtime` that sends the request, and returns a future for the response. The task can outlive that future.
+/// Starts a task on `runtime` that sends the request, and returns a future for the response. The task can outlive that
+/// future.
 fn send_in_task(
     runtime: &Handle,
     latest_login: Arc<Mutex<Login>>,
     request: Request<Vec<u8>>,
     has_plugin: bool,
 ) -> impl Future<Output = Result<Response<Body>>> + use<> {
-    // This future only starts in the task below.
     let sending = clock::timeout(REQUEST_LIMIT, send(latest_login, request));
     let (mut sender, receiver) = oneshot::channel();
     runtime.spawn(async move {
@@ -91,10 +91,10 @@ fn send_in_task(
             response = sending => {
                 let _ = sender.send(response);
             }
-            // The caller has dropped its future, so we drop the request.
             () = until_abandoned(&mut sender, has_plugin) => {}
         }
     });
+
     async {
         match receiver.await {
             Ok(Some(response)) => response,
@@ -106,8 +106,8 @@ fn send_in_task(
 
 /// Returns when a request should be dropped, which is when nobody waits for its `reply` any more.
 ///
-/// With a plugin, a few such requests get extra time. The plugin may take longer than one operation waits, and must be allowed to
-/// finish, so that the next operation has credentials.
+/// With a plugin, a few such requests get extra time. The plugin may take longer than one operation waits, and must be
+/// allowed to finish, so that the next operation has credentials.
 async fn until_abandoned<T>(reply: &mut oneshot::Sender<T>, has_plugin: bool) {
     /// Limits the number of requests that go on although nobody waits for them.
     static ABANDONED_REQUESTS: Semaphore = Semaphore::const_new(8);
@@ -119,15 +119,16 @@ async fn until_abandoned<T>(reply: &mut oneshot::Sender<T>, has_plugin: bool) {
 
 /// Sends the request, and logs in again if the credentials have expired or are refused.
 ///
-/// kube renews tokens that have an expiry, but neither certificates nor a token that somebody has replaced in the kubeconfig.
+/// kube renews tokens that have an expiry, but neither certificates nor a token that somebody has replaced in the
+/// kubeconfig.
 async fn send(latest_login: Arc<Mutex<Login>>, request: Request<Vec<u8>>) -> Result<Response<Body>> {
     let mut login = latest_login.lock().await.clone();
     if login.has_token_file {
-        // The token in a file may be replaced, so we log in again from time to time. That may fail while somebody replaces the
-        // files. We go on with the old token then, which still works.
+        // The token in a file may be replaced, so we log in again from time to time. That may fail while somebody
+        // replaces the files. We go on with the old token then, which still works.
         login = log_in_unless_recent(&latest_login, TOKEN_FILE_MAX_AGE).await.unwrap_or(login);
     }
-    // Credentials without a known end never count as expired.
+
     let has_expired = login.client.valid_until().is_some_and(|end| SystemTime::from(end) <= clock::wall());
     if !has_expired {
         let response = login.send(request.clone()).await?;
@@ -135,12 +136,13 @@ async fn send(latest_login: Arc<Mutex<Login>>, request: Request<Vec<u8>>) -> Res
             return Ok(response);
         }
     }
-    // The credentials have expired, or the server has refused them.
+
     let new_login = log_in_unless_recent(&latest_login, LOGIN_PAUSE).await?;
     new_login.send(request).await
 }
 
-/// Logs in again, and saves the new login in `latest_login`. If a login was tried within `max_age`, it returns the saved one instead.
+/// Logs in again, and saves the new login in `latest_login`. If a login was tried within `max_age`, it returns the
+/// saved one instead.
 async fn log_in_unless_recent(latest_login: &Mutex<Login>, max_age: Duration) -> Result<Login> {
     let mut latest = latest_login.lock().await;
     if clock::now() > latest.tried_at + max_age {
@@ -171,6 +173,7 @@ fn log_in_blocking() -> Result<Login> {
     if config.proxy_url.is_some() {
         server += " (behind a proxy)";
     }
+
     // A kubeconfig can name a plugin in two settings: `exec`, and the older `auth_provider`.
     let exec_plugin = config.auth_info.exec.clone();
     let has_plugin = exec_plugin.is_some() || config.auth_info.auth_provider.is_some();
@@ -179,17 +182,17 @@ fn log_in_blocking() -> Result<Login> {
     Ok(Login { client, server, tried_at: clock::now(), has_token_file, has_plugin })
 }
 
-/// Turns an error of kube into our own. We avoid kube's texts where they would show a plugin's arguments, variables or output, or
-/// a proxy's password.
+/// Turns an error of kube into our own. We avoid kube's texts where they would show a plugin's arguments, variables or
+/// output, or a proxy's password.
 fn explain(server: &str, plugin: Option<&ExecConfig>, error: &kube::Error) -> Error {
     if let Some(auth_error) = causes(error).find_map(|cause| cause.downcast_ref::<AuthError>()) {
         return explain_auth_error(server, plugin, auth_error);
     }
+
     match error {
         kube::Error::ProxyProtocolUnsupported { .. } | kube::Error::ProxyProtocolDisabled { .. } => {
             cannot_log_in(server, ErrorKind::Invalid, "its proxy must begin with http://, https:// or socks5://")
         }
-        // The connection has failed.
         kube::Error::Service(_) | kube::Error::HyperError(_) => {
             let root_cause = causes(error).last().unwrap_or(error);
             unreachable_error(server, &root_cause.to_string())
@@ -205,19 +208,18 @@ fn causes(error: &kube::Error) -> impl Iterator<Item = &(dyn std::error::Error +
 
 fn explain_auth_error(server: &str, plugin: Option<&ExecConfig>, error: &AuthError) -> Error {
     match error {
-        // The plugin has run, and has exited with an error. We quote at most 300 characters of its stderr.
         AuthError::AuthExecRun { out, .. } => {
             let stderr = printable(String::from_utf8_lossy(&out.stderr).trim());
             let why = format!("its credential plugin failed ({}) {stderr:.300}", out.status);
-            // `Unavailable` makes callers try again. A plugin also fails while its own server is down, and a waiting `tenure lead`
-            // must not give up then.
+            // `Unavailable` makes callers try again. A plugin also fails while its own server is down, and a waiting
+            // `tenure lead` must not give up then.
             cannot_log_in(server, ErrorKind::Unavailable, &why)
         }
         AuthError::AuthExecParse(_) => {
             cannot_log_in(server, ErrorKind::Denied, "its credential plugin printed no credential")
         }
         AuthError::AuthExecStart(cause) => {
-            // We only name the plugin's program, and not its arguments. If we do not know the program, the advice is "Install it".
+            // We only name the plugin's program, because its arguments may be secret.
             let command = plugin.and_then(|plugin| plugin.command.as_ref());
             let program = command.and_then(|command| command.split(' ').next()).unwrap_or("it");
             let mut why = format!("its credential plugin does not start: {cause}. Install {program}");

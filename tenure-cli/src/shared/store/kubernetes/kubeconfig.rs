@@ -30,23 +30,23 @@ pub(super) struct Context {
 
 /// The cluster and the namespace that this process uses. The first call saves them in [`CONTEXT`] for all later calls.
 ///
-/// If another `tenure` has started us, we inherit its choice from [`VARIABLE`]. Otherwise we read the kubeconfig's current context.
+/// If another `tenure` has started us, we inherit its choice from [`VARIABLE`]. Otherwise we read the kubeconfig's
+/// current context.
 pub(super) fn context_of_process() -> Result<Context> {
     let earlier_json = CONTEXT.get().cloned().or_else(|| env::var(VARIABLE).ok());
     let earlier = earlier_json.and_then(|json| serde_json::from_str::<Context>(&json).ok());
     let context = match earlier {
-        // An earlier choice only counts if it was made with the same value of KUBECONFIG.
         Some(context) if context.kubeconfig_variable == kubeconfig_variable() => context,
         _ => context_in_files_now()?,
     };
+
     let json = serde_json::to_string(&context).map_err(|error| unusable(&context.files, &error.to_string()))?;
-    // Only the first call saves its choice. In a later call, `set` fails and changes nothing.
     let _ = CONTEXT.set(json);
     Ok(context)
 }
 
-/// Reads the settings of our context from the files again, because they may have new credentials. It blocks the thread, and fails
-/// if the context now names another server.
+/// Reads the settings of our context from the files again, because they may have new credentials. It blocks the thread,
+/// and fails if the context now names another server.
 pub(super) fn read() -> Result<Config> {
     let context = context_of_process()?;
     let mut config = load(&context.files, context.name)?.config;
@@ -58,36 +58,39 @@ pub(super) fn read() -> Result<Config> {
         );
         return Err(Error::new(ErrorKind::Invalid, message));
     }
+
     as_kubectl::choose_login(&mut config).map_err(|why| unusable(&context.files, why))?;
     config.default_namespace = context.namespace;
-    // kube must not repeat requests, because our store obeys the server's Retry-After itself, for all its requests together.
+    // kube must not repeat requests, because our store obeys the server's Retry-After itself, for all its requests
+    // together.
     config.default_retry = false;
     if let Some(plugin) = &mut config.auth_info.exec
         && !stdin().is_terminal()
     {
-        // The plugin is a program that fetches credentials. kube would let it read our stdin, which belongs to the user's command.
+        // kube would let the plugin read our stdin, which belongs to the user's command.
         plugin.interactive_mode = Some(ExecInteractiveMode::Never);
     }
     Ok(config)
 }
 
-/// Returns a warning if we have inherited a cluster or namespace from the `tenure` that has started us, and the kubeconfig now
-/// chooses another one. A namespace in the store's URL wins over both.
+/// Returns a warning if we have inherited a cluster or namespace from the `tenure` that has started us, and the
+/// kubeconfig now chooses another one. A namespace in the store's URL wins over both.
 pub(super) fn overruled(namespace_in_url: Option<&str>) -> Option<String> {
     let has_inherited = env::var_os(VARIABLE).is_some();
     if !has_inherited {
         return None;
     }
+
     let describe = |context: Context| {
         let namespace = namespace_in_url.unwrap_or(&context.namespace);
         format!("the namespace {namespace} at {}", context.server)
     };
-    // If we cannot read one of the two contexts, there is nothing to compare.
     let Ok(inherited) = context_of_process().map(describe) else { return None };
     let Ok(current) = context_in_files_now().map(describe) else { return None };
     if inherited == current {
         return None;
     }
+
     Some(format!(
         "using {inherited}, like the tenure that has started this one, although the kubeconfig now chooses {current}. To follow \
          it, unset {VARIABLE} in the script, or restart that tenure"
@@ -115,6 +118,7 @@ fn context_in_files_now() -> Result<Context> {
         let message = "the kubeconfig is a pipe, but tenure has to read it again for each login. Save it in a file";
         return Err(Error::new(ErrorKind::Invalid, message));
     }
+
     let Loaded { name, config } = load(&files, None)?;
     Ok(Context {
         kubeconfig_variable: kubeconfig_variable(),
@@ -134,13 +138,14 @@ fn kubeconfig_files() -> Vec<PathBuf> {
             None => Vec::new(),
         };
     }
+
     let listed = env::split_paths(&list).filter_map(|file| std::path::absolute(file).ok());
-    // Somebody may have put the contents of a kubeconfig into the variable by mistake. Its secrets then look like file names, and our
-    // messages would show them. So we leave out the files that do not exist. That removes the secrets, because no file has such a name.
+    // Somebody may have put the contents of a kubeconfig into the variable by mistake. Its secrets then look like file
+    // names, and our messages would show them. So we leave out the files that do not exist. That removes the secrets,
+    // because no file has such a name.
     listed.filter(|file| may_exist(file)).collect()
 }
 
-/// The name and the settings of a context.
 struct Loaded {
     name: Option<String>,
     config: Config,
@@ -153,15 +158,16 @@ fn load(files: &[PathBuf], name: Option<String>) -> Result<Loaded> {
         KubeconfigError::Parse(_) => unusable(files, "its YAML is invalid, or one of its entries is incomplete"),
         error => unusable(files, &error.to_string()),
     };
+
     // Unlike kube, kubectl skips the files that do not exist.
     let mut existing_files = files.iter().filter(|file| may_exist(file));
     let Some(first_file) = existing_files.next() else { return Err(unusable(files, "it does not exist")) };
-    // kubectl ignores a setting whose value is an empty text. So we remove such settings from each file.
     let read = |file| Kubeconfig::read_from(file).map(as_kubectl::without_empty_texts).map_err(explain);
     let mut merged = read(first_file)?;
     for file in existing_files {
         merged = merged.merge(read(file)?).map_err(explain)?;
     }
+
     if name.is_some() {
         merged.current_context = name;
     }

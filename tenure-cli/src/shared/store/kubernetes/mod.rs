@@ -1,5 +1,6 @@
-//! Opens `kubernetes://`. The library connects in a pod, and to a server that the URL names. Otherwise `kubeconfig.rs` chooses the
-//! cluster, and `connection.rs` reaches it with kube. Only a build with the feature `kubeconfig` has the other files of this folder.
+//! Opens `kubernetes://`. The library connects in a pod, and to a server that the URL names. Otherwise `kubeconfig.rs`
+//! chooses the cluster, and `connection.rs` reaches it with kube. Only a build with the feature `kubeconfig` has the
+//! other files of this folder.
 
 #[cfg(any(feature = "kubeconfig", tenure_kubeconfig))]
 mod as_kubectl;
@@ -42,11 +43,12 @@ pub(super) struct Cluster {
 
 /// The URL as messages show it, and the cluster if a kubeconfig has chosen one.
 ///
-/// The URL gets the namespace of the pod or of the kubeconfig. It loses the options that name files, because the user may have
-/// written a secret in the place of a path.
+/// The URL gets the namespace of the pod or of the kubeconfig. It loses the options that name files, because the user
+/// may have written a secret in the place of a path.
 pub(super) fn describe(url: &str) -> (String, Option<Cluster>) {
     let masked_url = without_secrets(url);
     let Ok(parsed) = KubernetesUrl::parse(url) else { return (masked_url, None) };
+
     // We only show these two options, which name no file.
     let is_shown = |option: &&str| option.starts_with("server=") || option.starts_with("skew=");
     let options = masked_url.split(['?', '&']).filter(is_shown).collect::<Vec<_>>().join("&");
@@ -55,9 +57,9 @@ pub(super) fn describe(url: &str) -> (String, Option<Cluster>) {
         let namespace_of_url_or_pod = parsed.namespace();
         let namespace = namespace_of_url_or_pod.unwrap_or(namespace_of_kubeconfig);
         let url = format!("kubernetes://{namespace}?{options}");
-        // Without options, the URL ends with a `?` that we do not want.
         url.trim_end_matches('?').to_owned()
     };
+
     #[cfg(any(feature = "kubeconfig", tenure_kubeconfig))]
     if parsed.needs_kubeconfig()
         && let Ok(kubeconfig::Context { name, server, namespace, .. }) = kubeconfig::context_of_process()
@@ -65,13 +67,12 @@ pub(super) fn describe(url: &str) -> (String, Option<Cluster>) {
         let cluster = Cluster { context: name.unwrap_or_default(), server };
         return (shown_url(namespace), Some(cluster));
     }
-    // No kubeconfig is in use, so the namespace can only come from the URL or the pod.
     let no_namespace = String::new();
     (shown_url(no_namespace), None)
 }
 
-/// Warns if we have inherited a cluster or namespace in [`VARIABLE`], while the kubeconfig now chooses another one. We keep the
-/// inherited one, but only the user knows which of the two is meant.
+/// Warns if we have inherited a cluster or namespace in [`VARIABLE`], while the kubeconfig now chooses another one. We
+/// keep the inherited one, but only the user knows which of the two is meant.
 #[cfg(any(feature = "kubeconfig", tenure_kubeconfig))]
 pub(crate) fn warn_if_overruled(url: &str, out: Output) {
     let Ok(parsed) = KubernetesUrl::parse(url) else { return };
