@@ -1,6 +1,7 @@
 //! Checks how far a server's clock is from this machine's.
 //!
-//! A server reads its clock between our request and its answer. We assume the middle, so the uncertainty is half the round trip.
+//! A server reads its clock between our request and its answer. We assume the middle, so the uncertainty is half the
+//! round trip.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -24,13 +25,15 @@ struct Reading {
     uncertainty: i64,
 }
 
-/// Compares the clocks several times, and judges the most exact comparison. It checks nothing if this user may not ask for the time.
+/// Compares the clocks several times, and judges the most exact comparison. It checks nothing if this user may not ask
+/// for the time.
 pub(super) async fn check(session: &Session, findings: &mut Findings) -> Result<(), Error> {
     let mut readings = Vec::new();
     for _ in 0..TRIES {
         let Some(reading) = read(session).await? else { return Ok(()) };
         readings.push(reading);
     }
+
     // The offset only decides between readings with the same uncertainty.
     let most_exact = readings.into_iter().min_by_key(|reading| (reading.uncertainty, reading.offset));
     if let Some(reading) = most_exact {
@@ -46,6 +49,7 @@ async fn read(session: &Session) -> Result<Option<Reading>, Error> {
     let answer = session.ask(&["TIME"]).await?;
     let half_round_trip = ((clock::now() - start) / 2).as_micros() as i64;
     let [seconds, micros] = answer.items() else { return Ok(None) };
+
     let number = |item: &RedisValue| item.text().parse::<i64>().unwrap_or(0);
     let theirs = number(seconds) * 1_000_000 + number(micros);
     let ours_at_start = wall_time_at_start.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as i64;
@@ -59,6 +63,7 @@ fn judge(Reading { offset, uncertainty }: Reading, findings: &mut Findings) {
     let text = |micros: i64| duration::text(Duration::from_micros(micros.unsigned_abs()));
     let side = if offset < 0 { "behind" } else { "ahead of" };
     let found = format!("{} {side} this machine's clock, ± {}", text(offset), text(uncertainty));
+
     let least_difference = offset.abs() - uncertainty;
     let level = if least_difference > WARN_ABOVE_MICROS {
         Level::Warning
@@ -68,6 +73,7 @@ fn judge(Reading { offset, uncertainty }: Reading, findings: &mut Findings) {
         findings.ok("clock", found);
         return;
     };
+
     let why = "Locks expire correctly anyway. But after a failover or a loss of data, fences only keep rising if the clocks \
                of the servers differ by less than the failover took.";
     let fix = ["run NTP on all machines: `chronyc tracking` or `timedatectl timesync-status` shows its state"];

@@ -1,14 +1,13 @@
 //! Checks a Redis Cluster: whether all slots are served, and whether each master has a replica.
 //!
-//! A slot is one of the 16384 groups of keys that the masters share among them. The seeds are the nodes in the store's URL.
+//! The *seeds* are the nodes in the store's URL.
 
 use tenure::internals::{RedisValue, Server, Session};
 
 use super::finding::Findings;
 use crate::shared::store::op_timeout;
 
-/// Finds the first seed that answers, asks it to describe the cluster, and checks that description. Returns the masters for further
-/// checks.
+/// Checks the cluster as the first seed that answers describes it. Returns the masters for further checks.
 ///
 /// If that seed does not describe its cluster, it returns only the seed. If no seed answers, it returns nothing.
 pub(super) async fn check(seeds: &[Server], findings: &mut Findings) -> Vec<Server> {
@@ -18,6 +17,7 @@ pub(super) async fn check(seeds: &[Server], findings: &mut Findings) -> Vec<Serv
         check_slots(&String::from_utf8_lossy(info), findings);
         return check_nodes(seed, &String::from_utf8_lossy(nodes), findings);
     }
+
     let refusal = answers.into_iter().find_map(|answer| match answer {
         RedisValue::Refused(error) => Some(error),
         _ => None,
@@ -48,18 +48,19 @@ async fn connect<'a>(seeds: &'a [Server], findings: &mut Findings) -> Option<(&'
 }
 
 fn check_slots(info: &str, findings: &mut Findings) {
-    // Each line is `name:value`.
     let field = |name: &str| {
         let prefix = format!("{name}:");
         info.lines().find_map(|line| line.strip_prefix(&prefix)).unwrap_or("?")
     };
     let state = field("cluster_state");
     let slots = field("cluster_slots_ok");
+
     let found = format!("state {state}, {slots} of 16384 slots are served");
     if state == "ok" && slots == "16384" {
         findings.ok("slots", found);
         return;
     }
+
     let why =
         "Locks in the other slots cannot be taken or renewed; with cluster-require-full-coverage yes, no lock can.";
     findings.error("slots", found, why, &["redis-cli --cluster check HOST:PORT    then: --cluster fix"]);
@@ -111,6 +112,7 @@ fn check_nodes(seed: &Server, answer: &str, findings: &mut Findings) -> Vec<Serv
         let fix = ["start it, or redis-cli --cluster del-node HOST:PORT ID"];
         findings.warning("node", format!("{} is {}", node.endpoints, node.flags), why, &fix);
     }
+
     let mut masters = Vec::new();
     let mut without_replica = Vec::new();
     for master in up.iter().filter(|node| node.is_master_with_slots()) {
@@ -120,12 +122,12 @@ fn check_nodes(seed: &Server, answer: &str, findings: &mut Findings) -> Vec<Serv
             without_replica.push(master.address());
         }
         if let Ok(port) = port.parse() {
-            // The host is empty only in the seed's own line, if the seed does not know its address. For any other master, `seed.at`
-            // combines that master's address with the seed's login.
+            // The host is empty only in the seed's own line, if the seed does not know its address.
             let server = if host.is_empty() { seed.clone() } else { seed.at(host, port) };
             masters.push(server);
         }
     }
+
     if without_replica.is_empty() {
         findings.ok("spares", format!("{} masters, each with a replica", masters.len()));
     } else {

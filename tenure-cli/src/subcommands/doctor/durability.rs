@@ -58,12 +58,14 @@ fn check_memory(facts: &Facts, findings: &mut Findings) {
         findings.note("memory", "there is no maxmemory", why, &[&fix]);
         return;
     }
+
     let percent = facts.number("used_memory").saturating_mul(100) / limit;
     let found = format!("{percent} % of maxmemory is used");
     if percent < NEARLY_FULL {
         findings.ok("memory", found);
         return;
     }
+
     let level = if percent < 100 { Level::Warning } else { Level::Error };
     let why = "When it is full, locks can still be renewed and released, but no new one can be taken.";
     let fix = with_remark("maxmemory 512mb", "or more than now; or move other data elsewhere");
@@ -72,7 +74,6 @@ fn check_memory(facts: &Facts, findings: &mut Findings) {
 
 fn check_persistence(facts: &Facts, role: Role, findings: &mut Findings) {
     let fsync = facts.config("appendfsync");
-    // The log is the append-only file, to which Redis writes each command.
     let has_log = facts.info("aof_enabled") == Some("1");
     let has_snapshots = facts.config("save").is_some_and(|save| !save.is_empty());
     let found = if has_log {
@@ -99,7 +100,8 @@ fn check_persistence(facts: &Facts, role: Role, findings: &mut Findings) {
     } else if has_log {
         let never_syncs = fsync == Some("no");
         let level = if never_syncs { Level::Warning } else { Level::Note };
-        // With `appendfsync no`, Linux writes the log to disk after about 30 seconds. With `everysec`, Redis may be up to 2 seconds behind.
+        // With `appendfsync no`, Linux writes the log to disk after about 30 seconds. With `everysec`, Redis may be up
+        // to 2 seconds behind.
         let seconds = if never_syncs { 30 } else { 2 };
         let why = format!(
             "If the machine crashes, the grants of the last {seconds} seconds are lost, and others get those locks."
@@ -124,11 +126,13 @@ fn check_replicas(facts: &Facts, role: Role, wanted_by_url: u64, findings: &mut 
         let found = format!("replicas={wanted_by_url} in the URL, but {count} connected");
         findings.error("replicas", found, why, &[&fix]);
     }
+
     for number in 0..count {
         let description = facts.info(&format!("slave{number}")).unwrap_or_default();
         check_replica_lag(description, findings);
     }
-    // The server refuses writes if it has fewer replicas than this. It is `None` if the server does not let us read its configuration.
+
+    // `None` if the server does not let us read its configuration.
     let min_replicas = facts.config("min-replicas-to-write").and_then(|text| text.parse::<u64>().ok());
     if count == 0 {
         check_without_replica(role, min_replicas.unwrap_or(0), findings);
@@ -182,7 +186,8 @@ fn check_without_replica(role: Role, min_replicas: u64, findings: &mut Findings)
     }
 }
 
-/// Warns if a replica is not online or lags. `description` is its line in `INFO`: `ip=…,port=…,state=online,offset=…,lag=0`.
+/// Warns if a replica is not online or lags. `description` is its line in `INFO`:
+/// `ip=…,port=…,state=online,offset=…,lag=0`.
 fn check_replica_lag(description: &str, findings: &mut Findings) {
     let field = |name: &str| {
         let prefix = format!("{name}=");
@@ -190,6 +195,7 @@ fn check_replica_lag(description: &str, findings: &mut Findings) {
     };
     let state = field("state");
     let lag: u64 = field("lag").parse().unwrap_or(0);
+
     if state != "online" || lag >= LAG_WARNING_SECONDS {
         let found = format!("{}:{} is {state}, last seen {lag} s ago", field("ip"), field("port"));
         let why = "If it takes over now, the grants since then are lost.";

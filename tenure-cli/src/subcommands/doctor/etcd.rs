@@ -1,4 +1,5 @@
-//! Checks an etcd: whether all addresses of the URL answer and are of one cluster, and whether that cluster has raised an alarm.
+//! Checks an etcd: whether all addresses of the URL answer and are of one cluster, and whether that cluster has raised
+//! an alarm.
 
 use tenure::internals::EtcdHealth;
 
@@ -12,12 +13,13 @@ pub(super) async fn check(url: &str, findings: &mut Findings) -> bool {
     if url.ends_with("#insecure") {
         server::warn_of_insecure_tls(findings);
     }
-    // We want to report each address in the URL that fails. So `EtcdHealth::of` must not stop as soon as it has found a usable cluster.
+
+    // We report each address that fails, so the first usable member is not enough.
     let waits_for_all_members = true;
     let health = match op_timeout::retry_if_slow(|| EtcdHealth::of(url, waits_for_all_members)).await {
         Ok(health) => health,
         Err(error) => {
-            // Only a transient error suggests that the cluster is down. After any other error, such as a wrong password, it counts as up.
+            // A permanent error, such as a wrong password, does not mean that the cluster is down.
             let is_up = !error.is_transient();
             let found = op_timeout::message_with_hint_if_slow(error, op_timeout::HINT);
             findings.error("open", found, server::CANNOT_OPEN, NO_FIX);
@@ -25,11 +27,12 @@ pub(super) async fn check(url: &str, findings: &mut Findings) -> bool {
         }
     };
     findings.ok("open", "it answers");
-    // There is one failure for each address in the URL that we could not ask.
+
     for failure in health.failures {
         let why = "Clients cannot turn to this address if the others fail, and nobody has checked that it is of the same cluster.";
         findings.warning("member", failure.to_string(), why, &["repair the member, or remove it from the URL"]);
     }
+
     match health.alarm {
         None if !health.sees_alarms => {
             let found = "this user may not list the alarms";

@@ -35,7 +35,8 @@ const WRITABLE_BY_ALL: u32 = 0o002;
 
 /// Checks the file and its folder without opening the file as a database.
 ///
-/// `is_folder_created` says that the first `tenure run` creates a missing folder, as for the default store and with `create=all`.
+/// `is_folder_created` says that the first `tenure run` creates a missing folder, as for the default store and with
+/// `create=all`.
 pub(super) fn check(path: &Path, is_folder_created: bool, findings: &mut Findings) {
     let folder = path.parent().unwrap_or(Path::new("/"));
     let shown = folder.display();
@@ -43,8 +44,7 @@ pub(super) fn check(path: &Path, is_folder_created: bool, findings: &mut Finding
         check_folder(folder, findings);
         check_file_system(folder, findings);
     } else if access(folder, Access::EXISTS) == Err(Errno::ACCESS) {
-        // One of the folders on the way denies us entry. `exists` is still true for that folder, but false for everything inside it.
-        // So we go upwards, and the first folder that exists is the forbidden one.
+        // `exists` is true for the directory that denies us entry, but false for everything inside it.
         let forbidden_folder = folder.ancestors().find(|above| above.exists()).unwrap_or(folder);
         let found = format!("this user cannot enter {}", forbidden_folder.display());
         findings.error(
@@ -61,6 +61,7 @@ pub(super) fn check(path: &Path, is_folder_created: bool, findings: &mut Finding
         findings.error("folder", format!("{shown} does not exist"), why, &[&format!("mkdir -p {shown}")]);
         return;
     }
+
     if path.exists() {
         check_mode(path, findings);
         check_log(path, findings);
@@ -92,7 +93,8 @@ fn check_folder(folder: &Path, findings: &mut Findings) {
     }
 }
 
-/// The shell command that would give our user those rights to the path. If another user owns the path, it needs a common group.
+/// The shell command that would give our user those rights to the path. If another user owns the path, it needs a
+/// common group.
 fn command_to_give_rights(path: &Path, rights: &str) -> String {
     let shown = path.display();
     match path.metadata().map(|found| found.uid()) {
@@ -105,7 +107,6 @@ fn command_to_give_rights(path: &Path, rights: &str) -> String {
 
 /// Checks that our user may read and write the file, and that not every user may write it.
 fn check_mode(path: &Path, findings: &mut Findings) {
-    // These are the nine permission bits. They are 0 if we cannot read them.
     let mode = path.metadata().map_or(0, |metadata| metadata.permissions().mode() & 0o777);
     let found = format!("mode {mode:03o}");
     let shown = path.display();
@@ -115,6 +116,7 @@ fn check_mode(path: &Path, findings: &mut Findings) {
         Err(Errno::ROFS) => false,
         Err(_) => true,
     };
+
     if lacks_rights {
         let why = "No lock can be taken or listed: even reading writes to the index of the log.";
         let fix = command_to_give_rights(path, "rw");
@@ -133,6 +135,7 @@ fn check_log(path: &Path, findings: &mut Findings) {
     let Ok(mut file) = File::open(path) else { return };
     let mut head = [0; 20];
     let Ok(()) = file.read_exact(&mut head) else { return };
+
     // Bytes 18 and 19 are 2 if the database has a write-ahead log.
     if head[18..] == [2, 2] {
         findings.ok("log", "it has a write-ahead log");
@@ -147,8 +150,8 @@ fn check_log(path: &Path, findings: &mut Findings) {
 fn check_file_system(folder: &Path, findings: &mut Findings) {
     #[cfg(target_os = "linux")]
     if let Ok(stat) = rustix::fs::statfs(folder) {
-        // `f_type` is the magic number that names the kind of file system. It has 32 bits, but on some architectures its type is signed, so
-        // the conversion may set the upper bits.
+        // The magic number has 32 bits, but on some architectures its type is signed, so the conversion may set the
+        // upper bits.
         check_magic(stat.f_type as u64 & 0xFFFF_FFFF, findings);
     }
     #[cfg(target_os = "macos")]
@@ -160,8 +163,8 @@ fn check_file_system(folder: &Path, findings: &mut Findings) {
             warn_of_network("it is on a network file system".to_owned(), findings);
         }
     }
+
     let Ok(stat) = statvfs(folder) else { return };
-    // `f_bavail` is the number of free blocks, and `f_frsize` is the size of a block.
     let free_bytes = stat.f_bavail.saturating_mul(stat.f_frsize);
     if free_bytes < MIN_SPACE {
         let why = "If the disk is full, locks can neither be taken nor renewed.";

@@ -50,8 +50,9 @@ impl Finding {
             Level::Warning => paint(YELLOW, "warning"),
             Level::Error => paint(RED, "error  "),
         };
+
         let mut text = format!("  {level}  {}: {}\n", self.check, printable(&self.found));
-        // `printable` escapes control characters, because a server may have supplied a part of these texts.
+        // A server may have supplied a part of these texts, so control characters are escaped.
         text += &wrapped(&printable(&self.why));
         for line in &self.fix {
             text += &format!("{INDENT}{} {}\n", paint(DIM, "→"), printable(line));
@@ -122,6 +123,7 @@ impl Findings {
             }
             return Ok(());
         }
+
         let mut text = String::new();
         let mut place = "";
         for finding in &self.all {
@@ -134,6 +136,7 @@ impl Findings {
             }
             text += &finding.text();
         }
+
         let errors = count(self.count_of(Level::Error), "error");
         let warnings = count(self.count_of(Level::Warning), "warning");
         let notes = count(self.count_of(Level::Note), "note");
@@ -153,7 +156,6 @@ const WIDTH: usize = 100;
 fn wrapped(text: &str) -> String {
     let mut lines = Vec::<String>::new();
     for word in text.split_whitespace() {
-        // A word goes on the last line if it fits there, and otherwise begins a new line.
         let has_room = |line: &str| line.chars().count() + " ".len() + word.chars().count() <= WIDTH;
         match lines.last_mut() {
             Some(line) if has_room(line) => *line += &format!(" {word}"),

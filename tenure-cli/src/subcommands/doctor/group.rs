@@ -1,8 +1,7 @@
 //! Checks a quorum or a ring as a whole: its size, its members, and whether it can grant locks.
 //!
-//! Both are stores of several nodes, and the type `Quorum` serves for both. In a quorum, enough nodes must vote for each grant. In a ring,
-//! each node has a part of the locks. The members are the nodes in the list that the nodes themselves store, which may differ from the URL.
-//! `longest_ttl` is the longest time for which a lock may be granted. A node that may have lost its data has no vote for that long.
+//! The type `Quorum` serves for both. The *members* are the nodes in the list that the nodes themselves store, which
+//! may differ from the URL.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,8 +36,10 @@ pub(super) async fn check_quorum(
         Err(_) => majority_of(nodes.len()),
     };
     check_size(nodes.len(), votes_needed, findings);
+
     let why_duplicates_matter = "This server has several votes, and the quorum depends on it.";
     check_for_duplicates(Level::Error, why_duplicates_matter, nodes.len(), servers, findings);
+
     let found = format!("longest_ttl is {}", duration::text(longest_ttl));
     if longest_ttl >= DEFAULT_TTL {
         findings.ok("longest-ttl", found);
@@ -49,6 +50,7 @@ pub(super) async fn check_quorum(
         ];
         findings.note("longest-ttl", found, why, &fix);
     }
+
     match quorum {
         Ok(quorum) => {
             check_votes(&quorum.status().await, votes_needed, longest_ttl, findings);
@@ -65,6 +67,7 @@ pub(super) async fn check_ring(url: &str, nodes: &[Node], servers: &[CheckedServ
     warn_of_clusters(nodes, findings);
     let why_duplicates_matter = "The locks are spread over names, but not over servers.";
     check_for_duplicates(Level::Warning, why_duplicates_matter, nodes.len(), servers, findings);
+
     match op_timeout::retry_if_slow(|| Quorum::connect(url)).await {
         Ok(ring) => {
             findings.ok("size", format!("{} nodes, each with a part of the locks", nodes.len()));
@@ -139,9 +142,10 @@ fn check_size(nodes: usize, votes_needed: usize, findings: &mut Findings) {
     }
 }
 
-/// Checks whether two nodes are the same server under different names. If they are, the finding has this `level` and says `why`.
+/// Checks whether two nodes are the same server under different names. If they are, the finding has this `level` and
+/// says `why`.
 ///
-/// `nodes` is the number of all nodes. A server's `run_id` identifies its process, and is `None` if the server has not told us.
+/// `nodes` is the number of all nodes.
 fn check_for_duplicates(level: Level, why: &str, nodes: usize, servers: &[CheckedServer], findings: &mut Findings) {
     /// The name of this check in the output. It stands for "the nodes run apart from each other".
     const CHECK_NAME: &str = "apart";
@@ -156,6 +160,7 @@ fn check_for_duplicates(level: Level, why: &str, nodes: usize, servers: &[Checke
             findings.add(level, CHECK_NAME, found, why, &["run each node on its own server and machine"]);
         }
     }
+
     let are_all_identified = identified.len() == nodes;
     if are_all_identified && !has_duplicate {
         findings.ok(CHECK_NAME, "each node is a server of its own");
@@ -168,11 +173,13 @@ fn check_votes(nodes: &[NodeStatus], votes_needed: usize, longest_ttl: Duration,
         nodes.iter().filter(|node| is_chosen(node)).map(|node| node.name.as_str()).collect()
     };
     let voting = names_of(|node| node.up && node.votes);
-    // If a node is up and has no vote, it has started only recently. A node that hides its uptime counts as just started, too.
+    // If a node is up and has no vote, it has started only recently. A node that hides its uptime counts as just
+    // started, too.
     let just_started = names_of(|node| node.up && !node.votes);
-    // A silent node is one that has not answered in time. It may only be slow, so we list it apart from the nodes that are down.
+    // A silent node may only be slow, so we list it apart from those that are down.
     let down = names_of(|node| !node.up && !is_silent(node));
     let silent = names_of(is_silent);
+
     let mut found = format!("{} of {} members vote", voting.len(), nodes.len());
     if !just_started.is_empty() {
         let time = duration::text(longest_ttl);
@@ -181,6 +188,7 @@ fn check_votes(nodes: &[NodeStatus], votes_needed: usize, longest_ttl: Duration,
     if !down.is_empty() {
         found += &format!("; down: {}", down.join(", "));
     }
+
     let mut fix = Vec::new();
     if !just_started.is_empty() || !down.is_empty() {
         fix.extend([
@@ -191,12 +199,12 @@ fn check_votes(nodes: &[NodeStatus], votes_needed: usize, longest_ttl: Duration,
             "ACL SETUSER USER +info +config|get    if the clients' user may not ask",
         ]);
     }
-    // `fix` borrows this text, so the text must outlive the `if`.
     let fix_for_silent_nodes = fix_for_silence();
     if !silent.is_empty() {
         found += &format!("; down or slow: {}", silent.join(", "));
         fix.push(&fix_for_silent_nodes);
     }
+
     if voting.len() == nodes.len() {
         findings.ok("votes", found);
     } else if voting.len() >= votes_needed {
@@ -227,6 +235,7 @@ fn check_members(stored: tenure::Result<Members>, nodes: &[Node], findings: &mut
             return;
         }
     };
+
     let present = members.join(", ");
     if let Some(becoming) = becoming {
         let found = format!("a change is in progress or was interrupted: from {present} to {}", becoming.join(", "));
@@ -234,12 +243,14 @@ fn check_members(stored: tenure::Result<Members>, nodes: &[Node], findings: &mut
         findings.warning("members", found, why, &["tenure quorum finish    or: tenure quorum undo"]);
         return;
     }
+
     let in_url: Vec<&str> = nodes.iter().map(Node::name).collect();
     let are_as_in_url = in_url.len() == members.len() && members.iter().all(|name| in_url.contains(&name.as_str()));
     if are_as_in_url {
         findings.ok("members", "as in the URL");
         return;
     }
+
     let found = format!("they are {present}, but the URL names {}", in_url.join(", "));
     let why = "Clients follow changes by themselves, as long as enough of the nodes in the URL are still members.";
     findings.note("members", found, why, &[&format!("name the members in the URL: {}", members.join(","))]);

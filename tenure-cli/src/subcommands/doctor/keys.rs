@@ -19,7 +19,8 @@ const START_CURSOR: &str = "0";
 const PTTL_NO_KEY: i64 = -2;
 const PTTL_NO_EXPIRY: i64 = -1;
 
-/// Scans about `limit` keys of the server, and reports what is wrong with them. Returns whether it saw the stored state of a job.
+/// Scans about `limit` keys of the server, and reports what is wrong with them. Returns whether it saw the stored state
+/// of a job.
 pub(super) async fn check(
     session: &Session,
     server: &Server,
@@ -27,27 +28,24 @@ pub(super) async fn check(
     findings: &mut Findings,
 ) -> Result<bool, Error> {
     let page_size = limit.clamp(1, PAGE);
-    // The state of a job is stored as a note, which is a value that never expires. Its key looks like `tenure:note:{name}`.
+    // The state of a job is a note, with a key such as `tenure:note:{name}`.
     let note_prefix = format!("{}:note:{{", server.prefix());
     let mut has_notes = false;
-    // The URL option `names` decides under which key a lock is stored. Two clients that set it differently use different keys, so both
-    // can get the same lock. `naming_conflicts` searches the scanned keys for traces of a client whose setting differs from ours.
     let mut naming_conflicts = NamingConflicts::default();
     let mut tally = Tally::default();
     let mut cursor = START_CURSOR.to_owned();
     let mut scanned = 0;
-    // The loop ends with a remark for the findings, which is empty if we have scanned all keys.
+
     let scope_remark = loop {
         let answer = session.ask(&["SCAN", &cursor, "COUNT", &page_size.to_string()]).await?;
         if let RedisValue::Refused(_) = answer {
-            // The server has refused SCAN. The finding says what needs SCAN, and which checks we have left out without it.
             let why = "Locks do not need it. `tenure ls`, `tenure jobs`, the exporter and a change of members do.";
             let unchecked = "keys without an expiry, values of other programs, and the option names";
             let skipped = Skipped { command: "SCAN", is_denied: is_denied(&answer), unchecked };
             skipped.report(Level::Note, why, findings);
             return Ok(has_notes);
         }
-        // The answer has the next cursor, and a list of keys.
+
         cursor = answer.items().first().map(RedisValue::text).unwrap_or_default();
         let keys = answer.items().get(1).map(RedisValue::items).unwrap_or_default();
         let (lock_keys, other_keys): (Vec<String>, Vec<String>) =
@@ -57,7 +55,8 @@ pub(super) async fn check(
 
         let answers = ask_expiries_and_types(session, &lock_keys).await?;
         if answers.iter().any(|answer| matches!(answer, RedisValue::Refused(_))) {
-            // We may not call PTTL or TYPE. Locks need those commands too, so the check of the permissions reports that.
+            // We may not call PTTL or TYPE. Locks need those commands too, so the check of the permissions reports
+            // that.
             return Ok(has_notes);
         }
         for (key, pair) in lock_keys.into_iter().zip(answers.chunks_exact(2)) {
@@ -66,7 +65,7 @@ pub(super) async fn check(
             tally.add(session, key, pttl, &value_type).await?;
         }
 
-        // The server has walked over about `page_size` keys in this step. `COUNT` is only a hint, so this sum is an estimate.
+        // `COUNT` is only a hint, so this sum is an estimate.
         scanned += page_size;
         if cursor == START_CURSOR {
             break String::new();
@@ -75,6 +74,7 @@ pub(super) async fn check(
             break format!(", among the first {scanned} keys of the server");
         }
     };
+
     tally.report(&scope_remark, server.prefix(), findings);
     naming_conflicts.report(findings);
     Ok(has_notes)
@@ -101,12 +101,14 @@ struct Tally {
 impl Tally {
     /// Counts the key as a lock, as a lock without an expiry, or as the value of another program.
     ///
-    /// `pttl` and `value_type` are the server's answers to PTTL and TYPE for the key. If the value is a hash, this reads one field of it.
+    /// `pttl` and `value_type` are the server's answers to PTTL and TYPE for the key. If the value is a hash, this
+    /// reads one field of it.
     async fn add(&mut self, session: &Session, key: String, pttl: &RedisValue, value_type: &str) -> Result<(), Error> {
         let has_expired_since_scan = matches!(pttl, RedisValue::Number(PTTL_NO_KEY)) || value_type == "none";
         if has_expired_since_scan {
             return Ok(());
         }
+
         match value_type {
             "string" if matches!(pttl, RedisValue::Number(PTTL_NO_EXPIRY)) => self.without_expiry.push(key),
             "string" => self.locks += 1,
@@ -130,6 +132,7 @@ impl Tally {
         if without_expiry.is_empty() && foreign.is_empty() {
             findings.ok("keys", format!("{}, each with an expiry{scope_remark}", count(locks, "lock")));
         }
+
         if !without_expiry.is_empty() {
             let number = count(without_expiry.len(), "lock");
             let found = format!("{number} without an expiry{scope_remark}: {}", first_few(&without_expiry));
@@ -138,6 +141,7 @@ impl Tally {
             let fix = ["redis-cli PEXPIRE KEY 86400000    one day, which is longer than anybody holds this lock"];
             findings.error("expiry", found, why, &fix);
         }
+
         if !foreign.is_empty() {
             let found =
                 format!("{} of another program{scope_remark}: {}", count(foreign.len(), "value"), first_few(&foreign));

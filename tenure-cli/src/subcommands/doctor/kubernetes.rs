@@ -1,6 +1,4 @@
 //! Checks a Kubernetes namespace: the account's rights on Leases, and the clocks of the API servers.
-//!
-//! This store keeps each lock in a Kubernetes object of the kind Lease.
 
 use std::time::Duration;
 
@@ -31,6 +29,7 @@ pub(super) async fn check(url: &str, findings: &mut Findings) -> bool {
         }
     };
     findings.ok("open", "the API server answers");
+
     let why_skipped = "So the rights and the clocks were not checked.";
     match clock::timeout(LIMIT, KubernetesHealth::of(&store)).await {
         Some(Ok(health)) => {
@@ -46,8 +45,8 @@ pub(super) async fn check(url: &str, findings: &mut Findings) -> bool {
     true
 }
 
-/// Takes and releases a lock, and then deletes its Lease. Otherwise a health check that runs the doctor again and again would fill the
-/// namespace.
+/// Takes and releases a lock, and then deletes its Lease. Otherwise a health check that runs the doctor again and again
+/// would fill the namespace.
 pub(super) async fn try_lock(url: &str, findings: &mut Findings) {
     let store = match op_timeout::retry_if_slow(|| kubernetes::open(url)).await {
         Ok(store) => store,
@@ -56,11 +55,13 @@ pub(super) async fn try_lock(url: &str, findings: &mut Findings) {
             return;
         }
     };
-    // `check` has already looked at the account's rights. So a denial of the lock is unexpected, and counts as an error.
+
+    // `check` has already looked at the account's rights. So a denial of the lock is unexpected, and counts as an
+    // error.
     let used_keys = trial::take_and_release_locks(&store, trial::TTL, Denial::IsError, findings).await;
-    // The list only has several keys for a store that spreads its locks over several servers. For Kubernetes, it has one key.
     for key in used_keys {
-        // We ignore the result. A missing right has its own finding, and after any other error the clients delete the Lease later.
+        // We ignore the result. A missing right has its own finding, and after any other error the clients delete the
+        // Lease later.
         clock::timeout(DELETE_LIMIT, KubernetesHealth::delete_trial(&store, &key)).await;
     }
 }
@@ -71,6 +72,7 @@ fn check_rights(health: &KubernetesHealth, findings: &mut Findings) {
     if missing_rights.is_empty() {
         findings.ok("permissions", format!("the account has all that it needs in the namespace {namespace}"));
     }
+
     for &verb in missing_rights {
         let (level, why) = match verb {
             "list" => (
@@ -93,8 +95,8 @@ fn check_rights(health: &KubernetesHealth, findings: &mut Findings) {
 
 /// Judges the difference between the clocks of the API servers.
 ///
-/// `apart` is the largest difference that we saw on a number of new `connections`, each of which may reach another server. `skew` is the
-/// store's option that says how far the clocks may differ.
+/// `apart` is the largest difference that we saw on a number of new `connections`, each of which may reach another
+/// server. `skew` is the store's option that says how far the clocks may differ.
 fn check_clocks(apart: Duration, skew: Duration, connections: usize, findings: &mut Findings) {
     let allowed = format!("skew allows {}", duration::text(skew));
     if apart.is_zero() {
@@ -102,6 +104,7 @@ fn check_clocks(apart: Duration, skew: Duration, connections: usize, findings: &
         findings.ok("clock", found);
         return;
     }
+
     let at_most_apart = apart + UNSEEN_DIFFERENCE;
     let level = if apart > skew {
         Level::Error
@@ -110,10 +113,11 @@ fn check_clocks(apart: Duration, skew: Duration, connections: usize, findings: &
     } else {
         Level::Note
     };
+
     let found = format!("the clocks of the API servers are at least {:.1}s apart; {allowed}", apart.as_secs_f64());
     let why = "Locks expire by these clocks. If they differ by more than skew, a lock can have two holders.";
     let mut fix = vec!["synchronize the clocks of the control plane and of its proxies, for example with NTP"];
-    // Until the clocks are synchronized, a higher skew keeps the locks safe. We propose the next whole second above the difference.
+    // Until the clocks are synchronized, a higher skew keeps the locks safe.
     let skew_option = format!("?skew={}s", at_most_apart.as_secs() + 1);
     let raise_skew = with_remark(&skew_option, "in the URL of all clients, until then");
     if level != Level::Note {

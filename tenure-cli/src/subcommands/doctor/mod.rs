@@ -9,10 +9,6 @@
 //! | `trial.rs` | whether a lock can be taken, on any store |
 //!
 //! It takes no lock but its own, and changes no setting. Taking and releasing that lock is called the trial.
-//!
-//! A `Layout` says what kind of store a URL names, and which servers it has. A quorum and a ring consist of several nodes, each with a
-//! layout of its own. A `Role` says whether another server can stand in for a Redis server. Each finding is printed under the heading
-//! that was set last.
 
 mod clocks;
 mod cluster;
@@ -66,17 +62,18 @@ struct CheckedServer {
     run_id: Option<String>,
 }
 
-/// Checks the store, prints the findings, and returns the exit code. That is `STORE` if the store cannot be reached, and `FOUND` if
-/// there is a warning or an error.
+/// Checks the store, prints the findings, and returns the exit code. That is `STORE` if the store cannot be reached,
+/// and `FOUND` if there is a warning or an error.
 pub(crate) async fn doctor(store: &StoreChoice, options: &Options, out: Output) -> Result<u8> {
     let layout = Layout::of(store.url())?;
     let mut doctor =
         Doctor { store, options, findings: Findings::default(), servers: Vec::new(), has_reached_store: false };
+
     doctor.check_choice_of_store();
-    // We begin with the whole store, which is no node of a quorum or ring.
     let no_node = None;
     doctor.check_store(&layout, no_node, Role::Single).await;
     doctor.findings.print(out)?;
+
     if !doctor.has_reached_store {
         return Ok(STORE);
     }
@@ -96,6 +93,7 @@ impl<'a> Doctor<'a> {
             let fix = format!("chmod o-r {path}    and use a group for the other users who need it");
             findings.warning("password", found, "With it, anybody can take and break all locks.", &[&fix]);
         }
+
         let name = self.store.name().to_string();
         if !self.store.is_default() {
             findings.ok("store", name);
@@ -118,8 +116,6 @@ impl<'a> Doctor<'a> {
     }
 
     /// Checks the whole store, or a `node` of a quorum or ring, and then tries a lock there.
-    ///
-    /// The future is boxed, because the check of a quorum calls this function for each node.
     fn check_store<'b>(&'b mut self, layout: &'b Layout, node: Option<&'b Node>, role: Role) -> BoxFuture<'b, ()> {
         async move {
             let count_before = self.findings.all.len();
@@ -132,8 +128,8 @@ impl<'a> Doctor<'a> {
         .boxed()
     }
 
-    /// Runs the checks for this kind of store, and sets `has_reached_store` if a server answers. Without a `node`, `layout` is that of the
-    /// whole store.
+    /// Runs the checks for this kind of store, and sets `has_reached_store` if a server answers. Without a `node`,
+    /// `layout` is that of the whole store.
     async fn check_layout(&mut self, layout: &Layout, node: Option<&Node>, role: Role) {
         let url = self.url_of(node);
         let is_whole_store = node.is_none();
@@ -156,8 +152,7 @@ impl<'a> Doctor<'a> {
                 self.findings.set_heading("the ring");
                 group::check_ring(url, nodes, &servers, &mut self.findings).await;
             }
-            // `master` is the name by which the Sentinels know the master. `data_server` has the login and the options for connecting to
-            // the master. The master's address has to come from the Sentinels.
+            // `data_server` has the login and the options for the master, but not its address.
             Layout::Sentinels { sentinels, master, data: data_server } => {
                 self.findings.set_heading(&format!("the Sentinels of {master}"));
                 let master_address = sentinel::check(sentinels, master, &mut self.findings).await;
@@ -211,15 +206,16 @@ impl<'a> Doctor<'a> {
             kubernetes::try_lock(url, &mut self.findings).await;
             return;
         }
+
         if let Layout::Cluster(_) = layout {
             // The heading is still that of the last master that was checked, but the trial is about the whole cluster.
             self.findings.set_heading("the cluster");
         }
-        // `Ok(None)` stands for a SQLite file that no client has set up yet.
         let opened = match layout {
             Layout::Quorum { .. } | Layout::Ring(_) => group::open(url).await.map(Some),
             _ => self.open(node).await,
         };
+
         match opened {
             Ok(Some(store)) => {
                 trial::take_and_release_locks(&*store, trial_ttl(layout), denial_in(layout), &mut self.findings).await;
@@ -239,13 +235,14 @@ impl<'a> Doctor<'a> {
         }
     }
 
-    /// Checks one Redis server under its own heading, and adds it to `self.servers`. Returns the connection, or `None` if the server does
-    /// not answer.
+    /// Checks one Redis server under its own heading, and adds it to `self.servers`. Returns the connection, or `None`
+    /// if the server does not answer.
     async fn check_server(&mut self, server: &Server, role: Role) -> Option<Session> {
         self.findings.set_heading(server.name());
         let mut checked = CheckedServer { name: server.name().to_owned(), run_id: None };
         let asked = self.ask_server(server, role, &mut checked.run_id).await;
         self.servers.push(checked);
+
         match asked {
             Ok(session) => {
                 self.has_reached_store = true;
@@ -260,18 +257,20 @@ impl<'a> Doctor<'a> {
 
     /// Connects to a Redis server, and runs all checks of a single server.
     ///
-    /// It sets `run_id`, the id of the server's process, as soon as it knows it. So the caller has that id even if a later question fails.
+    /// It sets `run_id`, the id of the server's process, as soon as it knows it. So the caller has that id even if a
+    /// later question fails.
     async fn ask_server(&mut self, server: &Server, role: Role, run_id: &mut Option<String>) -> Result<Session, Error> {
         let session = op_timeout::retry_if_slow(|| server.connect()).await?;
         let facts = Facts::of(&session).await?;
         *run_id = facts.info("run_id").map(str::to_owned);
+
         let findings = &mut self.findings;
         server::check(&facts, role, findings);
         let replicas_in_url = server.replicas();
         durability::check(&facts, role, replicas_in_url, findings);
         clocks::check(&session, findings).await?;
         server::check_connection(server, &session, findings);
-        // The scan of the keys also shows whether the server has the state of any job.
+
         let max_keys = self.options.keys;
         let has_jobs = keys::check(&session, server, max_keys, findings).await?;
         if has_jobs {
@@ -286,16 +285,17 @@ impl<'a> Doctor<'a> {
         // A file needs no server, so it always counts as reached.
         self.has_reached_store = true;
         self.findings.set_heading(&path.display().to_string());
+
         let url_creates_folders = sqlite_options(self.url_of(node)).is_ok_and(|options| options.may_create_folders);
         let is_folder_created = self.store.is_default() || url_creates_folders;
         file::check(path, is_folder_created, &mut self.findings);
         if !path.exists() {
             return;
         }
+
         let opened = self.open(node).await;
         let should_check_tables = match &opened {
             Ok(_) => true,
-            // The file has failed to open. We only check its tables if wrong tables can be the reason for this error.
             Err(error) => schema::sqlite::may_explain(error),
         };
         if should_check_tables {
@@ -303,6 +303,7 @@ impl<'a> Doctor<'a> {
             let differences = schema::sqlite::differences(path).unwrap_or_default();
             self.findings.tables(&differences);
         }
+
         match opened {
             Ok(_) => self.findings.ok("open", "it contains locks and can be read"),
             Err(error) => self.findings.error("open", Failure::from(error).message, server::CANNOT_OPEN, NO_FIX),
@@ -332,16 +333,17 @@ impl<'a> Doctor<'a> {
 fn needs_trial(layout: &Layout, findings: &[Finding]) -> bool {
     // After an error, the trial would only repeat it.
     let has_error = findings.iter().any(|finding| finding.level == Level::Error);
-    // The finding "names" says that other clients use another form of keys than our URL does. Our trial would leave a key of our form,
-    // and their doctor would then report a wrongly configured client.
+    // The finding "names" says that other clients use another form of keys than our URL does. Our trial would leave a
+    // key of our form, and their doctor would then report a wrongly configured client.
     let has_other_names = findings.iter().any(|finding| finding.check == "names");
     if has_error || has_other_names {
         return false;
     }
+
     match layout {
         // If the file is missing, its own note says that no lock was tried.
         Layout::File(path) => path.exists(),
-        // A quorum or ring stores the list of its nodes when its first lock is taken. The stored nodes are its *members*.
+        // A quorum or ring stores its members when its first lock is taken.
         // * If it has no members yet, we make no trial, because that would store the nodes of our URL as its members.
         // * If its members are the nodes of our URL, we need no trial, because each of those nodes has had its own.
         // * If it has other members, we try a lock in the whole store.
@@ -350,7 +352,8 @@ fn needs_trial(layout: &Layout, findings: &[Finding]) -> bool {
     }
 }
 
-/// The ttl must not exceed the `longest_ttl` of a quorum or a ring. The layout of a ring does not have that option, so its ttl is short.
+/// The ttl must not exceed the `longest_ttl` of a quorum or a ring. The layout of a ring does not have that option, so
+/// its ttl is short.
 fn trial_ttl(layout: &Layout) -> Duration {
     match layout {
         Layout::Quorum { longest_ttl, .. } => trial::TTL.min(*longest_ttl),
@@ -361,8 +364,9 @@ fn trial_ttl(layout: &Layout) -> Duration {
 
 /// Says what it means if this kind of store denies us the trial's lock.
 ///
-/// On etcd, a user's rights may be limited to the names of its own locks. The same holds on Redis with the option `names=plain`, which
-/// makes a lock's name its key. Elsewhere the checks of the rights have passed, so a denial is an error.
+/// On etcd, a user's rights may be limited to the names of its own locks. The same holds on Redis with the option
+/// `names=plain`, which makes a lock's name its key. Elsewhere the checks of the rights have passed, so a denial is an
+/// error.
 fn denial_in(layout: &Layout) -> Denial {
     let may_have_rights_by_name = match layout {
         Layout::Server(server) | Layout::Sentinels { data: server, .. } => server.has_plain_names(),

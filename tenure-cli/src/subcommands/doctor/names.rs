@@ -1,7 +1,7 @@
 //! Looks for clients that disagree with the URL on the option `names`. They use other keys, so both get the same lock.
 //!
-//! With `names=prefixed`, the key of a lock is `tenure:{name}`. With `names=plain`, the key is the lock's name alone. A clock is a Redis
-//! stream to which each grant adds an entry, with the client's value of `names`.
+//! With `names=prefixed`, the key of a lock is `tenure:{name}`. With `names=plain`, the key is the lock's name alone. A
+//! clock is a Redis stream to which each grant adds an entry, with the client's value of `names`.
 
 use std::time::Duration;
 
@@ -26,7 +26,8 @@ pub(super) struct NamingConflicts {
 }
 
 impl NamingConflicts {
-    /// Looks through one page of a scan for a sign of a client with the other value of `names`, and keeps the first sign in `self.found`.
+    /// Looks through one page of a scan for a sign of a client with the other value of `names`, and keeps the first
+    /// sign in `self.found`.
     ///
     /// `prefixed_keys` are the keys that have the form of a prefixed lock, and `other_keys` are the rest.
     pub(super) async fn look(
@@ -39,7 +40,7 @@ impl NamingConflicts {
         if self.found.is_some() {
             return Ok(());
         }
-        // We look for clients whose value of `names` is the opposite of the value in our URL.
+
         let opposite_value = if server.has_plain_names() { "prefixed" } else { "plain" };
         let conflicting_lock = if server.has_plain_names() {
             // Clients with our URL use no prefix, so each prefixed lock belongs to a client with the opposite value.
@@ -51,6 +52,7 @@ impl NamingConflicts {
             self.found = Some(format!("a client with names={opposite_value} uses the key {key}"));
             return Ok(());
         }
+
         // Such a client may hold no lock just now, but the clocks remember its grants.
         let has_taken_lock = has_recent_grant(session, server, other_keys, opposite_value).await?;
         if has_taken_lock {
@@ -67,10 +69,10 @@ impl NamingConflicts {
     ) -> Result<Option<&'a String>, Error> {
         // A key with a prefix looks like `tenure:{name}`.
         let has_prefix = |key: &String| key.contains(":{") && key.ends_with('}');
-        // We read at most `MAX_VALUES` values in the whole scan.
         let values_left = MAX_VALUES - self.values_read;
         let candidates: Vec<&String> = keys.iter().filter(|key| !has_prefix(key)).take(values_left).collect();
         self.values_read += candidates.len();
+
         // The first 64 bytes of a value show whether it is a lock.
         let commands = candidates.iter().map(|key| ["GETRANGE", key, "0", "63"]).collect();
         let heads = ask_each(session, commands).await?;
@@ -105,9 +107,9 @@ async fn has_recent_grant(
     for batch in clocks.chunks(CLOCKS_AT_ONCE) {
         let now = server_time(session).await?;
         let since = now.saturating_sub(RECENT).as_millis().to_string();
-        // This asks for all entries from that time to the newest, which is `+`.
         let commands = batch.iter().map(|clock| ["XRANGE", clock, &since, "+"]).collect();
         let answers = ask_each(session, commands).await?;
+
         let grants = answers.iter().flat_map(RedisValue::items);
         if grants.filter_map(names_value_of).any(|value| value == wanted_value) {
             return Ok(true);

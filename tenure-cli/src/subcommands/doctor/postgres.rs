@@ -27,14 +27,15 @@ pub(super) async fn check(url: &str, findings: &mut Findings) -> bool {
             return is_up;
         }
     };
-    // This handle runs our own SQL. It can only fail for a wrong URL, and the URL has just worked.
+
+    // This can only fail for a wrong URL, and the URL has just worked.
     let Ok(mut server) = PostgresServer::new(url) else { return true };
     check_lock_tables(&server, findings).await;
     match schema::postgres::differences(&server).await {
-        // This reports how the tables differ from the expected ones, if they do.
         Ok(differences) => findings.tables(&differences),
         Err(error) => findings.warning("skipped", error.to_string(), "So the tables were not checked.", NO_FIX),
     }
+
     check_primaries(&server, findings).await;
     check_standbys(&mut server, findings).await;
     check_exposure(&mut server, findings).await;
@@ -74,7 +75,6 @@ fn check_notifications(client: &tenure::Client, findings: &mut Findings) {
     }
 }
 
-/// Checks the server's settings that matter for locks.
 async fn check_settings(server: &mut PostgresServer, findings: &mut Findings) {
     let statement = "SELECT name || '=' || setting FROM pg_settings WHERE name IN \
                      ('server_version_num', 'transaction_read_only', 'fsync', 'full_page_writes')";
@@ -113,6 +113,7 @@ async fn check_lock_tables(server: &PostgresServer, findings: &mut Findings) {
     const GRANT_TABLES: &str =
         "GRANT SELECT, INSERT, UPDATE, DELETE ON tenure_lock, tenure_request, tenure_note TO this user";
     const GRANT_FUNCTIONS: &str = "grant it EXECUTE on the functions whose names begin with tenure_";
+
     let LockTables { chosen: table, others } = match server.lock_tables().await {
         Ok(tables) => tables,
         Err(error) => {
@@ -121,23 +122,26 @@ async fn check_lock_tables(server: &PostgresServer, findings: &mut Findings) {
             return;
         }
     };
+
     if table.may_lock {
         findings.ok("open", "it has the table for locks, and this user may write to it");
     } else {
         let fix = [GRANT_TABLES, GRANT_FUNCTIONS];
         findings.error("open", "this user lacks rights that locks need", "It can still list them.", &fix);
     }
-    // A migration also installs our SQL functions. If an earlier version of tenure ran the last one, the functions are outdated.
+
+    // A migration also installs our SQL functions. If an earlier version of tenure ran the last one, the functions are
+    // outdated.
     if !table.is_current {
         let why = "With its functions, a restore beside running clients can give a lock several holders, and busy locks may be slow.";
         findings.warning("migration", "an earlier version ran the last migration", why, &["tenure migrate"]);
     } else if table.may_lock && !table.has_all_rights {
-        // The user may use the table of locks, but not `tenure_request`. That table has a lock's waiters and its additional holders.
+        // `tenure_request` has a lock's waiters and its additional holders.
         let why = "It cannot share a lock or wait for one, and it loses a hold for which somebody else waits.";
         findings.error("rights", "this user may not use tenure_request", why, &[GRANT_TABLES]);
     }
+
     if !others.is_empty() {
-        // Ten names are enough for the message.
         let names: Vec<_> = others.iter().map(|other| &other.schema).take(10).collect();
         let found =
             format!("the locks are in the schema {:?}, and further tables for locks in {names:?}", table.schema);
@@ -146,22 +150,22 @@ async fn check_lock_tables(server: &PostgresServer, findings: &mut Findings) {
     }
 }
 
-/// Checks that only one of the servers in the URL accepts writes. A client may use any server that accepts them, so two such servers
-/// could grant the same lock.
+/// Checks that only one of the servers in the URL accepts writes. A client may use any server that accepts them, so two
+/// such servers could grant the same lock.
 async fn check_primaries(server: &PostgresServer, findings: &mut Findings) {
     let hosts = server.hosts();
     if hosts.len() == 1 {
         return;
     }
+
     // A host that accepts writes returns the time of its start. Two names of one server return the same time.
     let statement = "SELECT extract(epoch FROM pg_postmaster_start_time())::text WHERE current_setting('transaction_read_only') = 'off'";
     let mut start_times = BTreeSet::new();
     for mut host in hosts {
-        // We leave out a host that we cannot ask.
         let Ok(rows) = host.query(statement, &[]).await else { continue };
-        // A primary returns one row, and a standby returns none.
         start_times.extend(rows);
     }
+
     if start_times.len() > 1 {
         let found = format!("{} servers of the URL accept writes", start_times.len());
         let why = "Each of them grants the same lock.";
@@ -176,8 +180,8 @@ async fn check_standbys(server: &mut PostgresServer, findings: &mut Findings) {
         "SELECT unnest(ARRAY[",
         "current_setting('synchronous_standby_names'), ",
         "current_setting('synchronous_commit'), ",
-        // The number of synchronous standbys that are connected. A user without the role pg_read_all_stats sees each standby's state
-        // as NULL. Such a standby may be synchronous, so we count it too.
+        // The number of synchronous standbys that are connected. A user without the role pg_read_all_stats sees each
+        // standby's state as NULL. Such a standby may be synchronous, so we count it too.
         "count(*) FILTER (WHERE sync_state IN ('sync', 'quorum') OR state IS NULL)::text, ",
         // Whether our user may see the states of the standbys.
         "pg_has_role('pg_read_all_stats', 'USAGE')::text",
@@ -188,6 +192,7 @@ async fn check_standbys(server: &mut PostgresServer, findings: &mut Findings) {
     let rows = rows_or_warning(server, statement, "the standbys", findings).await;
     // There are no rows if the server is a standby itself, or the statement has failed.
     let [standby_names, synchronous_commit, connected_standbys, may_see_states] = rows.as_slice() else { return };
+
     if standby_names.is_empty() {
         let why = "A standby that takes over may lack the last grants. Without a standby this has no effect.";
         findings.note("failover", "no standby confirms grants", why, &["set synchronous_standby_names"]);
@@ -204,6 +209,7 @@ async fn check_standbys(server: &mut PostgresServer, findings: &mut Findings) {
         let fix = ["GRANT pg_read_all_stats TO this user"];
         findings.note("failover", "grants wait for a synchronous standby, whose state this user cannot see", why, &fix);
     }
+
     if synchronous_commit == "off" || synchronous_commit == "local" {
         let why = "tenure waits for the standby anyway. But the work that is done under a lock does not, so a failover may undo it. \
                    Clients of earlier versions may not wait either.";
@@ -212,9 +218,11 @@ async fn check_standbys(server: &mut PostgresServer, findings: &mut Findings) {
     }
 }
 
-/// Warns if the API of Supabase has rights on our tables. It acts as the role `anon` for everybody who has the project's public key.
+/// Warns if the API of Supabase has rights on our tables. It acts as the role `anon` for everybody who has the
+/// project's public key.
 async fn check_exposure(server: &mut PostgresServer, findings: &mut Findings) {
-    // This lists our tables that have no row security and that a role of the API may use. Only Supabase has the role `supabase_admin`.
+    // This lists our tables that have no row security and that a role of the API may use. Only Supabase has the role
+    // `supabase_admin`.
     let statement = "SELECT DISTINCT class.oid::regclass::text FROM pg_class class, pg_roles role \
                      WHERE starts_with(relname, 'tenure_') AND relkind = 'r' AND NOT relrowsecurity \
                      AND rolname IN ('anon', 'authenticated') AND to_regrole('supabase_admin') IS NOT NULL \

@@ -43,11 +43,11 @@ pub(super) async fn check(sentinels: &[Server], master: &str, findings: &mut Fin
             }
             Ok(answers) => {
                 can_fail_over |= answers.quorum.text().starts_with("OK");
-                // `pairs` turns the answer into a map from the name of each field to its value.
                 views.push(server::pairs(&answers.master));
             }
         }
     }
+
     // For the settings, we only look at the first Sentinel that knows the master.
     let first_view = views.first()?;
     check_count(sentinels.len(), first_view, findings);
@@ -81,6 +81,7 @@ fn check_count(in_url: usize, view: &View, findings: &mut Findings) {
     let all = number("num-other-sentinels") + 1;
     let majority = all / 2 + 1;
     let quorum = number("quorum");
+
     let found = format!("{all} Sentinels, {in_url} of them in the URL; quorum {quorum}");
     if all < 3 {
         let why = "A failover needs a majority of all Sentinels. With fewer than three, none may be down.";
@@ -97,7 +98,8 @@ fn check_count(in_url: usize, view: &View, findings: &mut Findings) {
     }
 }
 
-/// Checks that the Sentinels declare a silent master down within ten seconds. That is well below the default ttl of a lock.
+/// Checks that the Sentinels declare a silent master down within ten seconds. That is well below the default ttl of a
+/// lock.
 fn check_down_after(view: &View, findings: &mut Findings) {
     let Some(millis) = view.get("down-after-milliseconds").and_then(|text| text.parse::<u64>().ok()) else { return };
     let found = format!("down-after-milliseconds is {millis}");
@@ -105,6 +107,7 @@ fn check_down_after(view: &View, findings: &mut Findings) {
         findings.ok("down-after", found);
         return;
     }
+
     let why = "A dead master is replaced some seconds after this time. Locks with a shorter ttl expire before; the default ttl is \
                30s.";
     findings.note("down-after", found, why, &["sentinel down-after-milliseconds NAME 5000"]);
@@ -129,6 +132,7 @@ fn check_agreement(views: &[View], findings: &mut Findings) -> Option<(String, u
         let only_master = shown.first().map(String::as_str).unwrap_or_default();
         findings.ok("agreement", format!("all name {only_master}"));
     }
+
     let votes_for = |candidate: &(String, u16)| addresses.iter().filter(|address| *address == candidate).count();
     distinct.into_iter().max_by_key(|address| votes_for(address)).cloned()
 }

@@ -44,14 +44,15 @@ pub(super) struct Facts {
 impl Facts {
     /// Asks the server about itself. A command that the server refuses only leaves its facts out.
     pub(super) async fn of(session: &Session) -> Result<Self, Error> {
-        // `HELLO 3` would switch the connection to the protocol RESP3, so we only send it if the connection uses RESP3 already.
+        // `HELLO 3` would switch the connection to the protocol RESP3, so we only send it if the connection uses RESP3
+        // already.
         let uses_resp3 = session.has_pushes();
         let hello = if uses_resp3 { pairs(&session.ask(&["HELLO", "3"]).await?) } else { HashMap::new() };
         let round_trips = measure_round_trips(session).await?;
 
         let info_answer = session.ask(&["INFO"]).await?;
-        // The section `crdt` shows whether the server is one of several masters that copy each other. Only Redis Enterprise has it,
-        // and only for such a database.
+        // The section `crdt` shows whether the server is one of several masters that copy each other. Only Redis
+        // Enterprise has it, and only for such a database.
         let crdt_answer = session.ask(&["INFO", "crdt"]).await?;
         let has_info = matches!(info_answer, RedisValue::Text(_));
         let info = has_info.then(|| info_fields(&format!("{}\n{}", info_answer.text(), crdt_answer.text())));
@@ -132,7 +133,6 @@ pub(super) struct Skipped<'a> {
 }
 
 impl Skipped<'_> {
-    /// Adds a finding that names the checks that were left out, and says how to allow the command.
     pub(super) fn report(self, level: Level, why: &str, findings: &mut Findings) {
         let Self { command, is_denied, unchecked } = self;
         let reason = if is_denied { "this user may not call" } else { "the server has no" };
@@ -156,17 +156,19 @@ pub(super) fn report_unreachable(error: &Error, findings: &mut Findings) {
         }
         _ => "start the server, or correct the URL; try `redis-cli -h HOST PING` from this machine",
     };
-    // Two kinds of errors already say in their message what to do: permanent ones, and `Cause::Full`, which means too many connections.
+    // Two kinds of errors already say in their message what to do: permanent ones, and `Cause::Full`, which means too
+    // many connections.
     let needs_advice = error.is_transient() && cause(error) != Cause::Full;
     let fix: &[&str] = if needs_advice { &[advice] } else { NO_FIX };
+
     let found = op_timeout::message_with_hint_if_slow(error.clone(), op_timeout::HINT);
     let why = "Locks on it cannot be taken, renewed or released. Those that are held expire.";
     findings.error("connection", found, why, fix);
 }
 
-/// Checks the server's speed, its version and whether it is a master, and reports the checks that it does not allow.
 pub(super) fn check(facts: &Facts, role: Role, findings: &mut Findings) {
     check_round_trips(&facts.round_trips, findings);
+
     let valkey_version = facts.info("valkey_version");
     let is_valkey = valkey_version.is_some() || facts.hello("server") == Some("valkey");
     let product = if is_valkey { &VALKEY } else { &REDIS };
@@ -175,11 +177,13 @@ pub(super) fn check(facts: &Facts, role: Role, findings: &mut Findings) {
     if let Some(version) = valkey_version.or(facts.hello("version")).or(facts.info("redis_version")) {
         check_version(product, version, findings);
     }
+
     check_is_only_master(facts, findings);
     report_refused_commands(facts, role, findings);
 }
 
-/// Reports if the server has refused `INFO` or `CONFIG GET`. On a node of a quorum that is a warning, because clients need them too.
+/// Reports if the server has refused `INFO` or `CONFIG GET`. On a node of a quorum that is a warning, because clients
+/// need them too.
 fn report_refused_commands(facts: &Facts, role: Role, findings: &mut Findings) {
     let (level, why) = match role {
         Role::QuorumNode(_) => (
@@ -192,6 +196,7 @@ fn report_refused_commands(facts: &Facts, role: Role, findings: &mut Findings) {
             "Locks work without it. With INFO, clients notice sooner that an address leads to a new master.",
         ),
     };
+
     if facts.info.is_none() {
         let unchecked = "eviction, memory, persistence, replicas, and whether two names are the same server";
         let skipped = Skipped { command: "INFO", is_denied: facts.is_info_denied, unchecked };
@@ -213,6 +218,7 @@ fn check_round_trips(sorted: &[Duration], findings: &mut Findings) {
         findings.ok("round-trip", found);
         return;
     }
+
     let why = "Each acquisition takes at least this long, and a ttl must be at least six times as long. In a quorum, a node \
                that is slower than node_timeout (250ms by default) counts as down.";
     let fix = ["run clients closer to the server, or use a longer ttl; in a quorum, node_timeout=1s in the URL"];
@@ -288,12 +294,14 @@ fn check_version(product: &Product, text: &str, findings: &mut Findings) {
     let install = product.install;
     let danger = "Any user who may run scripts can run code in this server (CVE-2025-49844), unless your distribution has patched \
                   it under the same version number.";
+
     if version.major < 6 {
         findings.error("version", found, "Locks need 6.0 or later.", &[install]);
     } else if product.is_patched(version) {
         findings.ok("version", found);
     } else if version.release_line() == (7, 0) {
-        // Only distributions patch 7.0, and they keep its version number. Most servers with 7.0 are patched in that way.
+        // Only distributions patch 7.0, and they keep its version number. Most servers with 7.0 are patched in that
+        // way.
         findings.note("version", found, danger, &["ask your distribution whether its 7.0 is patched", install]);
     } else {
         findings.warning("version", found, danger, &[install]);
@@ -314,12 +322,14 @@ fn check_is_only_master(facts: &Facts, findings: &mut Findings) {
         findings.warning("active-active", "it is one of several masters that copy each other", why, &fix);
         return;
     }
+
     // A proxy may not tell its role.
     let Some(role) = facts.hello("role").or(facts.info("role")) else { return };
     if role == "master" {
         findings.ok("role", "master");
         return;
     }
+
     let master = match (facts.info("master_host"), facts.info("master_port")) {
         (Some(host), Some(port)) => format!("{host}:{port}"),
         _ => "HOST:PORT".to_owned(),
@@ -340,6 +350,7 @@ pub(super) fn check_connection(server: &Server, session: &Session, findings: &mu
     if server.is_insecure() {
         warn_of_insecure_tls(findings);
     }
+
     if !session.has_pushes() {
         // Only the protocol RESP3 has push messages, which our notifications need.
         let why = "Without notifications, waiters ask again every 5 to 100 ms.";
@@ -350,9 +361,8 @@ pub(super) fn check_connection(server: &Server, session: &Session, findings: &mu
 
 /// Reports the permissions that the user lacks, both necessary and optional ones.
 pub(super) async fn check_permissions(server: &Server, findings: &mut Findings) {
-    // If the URL has no user, our advice proposes one with the name "locks".
     let user = server.user().unwrap_or("locks");
-    // This call opens the store. It fails if a necessary right is missing, and otherwise says which optional rights are missing.
+    // This fails if a necessary right is missing, and otherwise says which optional rights are missing.
     let opened = server.lacking_rights().await;
     let LackingRights { lacks_ranges, lacks_common_clock } = match opened {
         Ok(lacking) => lacking,
@@ -362,6 +372,7 @@ pub(super) async fn check_permissions(server: &Server, findings: &mut Findings) 
         }
     };
     findings.ok("permissions", "all that locks need");
+
     // With GETRANGE and SETRANGE, an operation reads and writes only a part of a lock's record.
     if lacks_ranges {
         let why =
@@ -370,7 +381,9 @@ pub(super) async fn check_permissions(server: &Server, findings: &mut Findings) 
         // The check is called "crowds", because the right only matters for locks with very many waiters.
         findings.note("crowds", "this user may not call GETRANGE and SETRANGE", why, &[&fix]);
     }
-    // The common clock is the key `tenure:clock`. With `names=plain`, the clients of all prefixes take their fences from it.
+
+    // The common clock is the key `tenure:clock`. With `names=plain`, the clients of all prefixes take their fences
+    // from it.
     if lacks_common_clock {
         let why =
             "With names=plain, clients of all prefixes share their locks. Their fences only rise by a common clock.";
@@ -379,7 +392,8 @@ pub(super) async fn check_permissions(server: &Server, findings: &mut Findings) 
     }
 }
 
-/// Reports why the store does not open. If a right is missing, the advice is a command that gives the `user` all necessary rights.
+/// Reports why the store does not open. If a right is missing, the advice is a command that gives the `user` all
+/// necessary rights.
 fn report_failure_to_open(server: &Server, user: &str, error: &Error, findings: &mut Findings) {
     match cause(error) {
         Cause::NoRight => {
@@ -389,6 +403,7 @@ fn report_failure_to_open(server: &Server, user: &str, error: &Error, findings: 
             // Some options in the URL need rights of their own.
             extra_rights.extend(server.further_rights());
             let extra_rights = extra_rights.join(" ");
+
             let why = "Locks and their listings need these permissions, and no others.";
             let fix = format!(
                 "ACL SETUSER {user} on >PASSWORD resetchannels ~{prefix}:* &{prefix}:inbox:* +evalsha +script|load +publish +subscribe +scan \

@@ -16,7 +16,8 @@ use crate::shared::{clock, duration};
 pub(super) const TTL: Duration = Duration::from_secs(10);
 /// The store gets at least this long to grant, renew and release one lock.
 const SHORTEST_LIMIT: Duration = Duration::from_secs(10);
-/// We look among this many names for one on each server. That finds each server that has at least a thousandth of all locks.
+/// We look among this many names for one on each server. That finds each server that has at least a thousandth of all
+/// locks.
 const NAMES: u32 = 10_000;
 
 /// What it means if the store denies this user the doctor's lock.
@@ -27,7 +28,8 @@ pub(super) enum Denial {
     IsError,
 }
 
-/// Tries a lock on each server among which the store spreads its locks, and adds the findings. Returns the names of those locks.
+/// Tries a lock on each server among which the store spreads its locks, and adds the findings. Returns the names of
+/// those locks.
 pub(super) async fn take_and_release_locks(
     store: &dyn Store,
     ttl: Duration,
@@ -47,6 +49,7 @@ pub(super) async fn take_and_release_locks(
             Err(error) => errors.push(error),
         }
     }
+
     check_speed(slowest_answer, findings);
     if errors.is_empty() {
         findings.ok("lock", "one was taken and released");
@@ -90,7 +93,6 @@ fn check_speed(slowest: Duration, findings: &mut Findings) {
             duration::text(slowest),
             duration::text(limit)
         );
-        // We propose four times the slowest answer, rounded up to seconds.
         let proposed_seconds = (4 * slowest).as_secs() + 1;
         let why = "Beyond the limit, reads and attempts that do not wait fail. Holders and waiters need answers within a \
                    quarter of the ttl.";
@@ -128,6 +130,7 @@ async fn take_and_release(store: &dyn Store, key: &Key, ttl: Duration) -> Result
         let release_took = clock::now() - renewed;
         Ok(acquire_took.max(renewal_took).max(release_took))
     };
+
     let time_for_three_operations = 3 * op_timeout::given_or(op_timeout::DEFAULT);
     let limit = time_for_three_operations.max(SHORTEST_LIMIT);
     let Some(ended) = clock::timeout(limit, trial).await else {
