@@ -1,10 +1,11 @@
 //! `tenure run --on-failure`: runs the hook for the job's alerts. Under `tenure cron`, the scheduler does that instead.
 //!
-//! The *hook* is the user's command of `--on-failure`. An *alert* is an entry in the store for which the hook has to run: a failed or
-//! interrupted attempt on any machine, or missed slots. Our *own failure* is that of the attempt that this process has made.
+//! Our *own failure* is that of the attempt that this process has made. The job's other alerts may come from any
+//! machine.
 //!
-//! The hook runs beside the steps of the run, so that a slow hook delays no job. It works in *rounds*: a round takes the job's due
-//! alerts from the store one by one, and runs the hook for each. All machines do that, and the store gives each alert to one of them.
+//! The hook runs beside the steps of the run, so that a slow hook delays no job. It works in *rounds*: a round takes
+//! the job's due alerts from the store one by one, and runs the hook for each. All machines do that, and the store
+//! gives each alert to one of them.
 
 use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
@@ -114,12 +115,14 @@ impl<'a> Hook<'a> {
     ///
     /// `earlier_signal` is a signal that has told the run to end before this call.
     pub(super) async fn finish(&self, earlier_signal: Option<Signal>, signals: &mut Signals) {
-        // `run_hook` watches `end_signal`, and signals a running hook after each write, whatever the value is. If no signal has come,
-        // `end_signal` and `earlier_signal` are both `None`, and the hook must be left alone. So we only write if they differ.
+        // `run_hook` watches `end_signal`, and signals a running hook after each write, whatever the value is. If no
+        // signal has come, `end_signal` and `earlier_signal` are both `None`, and the hook must be left alone. So we
+        // only write if they differ.
         let is_change = *self.end_signal.borrow() != earlier_signal;
         if is_change {
             self.end_signal.send_replace(earlier_signal);
         }
+
         loop {
             tokio::select! {
                 biased;
@@ -131,7 +134,8 @@ impl<'a> Hook<'a> {
         }
     }
 
-    /// Does a round whenever one is requested or an alert is due. It never returns, and does nothing if there is no hook.
+    /// Does a round whenever one is requested or an alert is due. It never returns, and does nothing if there is no
+    /// hook.
     pub(super) async fn serve(hook: Option<&Self>) -> Infallible {
         if let Some(hook) = hook
             && let Some(followed) = hook.wait_for_job().await
@@ -151,27 +155,27 @@ impl<'a> Hook<'a> {
     /// Does one round after the other. It only returns after a signal has told the run to end.
     async fn do_rounds(&self, followed: &FollowedJob) {
         loop {
-            // This waits until an alert is due, or until `request_round` wakes us.
             followed.plan.alerts().until_due().await;
             self.is_round_requested.set(false);
             self.is_busy.send_replace(true);
 
             let has_unrecorded_failure = self.own_failure.borrow().as_ref().is_some_and(|own| !own.is_recorded);
             let round = if has_unrecorded_failure {
-                // The store has no alert for our own failure, so a round would not find it. `run_hook_for_own_failure` below runs its hook.
+                // The store has no alert for our own failure, so a round would not find it. `run_hook_for_own_failure`
+                // below runs its hook.
                 Round::Skipped
             } else {
                 self.do_round(&followed.plan).await
             };
-            // If another round was requested meanwhile, that round deals with our own failure. Otherwise we deal with it now.
+            // If another round was requested meanwhile, that round deals with our own failure.
             if !self.is_round_requested.get() {
                 self.run_hook_for_own_failure(round, &followed.job).await;
             }
 
             let has_further_round = self.is_round_requested.get();
             self.is_busy.send_replace(has_further_round);
-            // After a signal, a round ends without taking the due alerts. They stay due, so `until_due` would return at once, and this
-            // loop would spin. So we return, unless a further round was requested.
+            // After a signal, a round ends without taking the due alerts. They stay due, so `until_due` would return at
+            // once, and this loop would spin. So we return, unless a further round was requested.
             let is_told_to_end = self.end_signal.borrow().is_some();
             if is_told_to_end && !has_further_round {
                 return;
@@ -179,12 +183,14 @@ impl<'a> Hook<'a> {
         }
     }
 
-    /// Runs the hook for our own failure, unless the round has done so, or another process is going to. It clears `own_failure`.
+    /// Runs the hook for our own failure, unless the round has done so, or another process is going to. It clears
+    /// `own_failure`.
     async fn run_hook_for_own_failure(&self, round: Round, job: &Job) {
         let Some(own) = self.own_failure.take() else { return };
         if round == Round::Complete {
-            // The round has seen all due alerts, and ours was not among them. If the job still exists, another process has taken our
-            // alert, and runs the hook. If the job was removed, or the store does not answer, we run the hook ourselves.
+            // The round has seen all due alerts, and ours was not among them. If the job still exists, another process
+            // has taken our alert, and runs the hook. If the job was removed, or the store does not answer, we run the
+            // hook ourselves.
             let job_surely_exists = matches!(job.info().await, Ok(Some(_)));
             if job_surely_exists {
                 return;
@@ -199,13 +205,12 @@ impl<'a> Hook<'a> {
         let give_up_at = clock::now() + ROUND_LIMIT;
         let mut end_signal = self.end_signal.subscribe();
         while clock::now() < give_up_at {
-            // A signal must not end the round while our own failure still waits for its hook. The same signal may have ended the
-            // command, and the user still wants that failure reported.
+            // A signal must not end the round while our own failure still waits for its hook. The same signal may have
+            // ended the command, and the user still wants that failure reported.
             let is_own_failure_pending = self.own_failure.borrow().is_some();
             let next = tokio::select! {
                 biased;
                 _ = end_signal.wait_for(Option::is_some), if !is_own_failure_pending => return Round::Incomplete,
-                // This takes the next due alert from the store, so that no other machine gets it.
                 next = alerts.next() => next,
             };
             let alert = match next {
@@ -219,15 +224,16 @@ impl<'a> Hook<'a> {
                 // The hook runs for our failure now, so `run_hook_for_own_failure` must not run it again.
                 self.own_failure.replace(None);
             }
+
             self.print(&alert);
             let has_succeeded = self.run_hook(&FailedAttempt::from(&alert)).await;
-            // This tells the store that the alert is done, or that a later run must try it again.
             alerts.settle(&alert, has_succeeded).await;
         }
         Round::Incomplete
     }
 
-    /// Prints an interrupted attempt or missed slots. A failed attempt has no message, because its own machine has printed it.
+    /// Prints an interrupted attempt or missed slots. A failed attempt has no message, because its own machine has
+    /// printed it.
     fn print(&self, alert: &Alert) {
         let Some(message) = &alert.message else { return };
         let event = match &alert.run {
@@ -239,20 +245,21 @@ impl<'a> Hook<'a> {
 
     /// Runs the hook once with the shell, and returns whether it has succeeded. It prints the hook's own failure.
     async fn run_hook(&self, failed: &FailedAttempt) -> bool {
-        // `hook::run` starts a helper process, which runs its arguments as a program. This closure gives that helper its arguments,
-        // `SHELL -c SCRIPT`, and the variables of our store.
+        // `command` is a helper process, which runs its arguments as a program.
         let prepare = |command: &mut Command| {
             command.arg(hook_shell()).arg("-c").arg(self.script).envs(self.store.variables());
             Ok(())
         };
+
         // The hook only gets the signals that come from now on.
         let mut end_signal = self.end_signal.subscribe();
-        // This closure waits until `finish` writes a signal to `end_signal`, and returns that signal. The two fallbacks to TERM only
-        // satisfy the types: `finish` does not write `None`, and the sender lives as long as `self`.
+        // The fallbacks to TERM only satisfy the types: `finish` does not write `None`, and the sender lives as long as
+        // `self`.
         let next_signal = async || match end_signal.changed().await {
             Ok(()) => end_signal.borrow().unwrap_or(Signal::SIGTERM),
             Err(_) => Signal::SIGTERM,
         };
+
         match hook::run(self.name, failed, prepare, next_signal).await {
             Ok(()) => true,
             Err(cause) => {
@@ -263,7 +270,6 @@ impl<'a> Hook<'a> {
     }
 }
 
-/// How a round has ended.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Round {
     /// No alert is due any more.
@@ -274,7 +280,8 @@ enum Round {
     Skipped,
 }
 
-/// `$SHELL`, unless that can run nothing. The account of a service often has `nologin`, and its alerts must still arrive.
+/// `$SHELL`, unless that can run nothing. The account of a service often has `nologin`, and its alerts must still
+/// arrive.
 fn hook_shell() -> OsString {
     let path = PathBuf::from(shell());
     let refuses_commands = path.ends_with("nologin") || path.ends_with("false");

@@ -111,8 +111,9 @@ impl Options {
                  `tenure acquire` and `tenure release`",
             ));
         }
-        // The command is stopped when the lock's remaining time falls to the grace. A renewal is sent after a third of the ttl, and needs
-        // time for its reply. So the grace may be half of the ttl at most.
+
+        // The command is stopped when the lock's remaining time falls to the grace. A renewal is sent after a third of
+        // the ttl, and needs time for its reply. So the grace may be half of the ttl at most.
         if self.grace() > self.ttl / 2 {
             return Err(Failure::usage(
                 "--grace is more than half of --ttl, so the command would be stopped between two renewals: give less",
@@ -160,11 +161,13 @@ pub(super) struct Job {
     #[arg(long, value_name = "DUR", value_parser = duration::parse, requires = "schedule")]
     pub(super) late: Option<Duration>,
 
-    /// Store the end of a failed run's output for `tenure jobs history`. It may hold secrets, which all readers of the store see
+    /// Store the end of a failed run's output for `tenure jobs history`. It may hold secrets, which all readers of the
+    /// store see
     #[arg(long, requires = "schedule")]
     pub(super) keep_output: bool,
 
-    /// After a failed attempt or a missed slot, run this text with $SHELL. It gets TENURE_NAME, TENURE_SLOT and TENURE_CAUSE
+    /// After a failed attempt or a missed slot, run this text with $SHELL. It gets TENURE_NAME, TENURE_SLOT and
+    /// TENURE_CAUSE
     #[arg(long, value_name = "CMD", requires = "schedule")]
     pub(super) on_failure: Option<OsString>,
 

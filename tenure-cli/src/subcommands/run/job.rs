@@ -1,8 +1,7 @@
 //! `tenure run --every` and `--cron`: the steps of a slot before and after the command.
 //!
-//! A *slot* is a time at which the job is due, and an *attempt* is one start of the command for a slot. Several machines may be
-//! started for the same slot, and the store lets only one of them make each attempt. Either the system's cron has started us, and we
-//! choose the slot by the time, or our own scheduler `tenure cron` has started us, and has named the slot.
+//! Several machines may be started for the same slot, and the store lets only one of them make each attempt. Either the
+//! system's cron has started us, and we choose the slot by the time, or `tenure cron` has, and has named the slot.
 
 use std::io::{Write, stdout};
 use std::pin::pin;
@@ -27,7 +26,8 @@ use crate::shared::supervisor::Ending;
 
 /// How long a job without --wait waits for a store that is down at its start. A misspelt host must not hang for a day.
 pub(crate) const OUTAGE: Duration = Duration::from_secs(60);
-/// For this long, a signal does not end the recording of a result. The signal that ended the command may come a second time.
+/// For this long, a signal does not end the recording of a result. The signal that ended the command may come a second
+/// time.
 const IGNORE_SIGNALS_FOR: Duration = Duration::from_secs(2);
 /// A start so long after a fixed time suggests that cron has another time zone.
 const SUSPICIOUS_DELAY: Duration = Duration::from_secs(59 * 60);
@@ -40,7 +40,6 @@ pub(super) struct Due<'a> {
     has_warned_of_schedule: bool,
 }
 
-/// Who has chosen the slot.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ChosenBy {
     /// `tenure cron`, which gives all warnings itself.
@@ -50,8 +49,8 @@ enum ChosenBy {
 }
 
 impl<'a> Due<'a> {
-    /// Chooses the slot: the one that `tenure cron` has named, or else the one in which this process was `started`. It asks the store
-    /// for the time, and tries a failing store again for `retry_for`.
+    /// Chooses the slot: the one that `tenure cron` has named, or else the one in which this process was `started`. It
+    /// asks the store for the time, and tries a failing store again for `retry_for`.
     pub(super) async fn find(
         plan: &'a Plan,
         options: &Job,
@@ -62,20 +61,19 @@ impl<'a> Due<'a> {
             Some(micros) => Slot::exact(plan, UNIX_EPOCH + Duration::from_micros(micros), retry_for).await?,
             None => Slot::of_caller(plan, started, clock::wall(), retry_for).await?,
         };
-        // A triggered run is one that a user has asked for with `tenure jobs trigger`, outside of the schedule.
         slot.is_triggered = options.triggered;
         let chosen_by = if options.exact_slot.is_some() { ChosenBy::Scheduler } else { ChosenBy::Us { started } };
         Ok(Self { slot, chosen_by, has_warned_of_schedule: false })
     }
 
-    /// Returns `Ok` if the slot is still to be run, and this machine can run it. Otherwise it reports why not, and returns how the run
-    /// must end.
+    /// Returns `Ok` if the slot is still to be run, and this machine can run it. Otherwise it reports why not, and
+    /// returns how the run must end.
     pub(super) async fn stop_unless_runnable(
         &mut self,
         retry_for: Duration,
         reporter: Reporter<'_>,
     ) -> Result<(), Stop> {
-        // If the store has another schedule for the job, `check` replaces it with ours, and passes a warning to the closure.
+        // `check` replaces another stored schedule with ours.
         let mut other_schedule = None;
         let checked = self.slot.check(retry_for, |message| other_schedule = Some(message)).await;
         if let Some(message) = other_schedule
@@ -87,17 +85,20 @@ impl<'a> Due<'a> {
         if let Some(skipped) = checked? {
             return Err(self.report_skip(skipped, reporter).await);
         }
-        // A machine that can start no command must not begin an attempt, because it would use up the attempts of the others.
+
+        // A machine that can start no command must not begin an attempt, because it would use up the attempts of the
+        // others.
         if let Err(failure) = child::check_can_start() {
-            // If no other machine runs the slot, it is missed. We store our error, so that the job's history can show it as the cause.
+            // If no other machine runs the slot, it is missed. We store our error, so that the job's history can show
+            // it as the cause.
             self.slot.give_up(Some(&failure.message)).await;
             return Err(Stop::Failure(failure));
         }
         Ok(())
     }
 
-    /// Records in the store that we begin the slot's next attempt. Call this with the job's lock. It stops the run if the slot must be
-    /// skipped by now, as when another machine has run it while we waited.
+    /// Records in the store that we begin the slot's next attempt. Call this with the job's lock. It stops the run if
+    /// the slot must be skipped by now, as when another machine has run it while we waited.
     pub(super) async fn begin(&mut self, guard: &Guard, reporter: Reporter<'_>) -> Result<Attempt<'_>, Stop> {
         // If a later slot has become due while we waited for the lock, we run that one instead.
         self.slot.catch_up(clock::wall())?;
@@ -105,6 +106,7 @@ impl<'a> Due<'a> {
             Ok(attempt) => attempt,
             Err(skipped) => return Err(self.report_skip(skipped, reporter).await),
         };
+
         // We only warn at the first attempt, because a later attempt is late for a good reason.
         if attempt.number() == 1 {
             self.warn_if_far_from_slot(reporter);
@@ -116,18 +118,20 @@ impl<'a> Due<'a> {
     /// Reports why the slot is skipped, and returns a [`Stop`] with the exit code 0.
     async fn report_skip(&self, skipped: Skipped, reporter: Reporter<'_>) -> Stop {
         let slot = slot_name(self.slot.time());
-        // Skipping is normal, so it usually shows only with `--verbose`. But if we have warned that the store had another schedule, the
-        // user should also learn that nothing has run. So we then use the level of that warning, `Error`, which even `--quiet` shows.
+        // Skipping is normal, so it usually shows only with `--verbose`. But if we have warned that the store had
+        // another schedule, the user should also learn that nothing has run. So we then use the level of that warning,
+        // `Error`, which even `--quiet` shows.
         let level = if self.has_warned_of_schedule { Level::Error } else { Level::Info };
         reporter.say_at(level, &Event::Skipped { slot: slot.clone(), reason: skipped.skip.to_string() });
         if skipped.skip == Skip::TooLate {
             self.warn_if_far_from_slot(reporter);
         }
+
         // `tenure cron` gives all warnings itself.
         if self.chosen_by == ChosenBy::Scheduler {
             return Stop::End(End::Code(0));
         }
-        // We warn if the job is paused, or if the slot has no attempts left and its last attempt has failed.
+
         if let Some(pause) = skipped.pause {
             reporter.say(&Event::Paused { slot, reason: pause.reason, until: pause.until.map(clock::timestamp) });
         } else if let Ok(Some(last_attempt)) = self.slot.final_failure(skipped).await {
@@ -202,8 +206,8 @@ impl Outcome {
     }
 }
 
-/// Records the attempt's result in the store. If the attempt has failed, it also prints that, and returns the failure for
-/// `--on-failure`.
+/// Records the attempt's result in the store. If the attempt has failed, it also prints that, and returns the failure
+/// for `--on-failure`.
 pub(super) async fn record_end(
     attempt: Attempt<'_>,
     ending: &Result<Ending>,
@@ -222,8 +226,8 @@ pub(super) async fn record_end(
             cause: cause.clone(),
         });
     }
-    // `end` writes the result, and then a separate entry in the job's history. It only fails if it cannot write the result. If the
-    // store only refuses the entry, `end` returns `Ok(Some(error))`.
+
+    // If the store takes the result, but refuses the entry in the history, `end` returns `Ok(Some(error))`.
     let recording = attempt.end(cause.as_deref(), Some(exit_code), output.as_deref());
     let is_recorded = match wait_for_record(recording, reporter, signals).await {
         Ok(history_error) => {
@@ -255,8 +259,8 @@ fn report_failure(attempt: &Attempt<'_>, cause: String, reporter: Reporter<'_>) 
     }
 }
 
-/// Awaits `recording`, which writes a result to the store. At first it ignores signals. If the store takes longer, it prints that,
-/// and from then on a signal ends the wait with an error.
+/// Awaits `recording`, which writes a result to the store. At first it ignores signals. If the store takes longer, it
+/// prints that, and from then on a signal ends the wait with an error.
 async fn wait_for_record<T>(
     recording: impl Future<Output = tenure::Result<T>>,
     reporter: Reporter<'_>,

@@ -10,9 +10,8 @@
 //!     └── after a failure, run --on-failure           alerts.rs
 //! ```
 //!
-//! With `--every` or `--cron`, the command is a *job*. A *slot* is a time at which the job is due, and an *attempt* is one start of
-//! the command for a slot. The *hook* is the user's command of `--on-failure`. It runs for each *alert*, which is a failed attempt or
-//! a missed slot in the store. Our scheduler `tenure cron` starts each of its jobs as a `tenure run --from-cron --exact-slot`.
+//! With `--every` or `--cron`, the command is a *job*. `tenure cron` starts each of its jobs as a
+//! `tenure run --from-cron --exact-slot`.
 
 mod alerts;
 mod args;
@@ -53,7 +52,6 @@ const EXPLAIN_LOSS_LIMIT: Duration = Duration::from_millis(200);
 /// How long a job that has not got its lock tries to record who has it.
 const RECORD_CAUSE_LIMIT: Duration = Duration::from_secs(2);
 
-/// Runs the command under the lock.
 pub(crate) async fn run(store: &StoreChoice, Run { options }: &Run, out: Output) -> Result<End> {
     lock_and_run(store, options, out).await.or_else(Stop::end)
 }
@@ -72,7 +70,8 @@ async fn lock_and_run(store: &StoreChoice, options: &Options, out: Output) -> Re
     options.check()?;
     let timing = Timing::of(options)?;
     let signals = listen_for_signals(options)?;
-    // A separate thread prints the lines that are sent to `writer`, so that a blocked stderr does not block us.
+
+    // A separate thread prints, so that a blocked stderr does not block us.
     let (writer, writer_thread) =
         report::start_writer().map_err(|error| Failure::system("cannot start a thread", error))?;
     let reporter = Reporter::new(&options.request, out);
@@ -91,7 +90,6 @@ async fn lock_and_run(store: &StoreChoice, options: &Options, out: Output) -> Re
         cleanup: Cleanup::default(),
     };
 
-    // This future only starts in the `select!` below.
     let run = async {
         let end = steps.work().await;
         steps.finish(end).await
@@ -99,11 +97,10 @@ async fn lock_and_run(store: &StoreChoice, options: &Options, out: Output) -> Re
     let end = tokio::select! {
         biased;
         end = run => end,
-        // This arm runs the hook whenever the steps ask for it or an alert is due. It never ends.
         never = Hook::serve(hook.as_ref()) => match never {},
     };
 
-    // The thread prints its last lines and ends when `writer` is dropped. The hook borrows `writer`, so it goes first.
+    // The thread prints its last lines and ends when `writer` is dropped.
     drop(hook);
     drop(writer);
     let _ = writer_thread.join();
@@ -113,8 +110,8 @@ async fn lock_and_run(store: &StoreChoice, options: &Options, out: Output) -> Re
 /// Catches signals from now on. If `tenure cron` has started us, this also detaches our process from the terminal.
 fn listen_for_signals(options: &Options) -> Result<Signals> {
     let signals = if options.job.from_cron {
-        // A job must have no terminal, as under the system's cron. Otherwise a prompt would suspend us, and Ctrl-C would end the job
-        // without giving it time to clean up.
+        // A job must have no terminal, as under the system's cron. Otherwise a prompt would suspend us, and Ctrl-C
+        // would end the job without giving it time to clean up.
         setsid().map_err(|error| Failure::system("cannot leave the terminal", error))?;
         Signals::listen_under_cron()
     } else {
@@ -133,7 +130,8 @@ struct Timing {
     start: Instant,
     /// How long we wait for the lock; `None` for no limit.
     wait: Option<Duration>,
-    /// How long we wait for a store that is down at the start. `None` if the command is no job, and the user has given no limit.
+    /// How long we wait for a store that is down at the start. `None` if the command is no job, and the user has given
+    /// no limit.
     wait_for_store: Option<Duration>,
 }
 
@@ -145,10 +143,10 @@ impl Timing {
             Some(schedule) => Some(schedule.period_at(wall_start)?),
             None => None,
         };
+
         // Unless the user says otherwise, a job waits for one period at most, so that waiters do not pile up.
         let wait_of_user = options.request.wait_limit();
         let wait = wait_of_user.or(period);
-        // For a store that is down, a job by default waits for one period too, but at most for `job::OUTAGE`.
         let default_wait_for_store = period.map(|period| period.min(job::OUTAGE));
         let wait_for_store = wait_of_user.or(default_wait_for_store);
         Ok(Self { schedule, wall_start, start: clock::now(), wait, wait_for_store })
@@ -197,19 +195,17 @@ impl Steps<'_> {
         let client = self.connect().await?;
         let lock = self.build_lock(&client)?;
         let plan = self.build_plan(&client)?;
-        // Only a job has a plan, which is its schedule with its settings. For a job, we find the due slot before we take the lock.
+
         let mut due_slot = None;
         if let Some(plan) = &plan {
             let name = self.options.request.name.as_str();
-            // This fails if we run inside another `tenure run` that holds the same lock. The first `?` is for a signal.
             unless_signalled(&mut self.signals, fail_if_outer_tenure_holds(&client, name)).await??;
             if let Some(hook) = self.hook {
-                // From now on, the hook can run for this job's alerts.
                 hook.follow(plan.clone(), client.job(name));
             }
             due_slot = Some(self.find_slot_or_stop(plan).await?);
         }
-        // With `--keep-output`, the command writes into pipes. `Tail` copies them to our own output, and keeps the last bytes.
+
         let tail_and_pipes =
             if self.options.job.keep_output { Some(Tail::start().map_err(cannot_start)?) } else { None };
         let guard = self.acquire(&client, &lock, due_slot.as_ref()).await?;
@@ -222,36 +218,38 @@ impl Steps<'_> {
         Ok(ending?.end())
     }
 
-    /// Releases the lock, waits for the hook and for the command's last output, and returns how our process ends. `end` is the result
-    /// of [`work`](Self::work).
+    /// Releases the lock, waits for the hook and for the command's last output, and returns how our process ends. `end`
+    /// is the result of [`work`](Self::work).
     async fn finish(mut self, end: Result<End, Stop>) -> Result<End, Stop> {
-        // `tenure cron` reads one line from our stdout, which says that the attempt has begun, or why it could not begin.
+        // `tenure cron` reads one line from our stdout, which says that the attempt has begun, or why it could not
+        // begin.
         let owes_announcement = self.options.job.from_cron && !self.cleanup.has_announced;
         if owes_announcement && let Err(Stop::Failure(failure)) = &end {
             job::announce_failure(failure);
         }
+
         let verdict = self.release().await;
+
         if let Some(hook) = self.hook {
             if let Some(failure) = self.cleanup.failed_attempt.take() {
                 hook.report_own_failure(failure);
             }
-            // The hook needs to know whether a signal has told us to end. If a signal has interrupted a wait for the store or the lock,
-            // `work` has returned it as an error.
+            // `work` returns a signal as an error if it has interrupted a wait for the store or the lock.
             let signal_during_wait = match end {
                 Err(Stop::End(End::Signal(number))) => Signal::try_from(number).ok(),
                 _ => None,
             };
             // A signal that comes while the command runs gives no such error, but `signals` remembers it.
             let signal_to_end = signal_during_wait.or(self.signals.signal_to_end);
-            // We wait until the hook is done. It handles fewer alerts if a signal has told us to end.
             hook.finish(signal_to_end, &mut self.signals).await;
         }
-        // With `--keep-output`, threads may still be copying the command's output to ours. We wait until they have copied all of it.
+
         if let Some(tail) = &self.cleanup.tail
             && !tail.is_passed_on()
         {
             unless_signalled(&mut self.signals, tail.until_passed_on()).await?;
         }
+
         // An error of `work` wins over the result of the release.
         let end = end?;
         match verdict {
@@ -262,15 +260,16 @@ impl Steps<'_> {
 
     /// Opens the store. The time that this takes is deducted from the wait for the lock.
     async fn connect(&mut self) -> Result<Client, Stop> {
-        // We warn if the schedule may not mean what its author thinks. If `exact_slot` is set, `tenure cron` has started us, and
-        // prints that warning itself.
+        // With `exact_slot`, `tenure cron` has started us, and prints this warning itself.
         if self.options.job.exact_slot.is_none()
             && let Some(schedule) = &self.timing.schedule
         {
             job::warn_of_doubtful_schedule(schedule, self.reporter);
         }
+
         let open = acquire::open(self.store, self.timing.wait_for_store, self.reporter);
         let client = unless_signalled(&mut self.signals, open).await??;
+
         let spent = clock::now() - self.timing.start;
         self.timing.wait = acquire::remaining_wait(self.timing.wait, spent);
         Ok(client)
@@ -297,11 +296,10 @@ impl Steps<'_> {
         // For a job, `wait_for_store` is always set.
         let retry_for = self.timing.wait_for_store.unwrap_or_default();
         let finding = Due::find(plan, job, self.timing.wall_start, retry_for);
-        // The first `?` returns after a signal, and the second after an error of the store.
         let mut due = unless_signalled(&mut self.signals, finding).await??;
-        // This `?` only returns after a signal. If the slot must be skipped, `go_on_or_stop` gets an error.
         let go_on_or_stop =
             unless_signalled(&mut self.signals, due.stop_unless_runnable(retry_for, self.reporter)).await?;
+
         // Earlier runs may have left alerts. We ask the hook to handle them, even if we stop afterwards.
         if let Some(hook) = self.hook {
             hook.request_round();
@@ -314,11 +312,11 @@ impl Steps<'_> {
     async fn acquire(&mut self, client: &Client, lock: &Lock, due: Option<&Due<'_>>) -> Result<Guard, Stop> {
         let ttl = self.options.ttl;
         let guard = if self.options.job.exact_slot.is_some() {
-            // `tenure cron` has started us. We exit if the lock is busy, because `tenure cron` then waits for the lock itself.
+            // `tenure cron` has started us. We exit if the lock is busy, because `tenure cron` then waits for the lock
+            // itself.
             acquire::if_free(lock, client, ttl, self.reporter, &mut self.signals).await?
         } else {
             let wait = self.timing.wait;
-            // If less than half of the ttl is left when the grant arrives, we renew the lock before we use it.
             let least_remaining = ttl / 2;
             let acquiring = async {
                 match due {
@@ -328,7 +326,8 @@ impl Steps<'_> {
             };
             acquire::wait_for(acquiring, client, &self.options.request, ttl, self.reporter, &mut self.signals).await?
         };
-        // From now on, a separate thread prints our messages, because a blocked stderr must not stop us while we hold the lock.
+
+        // A blocked stderr must not stop us while we hold the lock.
         self.reporter.writer = Some(self.writer);
         self.reporter.say(&Event::Acquired {
             fence: guard.fence().get(),
@@ -338,7 +337,6 @@ impl Steps<'_> {
         Ok(guard)
     }
 
-    /// Runs a command that is no job.
     async fn run_without_job(&mut self, client: &Client, guard: &Guard) -> Result<Ending, Stop> {
         let ending = self.supervise(client, guard, Setup::default()).await?;
         report_kill(&ending, &self.supervision, self.reporter);
@@ -347,7 +345,8 @@ impl Steps<'_> {
 
     /// Begins an attempt at the job's slot, runs the command, and records its result in the store.
     ///
-    /// With `--keep-output`, `tail_and_pipes` has the copier of the command's output, and the pipes that the command must write to.
+    /// With `--keep-output`, `tail_and_pipes` has the copier of the command's output, and the pipes that the command
+    /// must write to.
     async fn run_attempt(
         &mut self,
         client: &Client,
@@ -360,6 +359,7 @@ impl Steps<'_> {
             job::announce_attempt(&attempt);
             self.cleanup.has_announced = true;
         }
+
         let (tail, streams) = tail_and_pipes.unzip();
         let signal_before_start = self.report_interrupted(&attempt).await;
         let mut ending = match signal_before_start {
@@ -367,19 +367,20 @@ impl Steps<'_> {
             Some(signal) => Ok(Ending::Signalled { signal: signal as i32, was_sent_to_us: true }),
             None => self.supervise(client, guard, Setup { environment: job::environment(&attempt), streams }).await,
         };
+
         let output = match tail {
             Some(tail) => Some(self.collect_output(tail, &mut ending).await),
             None => None,
         };
-        // If the attempt has failed, `record_end` returns the details, and `finish` later runs the hook with them.
         self.cleanup.failed_attempt = job::record_end(attempt, &ending, output, self.reporter, &mut self.signals).await;
         Ok(ending?)
     }
 
-    /// If the attempt before ours has recorded no end, this reports it as interrupted, and runs the hook for it. If a signal tells us to
-    /// end while we wait for the hook, this returns that signal.
+    /// If the attempt before ours has recorded no end, this reports it as interrupted, and runs the hook for it. If a
+    /// signal tells us to end while we wait for the hook, this returns that signal.
     ///
-    /// We report before our command starts. The command may have killed the process of the last attempt, and could kill ours too.
+    /// We report before our command starts. The command may have killed the process of the last attempt, and could kill
+    /// ours too.
     async fn report_interrupted(&mut self, attempt: &Attempt<'_>) -> Option<Signal> {
         let interrupted_run = attempt.interrupted()?;
         if self.options.job.from_cron {
@@ -390,7 +391,8 @@ impl Steps<'_> {
             self.reporter.say(&alerts::interrupted(interrupted_run));
             return None;
         };
-        // In a round, the hook runs for all due alerts, and the interrupted attempt is one of them. We wait for that round.
+
+        // The interrupted attempt is one of the due alerts.
         hook.request_round();
         tokio::select! {
             signal = self.signals.next_fatal() => Some(signal),
@@ -407,20 +409,22 @@ impl Steps<'_> {
         ending
     }
 
-    /// Returns the end of the command's output, for the job's history. If some output could not be written, this also changes a
-    /// success in `ending` into a failure.
+    /// Returns the end of the command's output, for the job's history. If some output could not be written, this also
+    /// changes a success in `ending` into a failure.
     async fn collect_output(&mut self, tail: Tail, ending: &mut Result<Ending>) -> String {
-        // If the command has ended by itself, all its output must be copied before we exit. If it was stopped, as by a signal to us
-        // or by --max-hold, the run must end even if nobody reads its output. We decide this first, because `ending` may change below.
+        // If the command has ended by itself, all its output must be copied before we exit. If it was stopped, as by a
+        // signal to us or by --max-hold, the run must end even if nobody reads its output. We decide this first,
+        // because `ending` may change below.
         let must_copy_all_output =
             matches!(ending, Ok(Ending::Exited(_) | Ending::Signalled { was_sent_to_us: false, .. }));
+
         let text = tail.finish_and_get_text().await;
         let has_succeeded = matches!(ending, Ok(Ending::Exited(0)));
         if has_succeeded && let Some(error) = tail.write_error() {
             *ending = Err(Failure::system("cannot write the command's output", error));
         }
+
         if must_copy_all_output {
-            // `finish` waits until this `Tail` has copied the rest.
             self.cleanup.tail = Some(tail);
         }
         text
@@ -429,16 +433,19 @@ impl Steps<'_> {
     /// Releases the lock, if we have it. Returns whether the run must fail because the lock was lost.
     async fn release(&mut self) -> Verdict {
         let Some(HeldLock { client, guard }) = self.cleanup.held.take() else { return Verdict::KeepExitCode };
-        // The lock may expire after the command's end, while we try to record a job's result. That is no failure, because the lock has
-        // protected the whole command. A lock that somebody has broken does not count as expired.
+
+        // The lock may expire after the command's end, while we try to record a job's result. That is no failure,
+        // because the lock has protected the whole command. A lock that somebody has broken does not count as expired.
         let has_expired_afterwards =
             self.cleanup.was_held_to_the_end && !guard.is_held() && guard.broken_by().is_none();
         if has_expired_afterwards {
             return Verdict::KeepExitCode;
         }
-        // The guard may already know that the lock is lost. The release should print that as an error only if the supervisor has not
-        // reported the loss. With `--on-lost kill`, a supervisor that reports a loss also stops the command, provided that it has the
-        // right to signal it. So if the command has ended by itself, we assume that no loss was reported.
+
+        // The guard may already know that the lock is lost. The release should print that as an error only if the
+        // supervisor has not reported the loss. With `--on-lost kill`, a supervisor that reports a loss also stops the
+        // command, provided that it has the right to signal it. So if the command has ended by itself, we assume that
+        // no loss was reported.
         let no_loss_was_reported = self.cleanup.has_ended_by_itself && self.supervision.on_lost == OnLost::Kill;
         let known_loss = if no_loss_was_reported { KnownLoss::ReportAsError } else { KnownLoss::ReportIfVerbose };
         let verdict = release(&client, guard, known_loss, &self.supervision, self.reporter).await;
@@ -448,8 +455,8 @@ impl Steps<'_> {
         verdict
     }
 
-    /// Prints why the store has lost the lock, if the store knows. SQLite knows after its files were removed, and then answers a read
-    /// with an error of the kind `Foreign`.
+    /// Prints why the store has lost the lock, if the store knows. SQLite knows after its files were removed, and then
+    /// answers a read with an error of the kind `Foreign`.
     async fn explain_loss(&self, client: &Client) {
         let answer = clock::timeout(EXPLAIN_LOSS_LIMIT, client.info(&self.options.request.name)).await;
         if let Some(Err(error)) = answer
@@ -460,8 +467,8 @@ impl Steps<'_> {
     }
 }
 
-/// Acquires a job's lock; `None` if it is busy. While we wait, we record in the store who holds the lock. If the slot is missed, the
-/// job's history can then name the cause.
+/// Acquires a job's lock; `None` if it is busy. While we wait, we record in the store who holds the lock. If the slot
+/// is missed, the job's history can then name the cause.
 async fn acquire_for_slot(
     lock: &Lock,
     wait: Option<Duration>,
@@ -474,12 +481,13 @@ async fn acquire_for_slot(
         acquired = lock_and_renew_if_short(lock, wait, least_remaining) => acquired,
         never = keep_recording_holder => match never {},
     };
+
     let is_busy = match &acquired {
         Ok(guard) => guard.is_none(),
         Err(error) => error.is_timeout(),
     };
     if is_busy {
-        // `give_up` records why the slot was missed. The lock was only busy, so we pass no error, and it records the lock's holder.
+        // Without an error of our own, `give_up` records the lock's holder as the cause.
         let own_error = None;
         let record_cause = slot.give_up(own_error);
         clock::timeout(RECORD_CAUSE_LIMIT, record_cause).await;
@@ -487,14 +495,15 @@ async fn acquire_for_slot(
     acquired
 }
 
-/// Prints that a signal has killed the command, because such a command says nothing itself. It prints nothing for a signal that we
-/// have forwarded.
+/// Prints that a signal has killed the command, because such a command says nothing itself. It prints nothing for a
+/// signal that we have forwarded.
 fn report_kill(ending: &Ending, supervision: &Supervision, reporter: Reporter<'_>) {
     let Ending::Signalled { signal, was_sent_to_us: false } = *ending else { return };
     // As in a shell, Ctrl-C and a closed pipe need no message.
     if signal == Signal::SIGINT as i32 || signal == Signal::SIGPIPE as i32 {
         return;
     }
+
     let command = supervision.command[0].to_string_lossy().into_owned();
     reporter.say(&Event::Killed { command, cause: ending.to_string() });
 }

@@ -15,14 +15,15 @@ use crate::shared::view::lock::describe_holder;
 pub(super) async fn probe(store: &StoreChoice, request: &Request, out: Output) -> Result<u8> {
     let reporter = Reporter::new(request, out);
     reporter.warn_if_local(store);
-    // `open_existing` gives `None` if the store is a SQLite file that does not exist yet. Such a store has no locks, so we ask an
-    // empty store in memory instead.
+
+    // A SQLite file that does not exist yet has no locks, so an empty store stands in for it.
     let client = store.open_existing().await?.unwrap_or_else(|| tenure::Client::new(tenure::store::Memory::new()));
     let info = client.info(&request.name).await?;
     let is_free = is_free(&info, request)?;
     let event =
         if is_free { Event::Free } else { Event::Busy { held_by: info.holders.iter().map(describe_holder).collect() } };
     let exit_code = if is_free { 0 } else { request.busy_code };
+
     if request.quiet {
         return Ok(exit_code);
     }
@@ -39,7 +40,7 @@ pub(super) async fn probe(store: &StoreChoice, request: &Request, out: Output) -
 
 /// Whether the store would grant the request now. Fails if the request disagrees with the lock's users about `--slots`.
 fn is_free(info: &LockInfo, request: &Request) -> Result<bool> {
-    // `--slots N` makes the lock a semaphore with the limit N. All who use a lock at the same time must give the same limit, or none.
+    // All who use a lock at the same time must give the same limit, or none.
     let is_in_use = info.is_locked() || !info.waiters.is_empty();
     if is_in_use && info.limit != request.slots {
         let fix = match info.limit {
@@ -48,8 +49,8 @@ fn is_free(info: &LockInfo, request: &Request) -> Result<bool> {
         };
         return Err(Failure::usage(format!("{} is in use as another kind of lock: {fix}", info.name)));
     }
-    // Every lock counts permits. A semaphore has `--slots` of them, and any other lock has the huge number `Permits::ALL`. An
-    // exclusive request wants all of them, and any other request wants one.
+
+    // A lock that is no semaphore has `Permits::ALL` permits.
     let is_exclusive = !request.shared && request.slots.is_none();
     let wanted_permits = if is_exclusive { Permits::ALL } else { 1 };
     let held_permits: u64 = info.holders.iter().map(|holder| u64::from(holder.permits)).sum();

@@ -54,7 +54,6 @@ struct Source {
     rest: OnceLock<Vec<u8>>,
 }
 
-/// The last bytes of the output.
 #[derive(Default)]
 struct LastBytes {
     bytes: Vec<u8>,
@@ -63,7 +62,8 @@ struct LastBytes {
 }
 
 impl Tail {
-    /// Starts the threads that copy the command's output to ours. Also returns the pipes that the command has to write to.
+    /// Starts the threads that copy the command's output to ours. Also returns the pipes that the command has to write
+    /// to.
     pub(super) fn start() -> io::Result<(Self, Streams)> {
         let our_stdout = File::from(stdout().as_fd().try_clone_to_owned()?);
         let our_stderr = File::from(stderr().as_fd().try_clone_to_owned()?);
@@ -80,11 +80,13 @@ impl Tail {
         Ok((tail, Streams { stdout: Stdio::from(stdout_pipe), stderr: Stdio::from(stderr_pipe) }))
     }
 
-    /// Starts a thread that copies from a new pipe to `destination`. Returns the end of the pipe that the command writes to.
+    /// Starts a thread that copies from a new pipe to `destination`. Returns the end of the pipe that the command
+    /// writes to.
     fn start_thread(&mut self, stream: Stream, destination: File) -> io::Result<PipeWriter> {
         let (reader, writer) = pipe()?;
         let source = Arc::new(Source { pipe: reader, stream, rest: OnceLock::new() });
         self.sources.push(Arc::downgrade(&source));
+
         let shared = self.shared.clone();
         let thread = thread::Builder::new().spawn(move || {
             // An error only has to end this thread. That closes the pipe, so the command notices it at its next write.
@@ -94,22 +96,25 @@ impl Tail {
         Ok(writer)
     }
 
-    /// Tells the threads that the command has ended, gives them a short time to pass the rest on, and returns the end of the output.
+    /// Tells the threads that the command has ended, gives them a short time to pass the rest on, and returns the end
+    /// of the output.
     pub(super) async fn finish_and_get_text(&self) -> String {
         self.shared.has_command_ended.store(true, Ordering::SeqCst);
         clock::timeout(MAX_WAIT_FOR_SLOW_READER, self.until_passed_on()).await;
-        // A thread may still be blocked, because the program that reads our own output is slow. The true end of the command's output
-        // is then still in that thread's pipe, so we read it here. `read_rest` saves those bytes, so the thread still passes them on.
+
+        // A thread may still be blocked, because the program that reads our own output is slow. The true end of the
+        // command's output is then still in that thread's pipe, so we read it here. `read_rest` saves those bytes, so
+        // the thread still passes them on.
         let mut last_bytes = self.shared.last_bytes.lock();
-        // The pipe of a thread that has ended is gone, so `upgrade` skips it.
         for source in self.sources.iter().filter_map(Weak::upgrade) {
             match source.stream {
                 Stream::Stderr => {
                     source.read_rest(&mut last_bytes);
                 }
                 Stream::Stdout => {
-                    // We only keep the last bytes, so a large rest of stdout could push out the latest error message from stderr.
-                    // So we take that message out, and append it again afterwards. We do not know which of them was written first.
+                    // We only keep the last bytes, so a large rest of stdout could push out the latest error message
+                    // from stderr. So we take that message out, and append it again afterwards. We do not know which of
+                    // them was written first.
                     let error_message = last_bytes.take_stderr_at_end();
                     source.read_rest(&mut last_bytes);
                     last_bytes.push(&error_message, Stream::Stderr);
@@ -124,7 +129,6 @@ impl Tail {
         self.shared.write_error.get()
     }
 
-    /// Whether all output of the command is passed on.
     pub(super) fn is_passed_on(&self) -> bool {
         self.threads.iter().all(JoinHandle::is_finished)
     }
@@ -140,26 +144,27 @@ impl Tail {
 impl Shared {
     /// Copies the pipe to `destination` and keeps the last bytes, until the command has ended or has closed the pipe.
     ///
-    /// It also returns if nobody reads `destination` any more. The thread then ends and closes the pipe, so that the command's next
-    /// write fails, as it would without us in between.
+    /// It also returns if nobody reads `destination` any more. The thread then ends and closes the pipe, so that the
+    /// command's next write fails, as it would without us in between.
     fn copy(&self, source: &Source, mut destination: File) -> io::Result<()> {
         let mut buffer = vec![0; 65_536];
         loop {
-            // We wait for output, but only briefly, so that we notice the command's end.
+            // The wait is brief, so that we notice the command's end.
             let ready_pipes = poll(&mut [PollFd::new(source.pipe.as_fd(), PollFlags::POLLIN)], CHECK_MS);
+
             // We read under the mutex, but release it before we write, because a write may block.
             let mut last_bytes = self.last_bytes.lock();
             if self.has_command_ended.load(Ordering::SeqCst) {
-                // We pass on what is in the pipe now, and stop. A process in the background may keep the pipe open for ever.
+                // A process in the background may keep the pipe open for ever, so we do not read to its end.
                 let rest = source.read_rest(&mut last_bytes);
                 drop(last_bytes);
                 return self.pass_on(rest, &mut destination);
             }
-            // `Ok(1)` means that our one pipe is ready. Anything else is a timeout or an interruption.
+
+            // Any other result is a timeout or an interruption.
             if ready_pipes == Ok(1) {
                 let length = (&source.pipe).read(&mut buffer)?;
                 if length == 0 {
-                    // The command has closed the pipe.
                     return Ok(());
                 }
                 last_bytes.push(&buffer[..length], source.stream);
@@ -169,19 +174,20 @@ impl Shared {
         }
     }
 
-    /// Writes all bytes to `destination`, and only fails if nobody reads it any more. After any other error, it saves the error in
-    /// `write_error`, drops the remaining bytes, and returns `Ok`.
+    /// Writes all bytes to `destination`, and only fails if nobody reads it any more. After any other error, it saves
+    /// the error in `write_error`, drops the remaining bytes, and returns `Ok`.
     fn pass_on(&self, mut bytes: &[u8], destination: &mut File) -> io::Result<()> {
         while !bytes.is_empty() {
             match destination.write(bytes) {
                 Ok(length) => bytes = &bytes[length..],
-                // Our parent may have made our output non-blocking. Then a write fails while the output is full, so we wait and try again.
+                // Our parent may have made our output non-blocking. Then a write fails while the output is full, so we
+                // wait and try again.
                 Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {
                     let _ = poll(&mut [PollFd::new(destination.as_fd(), PollFlags::POLLOUT)], CHECK_MS);
                 }
                 Err(error) if error.kind() == ErrorKind::BrokenPipe => return Err(error),
-                // We must not return this error, because our thread would end and close the command's pipe. That would kill the
-                // command with SIGPIPE, and hide the true cause, such as a full disk.
+                // We must not return this error, because our thread would end and close the command's pipe. That would
+                // kill the command with SIGPIPE, and hide the true cause, such as a full disk.
                 Err(error) => {
                     let _ = self.write_error.set(error);
                     break;
@@ -213,7 +219,7 @@ impl LastBytes {
         self.bytes.extend(&new_bytes[first_kept..]);
         let excess = self.bytes.len().saturating_sub(MAX_KEPT_BYTES);
         self.bytes.drain(..excess);
-        // This counts the bytes from stderr that no byte from stdout has followed yet.
+
         self.stderr_at_end = match stream {
             Stream::Stdout => 0,
             Stream::Stderr => (self.stderr_at_end + new_bytes.len()).min(MAX_KEPT_BYTES),
