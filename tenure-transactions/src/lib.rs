@@ -74,7 +74,6 @@ impl TryFrom<String> for TransactionId {
     }
 }
 
-/// An error of the kind `Invalid`.
 fn invalid(message: impl Into<String>) -> Error {
     Error::new(ErrorKind::Invalid, message)
 }

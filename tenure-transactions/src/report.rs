@@ -1,7 +1,7 @@
 //! The spans and events of transactions and sagas.
 //!
-//! A field of a span that begins as `Empty` is filled in by `record_end`. The fields `otel.*` and `error.type` are those of
-//! OpenTelemetry.
+//! A field of a span that begins as `Empty` is filled in by `record_end`. The fields `otel.*` and `error.type` are
+//! those of OpenTelemetry.
 
 use tenure::internals::{self, Trace};
 use tenure::{EventKind, Guard};

@@ -10,7 +10,8 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The backoff before any failure. Its pauses double from the first of these times up to the second.
 pub(crate) const INITIAL_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
 
-/// Repeats `call` until it succeeds, fails with an error that is not transient, or `total_time` is over. Returns the last answer.
+/// Repeats `call` until it succeeds, fails with an error that is not transient, or `total_time` is over. Returns the
+/// last answer.
 pub(crate) async fn retry<T, F>(env: &Env, total_time: Duration, call: impl FnMut() -> F) -> Result<T>
 where
     F: Future<Output = Result<T>>,
@@ -31,12 +32,14 @@ where
     let deadline = env.now() + total_time;
     let call_limit = CALL_TIMEOUT.max(call_limit);
     let mut backoff = INITIAL_BACKOFF;
+
     loop {
         let answer = with_timeout(env, call_limit, call()).await;
         let error = match answer {
             Err(error) if error.is_transient() => error,
             final_answer => return final_answer,
         };
+
         let pause_before_retry = backoff.next_jittered_delay(env);
         if env.now() + pause_before_retry >= deadline {
             return Err(error);
@@ -53,7 +56,6 @@ pub(crate) async fn with_call_timeout<T>(env: &Env, call: impl Future<Output = R
 async fn with_timeout<T>(env: &Env, limit: Duration, call: impl Future<Output = Result<T>>) -> Result<T> {
     let Some(answer) = env.timeout(limit, call).await else {
         let message = format!("no answer within {limit:?}: the request may have been carried out");
-        // `Cause::Silent` marks the error as a timeout, for code that treats timeouts differently.
         return Err(because(Error::new(ErrorKind::NoReply, message), Cause::Silent));
     };
     answer

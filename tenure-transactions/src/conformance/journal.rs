@@ -61,14 +61,12 @@ impl Handle<'_> {
         self.0.forget(id, expected).await.expect("forget is answered")
     }
 
-    /// The entries whose ids begin with `id_prefix`.
     async fn list(self, id_prefix: &str) -> Vec<Entry> {
         let all = self.0.list().await.expect("list is answered");
         assert!(all.is_sorted_by(|a, b| a.id < b.id), "the list is not sorted by id, or has an id twice");
         all.into_iter().filter(|entry| entry.id.starts_with(id_prefix)).collect()
     }
 
-    /// The entries without an expiry whose ids begin with `id_prefix`.
     async fn unsettled(self, id_prefix: &str) -> Vec<Entry> {
         let all = self.0.unsettled().await.expect("unsettled is answered");
         all.into_iter().filter(|entry| entry.id.starts_with(id_prefix)).collect()
@@ -83,16 +81,14 @@ async fn only_one_of_many_concurrent_writes_succeeds(one: Handle<'_>, other: Han
         let values: Vec<String> = (0..WRITERS).map(|writer| format!("{round}-{writer}")).collect();
         let mut writes = Vec::new();
         for (writer, value) in values.iter().enumerate() {
-            // Half of the writers use each handle.
             let journal = if writer % 2 == 0 { one } else { other };
-            // The write does not start here. `join_all` runs all writes concurrently.
             writes.push(journal.write(id, seen_version, value.as_bytes()));
         }
         let written = join_all(writes).await;
+
         let winners: Vec<usize> = (0..WRITERS).filter(|&writer| written[writer] != Written::Conflict).collect();
         assert_eq!(winners.len(), 1, "of {WRITERS} concurrent writes, exactly one has to succeed: {written:?}");
         let winner = winners[0];
-        // A new entry gets version 1.
         let version = seen_version.unwrap_or(0) + 1;
         assert_eq!(written[winner], Written::Done(version), "the version has to rise by one");
         let expected = Entry { id: id.to_owned(), version, value: values[winner].clone().into_bytes() };
@@ -119,37 +115,40 @@ async fn a_write_needs_the_right_version(one: Handle<'_>, other: Handle<'_>, id:
 }
 
 async fn a_forgotten_entry_is_gone(one: Handle<'_>, other: Handle<'_>, id: &str) {
-    // `forget` deletes an entry if it has the given version. The two writes below create these versions.
     let old_version = 1;
     let latest_version = 2;
     assert!(!one.forget(id, old_version).await, "an entry was deleted that never existed");
+
     one.write(id, IF_ABSENT, b"a").await;
     one.write(id, IF_VERSION_1, b"b").await;
     assert!(!other.forget(id, old_version).await, "version 1 was to be deleted, but it is version 2");
     assert!(other.load(id).await.is_some());
     assert!(other.forget(id, latest_version).await);
     assert_eq!(one.load(id).await, None, "a deleted entry still exists");
+
     // A writer that still expects the deleted version must not bring the entry back.
     assert_eq!(one.write(id, IF_VERSION_2, b"late").await, Written::Conflict);
 }
 
-/// Writes two entries with a short expiry, and then rewrites the second one without an expiry. Only the first one may disappear.
+/// Writes two entries with a short expiry, and then rewrites the second one without an expiry. Only the first one may
+/// disappear.
 async fn an_entry_expires_only_if_it_should(journal: Handle<'_>, id: &str) {
     let briefly = Keep::For(Duration::from_millis(60));
     let lasting_id = format!("{id}/stays");
     journal.write_and_keep(id, IF_ABSENT, b"done", briefly).await;
     journal.write_and_keep(&lasting_id, IF_ABSENT, b"done", briefly).await;
-    // This write removes the expiry of the second entry. On a slow machine, that entry may have expired before the write. Then the
-    // write conflicts, and the checks below expect the entry to be absent.
+    // This write removes the expiry of the second entry. On a slow machine, that entry may have expired before the
+    // write. Then the write conflicts, and the checks below expect the entry to be absent.
     let rewritten = journal.write(&lasting_id, IF_VERSION_1, b"again").await;
     let has_lasting_entry = rewritten != Written::Conflict;
+
     let env = Env::system();
     let start = env.now();
-    // Wait until the first entry has expired.
     while journal.load(id).await.is_some() {
         assert!(env.now() - start < Duration::from_secs(10), "an entry for 60 ms still exists after 10 s");
         env.sleep(Duration::from_millis(5)).await;
     }
+
     let expected_ids = if has_lasting_entry { vec![lasting_id.as_str()] } else { vec![] };
     // Both ids begin with `id`.
     let prefix = id;
@@ -160,6 +159,7 @@ async fn an_entry_expires_only_if_it_should(journal: Handle<'_>, id: &str) {
         assert_eq!(ids, expected_ids, "only the entry without an expiry has to be listed");
     }
     assert_eq!(journal.load(&lasting_id).await.is_some(), has_lasting_entry, "an entry without an expiry has expired");
+
     // A writer that still expects the expired version must not bring the entry back.
     assert_eq!(journal.write(id, IF_VERSION_1, b"late").await, Written::Conflict);
 }
@@ -173,16 +173,16 @@ async fn every_entry_is_listed_once(one: Handle<'_>, other: Handle<'_>, id_prefi
     let expected: Vec<Entry> =
         ids.iter().map(|id| Entry { id: id.clone(), version: 1, value: id.clone().into_bytes() }).collect();
     assert_eq!(other.list(id_prefix).await, expected);
-    // The first entry is deleted, and the second one gets an expiry in the far future. So neither is among the entries without an
-    // expiry, which `unsettled` lists.
+
+    // An expiry in the far future also takes an entry out of `unsettled`.
     one.forget(&ids[0], expected[0].version).await;
     one.write_and_keep(&ids[1], IF_VERSION_1, b"done", Keep::For(Duration::MAX)).await;
     assert_eq!(other.unsettled(id_prefix).await, expected[2..], "only entries without an expiry are unsettled");
 }
 
 async fn any_id_and_value_can_be_stored(journal: Handle<'_>, run: &str) {
-    // A journal might mistake these ids for syntax: the braces of a Redis key, a percent escape, or a glob pattern. Others have a
-    // space, a control character, or characters outside ASCII.
+    // A journal might mistake these ids for syntax: the braces of a Redis key, a percent escape, or a glob pattern.
+    // Others have a space, a control character, or characters outside ASCII.
     for odd_name in ["}{", "%7D", "a b\u{7}", "*?[x]", "ü—✓"] {
         let id = format!("{run}/{odd_name}");
         let value: Vec<u8> = (0..=u8::MAX).collect();

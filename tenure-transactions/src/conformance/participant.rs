@@ -2,12 +2,6 @@
 //!
 //! The participant under test has a stock of items, and the work of each transaction takes some of them.
 //!
-//! * A *hold* is one grant of a lock. A later hold has a higher fence.
-//! * A prepare *stages* the work and reserves the items, until a commit or a rollback arrives.
-//! * A *tombstone* is the stored outcome of a rollback. It makes the participant refuse a prepare that arrives late.
-//! * `forget` allows the participant to delete the outcome of a transaction, once the lock has seen a newer fence.
-//! * A *heuristic* answer says that the participant cannot follow a decision, and what has happened to the work instead.
-//!
 //! Each check uses locks of its own, so the checks do not see each other's fences.
 
 use async_trait::async_trait;
@@ -30,7 +24,8 @@ pub trait Bench: Send + Sync {
     async fn left(&self) -> u32;
 }
 
-/// Checks everything. The names of all locks begin with `run`, which must be new each time. In the end, 5 items are taken.
+/// Checks everything. The names of all locks begin with `run`, which must be new each time. In the end, 5 items are
+/// taken.
 ///
 /// # Panics
 ///
@@ -65,8 +60,8 @@ struct Subject<'a> {
 }
 
 impl Subject<'_> {
-    /// Names a transaction under the lock `run/lock`, without calling the participant. Its id is a hash of `run`, `lock` and
-    /// `number`.
+    /// Names a transaction under the lock `run/lock`, without calling the participant. Its id is a hash of `run`,
+    /// `lock` and `number`.
     fn new_branch(&self, lock: &str, number: u128, fence: Fence) -> Branch {
         let mut hash = number;
         for byte in self.run.bytes().chain(lock.bytes()) {
@@ -80,7 +75,6 @@ impl Subject<'_> {
         self.bench.left().await
     }
 
-    /// Prepares to take `count` items.
     async fn prepare_taking(&self, tx: &Branch, count: u32) -> Vote {
         self.participant.prepare(tx, &self.bench.taking(count)).await.expect("prepare is answered")
     }
@@ -120,15 +114,19 @@ async fn prepared_work_is_reserved_and_committed_once(subject: &Subject<'_>) {
         assert_eq!(subject.prepare_taking(&tx, 5).await, Vote::Prepared);
         assert_eq!(subject.stock().await, stock_before - 5, "prepared work has to be reserved once");
     }
+
     let staged = Some(ShareState::Staged);
-    // The transaction has to be in the list for its own lock and in that for all locks, but not in the list for another lock.
+    // The transaction has to be in the list for its own lock and in that for all locks, but not in the list for another
+    // lock.
     for (lock, expected) in [(Some(tx.lock.as_str()), staged), (ALL_LOCKS, staged), (Some("another"), None)] {
         assert_eq!(subject.listed_state(&tx, lock).await, expected, "the list for {lock:?} is wrong");
     }
+
     for _ in 0..2 {
         assert_eq!(subject.commit(&tx).await, Ack::Done);
         assert_eq!(subject.stock().await, stock_before - 5, "the commit has to happen once");
     }
+
     assert_eq!(subject.prepare_taking(&tx, 5).await, Vote::Prepared, "a late prepare changes nothing");
     assert_eq!(subject.stock().await, stock_before - 5, "a prepare after the commit has reserved again");
 }
@@ -141,12 +139,14 @@ async fn a_rollback_returns_the_reservation_and_refuses_a_later_prepare(subject:
         if is_prepared {
             subject.prepare_taking(&tx, 5).await;
         }
+
         // The rollback is sent twice, as after a lost reply.
         for _ in 0..2 {
             assert_eq!(subject.rollback(&tx).await, Ack::Done);
             assert_eq!(subject.stock().await, stock_before, "the reservation has to be returned once");
         }
         assert_eq!(subject.prepare_expecting_refusal(&tx).await, Vote::RolledBack);
+
         // Even after `forget`, the tombstone has to stay, because the lock has not seen a newer fence.
         subject.forget(&tx).await;
         assert_eq!(subject.prepare_expecting_refusal(&tx).await, Vote::RolledBack);
@@ -159,6 +159,7 @@ async fn an_older_fence_is_refused(subject: &Subject<'_>) {
     let old = subject.new_branch("fence", SECOND_TX, OLD_FENCE);
     let same_hold = subject.new_branch("fence", THIRD_TX, NEW_FENCE);
     let stock_before = subject.stock().await;
+
     // This prepare makes the participant store the new fence, which has to outlast the rollback.
     subject.prepare_taking(&new, 1).await;
     assert_eq!(subject.prepare_expecting_refusal(&old).await, Vote::Stale { newest: new.fence });
@@ -166,12 +167,12 @@ async fn an_older_fence_is_refused(subject: &Subject<'_>) {
     let vote = subject.prepare_expecting_refusal(&old).await;
     let message_on_failure = "the rollback has deleted the fence";
     assert_eq!(vote, Vote::Stale { newest: new.fence }, "{message_on_failure}");
-    // A second transaction with the same fence is not stale.
+
     assert_eq!(subject.prepare_taking(&same_hold, 1).await, Vote::Prepared, "a hold can have several transactions");
     subject.rollback(&same_hold).await;
 
-    // Under a second lock, the participant gets the new fence from `learn_fence` instead of a prepare. The participant has to
-    // refuse the old fence in this case too.
+    // Under a second lock, the participant gets the new fence from `learn_fence` instead of a prepare. The participant
+    // has to refuse the old fence in this case too.
     let of_old_hold = subject.new_branch("learn", FIRST_TX, OLD_FENCE);
     let of_new_hold = subject.new_branch("learn", SECOND_TX, NEW_FENCE);
     // The older fence comes last, and must not replace the newer one.
@@ -190,9 +191,10 @@ async fn unsettled_work_blocks_later_holders(subject: &Subject<'_>) {
     let old = subject.new_branch("doubt", FIRST_TX, OLD_FENCE);
     let new = subject.new_branch("doubt", SECOND_TX, NEW_FENCE);
     let stock_before = subject.stock().await;
-    // While the old hold's work is staged, the new hold gets the refusal `InDoubt`, which names that transaction.
+
     subject.prepare_taking(&old, 1).await;
     assert_eq!(subject.prepare_expecting_refusal(&new).await, Vote::InDoubt { id: old.id });
+
     // Learning the new fence must not drop the staged work.
     subject.participant.learn_fence(&new.lock, new.fence).await.expect("learn_fence is answered");
     let vote = subject.prepare_expecting_refusal(&new).await;
@@ -200,7 +202,7 @@ async fn unsettled_work_blocks_later_holders(subject: &Subject<'_>) {
     assert_eq!(vote, Vote::InDoubt { id: old.id }, "{message_on_failure}");
     // A repetition of the old prepare has to succeed, although its fence is stale by now.
     assert_eq!(subject.prepare_taking(&old, 1).await, Vote::Prepared, "the older transaction is still staged");
-    // Once the old work is rolled back, the new hold may prepare.
+
     subject.rollback(&old).await;
     assert_eq!(subject.prepare_taking(&new, 1).await, Vote::Prepared);
     subject.rollback(&new).await;
@@ -212,6 +214,7 @@ async fn a_forgotten_transaction_is_refused_by_its_fence(subject: &Subject<'_>) 
     let next = subject.new_branch("forget", SECOND_TX, NEW_FENCE);
     let stock_before = subject.stock().await;
     let lock = Some(tx.lock.as_str());
+
     // `forget` must do nothing while the work is staged.
     subject.prepare_taking(&tx, 1).await;
     subject.forget(&tx).await;
@@ -222,17 +225,21 @@ async fn a_forgotten_transaction_is_refused_by_its_fence(subject: &Subject<'_>) 
         Some(ShareState::RolledBack),
         "the outcome was forgotten too early"
     );
+
     // After the rollback, `forget` removes the transaction from the list, but its tombstone still refuses a prepare.
     subject.forget(&tx).await;
     assert_eq!(subject.listed_state(&tx, lock).await, None, "a forgotten transaction is listed");
     assert_eq!(subject.prepare_expecting_refusal(&tx).await, Vote::RolledBack);
+
     // This prepare brings a newer fence, so the participant may now delete the tombstone of `tx`.
     subject.prepare_taking(&next, 1).await;
-    // `tx` has to be refused either way: as `Stale` because of its older fence, or as `RolledBack` if the tombstone is still there.
+    // `tx` has to be refused either way: as `Stale` because of its older fence, or as `RolledBack` if the tombstone is
+    // still there.
     let refusal = subject.prepare_expecting_refusal(&tx).await;
     assert!(matches!(refusal, Vote::Stale { .. } | Vote::RolledBack), "wrong refusal: {refusal}");
     subject.rollback(&next).await;
     subject.forget(&next).await;
+
     // A rollback and a `forget` that arrive late must leave nothing in the list.
     assert_eq!(subject.rollback(&tx).await, Ack::Done);
     subject.forget(&tx).await;
@@ -255,7 +262,8 @@ async fn heuristics_are_reported(subject: &Subject<'_>) {
     // A commit without a prepare has to report that the work is lost.
     assert_eq!(subject.commit(&second).await, Ack::Heuristic(HeuristicAction::Lose));
     assert_eq!(subject.stock().await, stock_before, "a commit without staged work has changed the stock");
-    // That commit must have stored nothing, so `second` can still be prepared. It takes 0 items, to leave the stock as it is.
+    // That commit must have stored nothing, so `second` can still be prepared. It takes 0 items, to leave the stock as
+    // it is.
     let vote = subject.prepare_taking(&second, 0).await;
     assert_eq!(vote, Vote::Prepared, "a commit without staged work has left something");
 
@@ -271,6 +279,7 @@ async fn impossible_work_is_refused_and_leaves_nothing(subject: &Subject<'_>) {
     assert!(matches!(vote, Vote::Unable(_)), "more was reserved than the stock has");
     let vote = subject.participant.prepare(&tx, b"not its work").await.expect("prepare is answered");
     assert!(matches!(vote, Vote::Unable(_)), "invalid work was accepted");
+
     assert_eq!(subject.stock().await, stock_before);
     assert_eq!(subject.listed_state(&tx, ALL_LOCKS).await, None, "refused work is staged");
 }

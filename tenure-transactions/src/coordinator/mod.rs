@@ -24,8 +24,10 @@
 //!
 //! **Recovery** can be done by anybody, at any time, and by several at once. *Preparing* becomes *aborted* by the same
 //! compare-and-set, and the participants learn what was decided. The next holder of the lock
-//! [recovers](Coordinator::recover) before it does anything else. From then on the participants refuse earlier holders. If it
-//! forgets to recover, its transaction is rolled back where something of an earlier hold is staged.
+//! [recovers](Coordinator::recover) before it does anything else. From then on the participants refuse earlier holders.
+//! If it forgets to recover, its transaction is rolled back where something of an earlier hold is staged.
+//!
+//! To *settle* a transaction is to roll it back if it is undecided, and to tell its participants the decision.
 //!
 //! **No record means rolled back** (presumed abort), as long as the retention is not over.
 //!
@@ -59,7 +61,6 @@ use crate::participant::Participant;
 use crate::{TransactionId, invalid};
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Seven days.
 const DEFAULT_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// Runs two-phase transactions, and recovers those that others left unfinished.
@@ -91,7 +92,6 @@ pub struct Coordinator {
     journal: Arc<dyn Journal>,
     participants: Vec<Arc<dyn Participant>>,
     moves: Vec<Move>,
-    /// The clock and the source of randomness.
     env: Env,
     timeout: Duration,
     retention: Duration,
@@ -151,9 +151,10 @@ impl Coordinator {
         self
     }
 
-    /// How long to retry while a participant or the journal fails: 10 s by default. After that, a transaction that is not
-    /// decided is rolled back. For one that is decided, recovery does the rest. One attempt at a participant may take half of this
-    /// time, and 5 s at least. Listing all its locks for [`recover_older`](Self::recover_older) may take six times this time.
+    /// How long to retry while a participant or the journal fails: 10 s by default. After that, a transaction that is
+    /// not decided is rolled back. For one that is decided, recovery does the rest. One attempt at a participant may
+    /// take half of this time, and 5 s at least. Listing all its locks for [`recover_older`](Self::recover_older) may
+    /// take six times this time.
     #[must_use]
     pub fn timeout(mut self, time: Duration) -> Self {
         self.timeout = time;

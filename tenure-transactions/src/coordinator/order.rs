@@ -1,12 +1,8 @@
-//! Keeps the transactions of one hold in order. A *hold* is one grant of a lock. All its transactions have the same fence, so a
-//! participant cannot tell which of two is the later one.
+//! Keeps the transactions of one hold in order. They all have the same fence, so a participant cannot tell which of two
+//! is the later one.
 //!
-//! The coordinator therefore prepares nothing at a participant while another transaction of the hold is staged there. It waits
-//! for those that this process is running, and settles those that were left unfinished.
-//!
-//! * A transaction is *staged* at a participant from its prepare until its commit or rollback there.
-//! * To *settle* a transaction is to roll it back if it is undecided, and to tell its participants the decision.
-//! * A `Branch` names a transaction, with its lock and fence. A *share* is one participant's part of a transaction.
+//! The coordinator therefore prepares nothing at a participant while another transaction of the hold is staged there.
+//! It waits for those that this process is running, and settles those that were left unfinished.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -34,8 +30,8 @@ struct Key {
 /// A running transaction holds one of these mutexes for each of its participants.
 static MUTEXES: Mutex<BTreeMap<Key, Weak<tokio::sync::Mutex<()>>>> = Mutex::new(BTreeMap::new());
 
-/// Locks a mutex of this process for each participant, and so waits until no other transaction of the guard's hold uses these
-/// participants. The mutexes stay locked until the result is dropped.
+/// Locks a mutex of this process for each participant, and so waits until no other transaction of the guard's hold uses
+/// these participants. The mutexes stay locked until the result is dropped.
 pub(super) async fn lock_participants(guard: &Guard, participants: BTreeSet<&str>) -> Vec<OwnedMutexGuard<()>> {
     let mut locked = Vec::new();
     // A `BTreeSet` is sorted, so all transactions lock in the same order and cannot deadlock.
@@ -54,8 +50,8 @@ pub(super) async fn lock_participants(guard: &Guard, participants: BTreeSet<&str
 /// The mutex that other transactions use for this key, or else a new one.
 fn mutex_of(key: Key) -> Arc<tokio::sync::Mutex<()>> {
     let mut mutexes = MUTEXES.lock();
-    // Forget the mutexes that no transaction holds or waits for.
     mutexes.retain(|_, mutex| mutex.strong_count() > 0);
+
     let in_use = mutexes.get(&key).and_then(Weak::upgrade);
     let mutex = in_use.unwrap_or_else(|| Arc::new(tokio::sync::Mutex::new(())));
     mutexes.insert(key, Arc::downgrade(&mutex));
@@ -63,8 +59,8 @@ fn mutex_of(key: Key) -> Arc<tokio::sync::Mutex<()>> {
 }
 
 impl Coordinator {
-    /// Runs before `branch` is prepared at the participant, and settles the earlier transactions that the same hold has left staged
-    /// there. Fails if one of them stays staged.
+    /// Runs before `branch` is prepared at the participant, and settles the earlier transactions that the same hold has
+    /// left staged there. Fails if one of them stays staged.
     pub(super) async fn settle_earlier_of_same_hold(
         &self,
         participant: &dyn Participant,
@@ -77,8 +73,9 @@ impl Coordinator {
                 Ok(outcome) => error_at_participant(name, outcome),
                 Err(error) => Some(error),
             };
-            // Only the participant knows whether the transaction is now settled there, so we list its staged transactions once more.
-            // `settle_error` does not decide that. It only goes into the message.
+
+            // Only the participant knows whether the transaction is now settled there. `settle_error` is just for the
+            // message.
             let still_staged = self.other_staged_ids(participant, branch).await?;
             if still_staged.contains(&id) {
                 let cause = match settle_error {
@@ -102,6 +99,7 @@ impl Coordinator {
         if !may_have_staged {
             return Ok(Vec::new());
         }
+
         let list = || participant.list(Some(&branch.lock));
         let shares = retry(&self.env, self.timeout, list).boxed().await?;
         let mut others = Vec::new();
@@ -119,7 +117,6 @@ impl Coordinator {
 fn error_at_participant(participant: &str, outcome: TransactionOutcome) -> Option<Error> {
     match outcome {
         TransactionOutcome::Committed { pending, .. } | TransactionOutcome::RolledBack { pending, .. } => {
-            // `pending` has the participants that have not acknowledged the decision, each with its last error.
             let (_, error) = pending.into_iter().find(|(name, _)| name == participant)?;
             Some(error)
         }

@@ -1,3 +1,5 @@
+//! The results of a transaction and of a recovery.
+
 use std::collections::BTreeMap;
 
 use tenure::{Error, Guard};
@@ -14,7 +16,8 @@ pub enum TransactionOutcome {
     Committed {
         /// The transaction.
         id: TransactionId,
-        /// The participants that have not acknowledged it yet, with their last errors. Recovery tells them. Usually empty.
+        /// The participants that have not acknowledged it yet, with their last errors. Recovery tells them. Usually
+        /// empty.
         pending: Vec<(String, Error)>,
         /// The participants that did not commit, and never will, with what they did instead.
         heuristics: BTreeMap<String, HeuristicAction>,
@@ -24,8 +27,8 @@ pub enum TransactionOutcome {
         /// The transaction.
         id: TransactionId,
         /// Why. Its kind is [`Lost`](tenure::ErrorKind::Lost) if the lock may have been lost,
-        /// [`RolledBack`](tenure::ErrorKind::RolledBack) if a participant refused or somebody else rolled it back, otherwise
-        /// that of the participant's or the journal's error.
+        /// [`RolledBack`](tenure::ErrorKind::RolledBack) if a participant refused or somebody else rolled it back,
+        /// otherwise that of the participant's or the journal's error.
         reason: Error,
         /// The participants that may still have something staged, with their last errors. Recovery tells them.
         pending: Vec<(String, Error)>,
@@ -69,7 +72,8 @@ impl TransactionOutcome {
         report_event(guard, &self.id().to_string(), self.state_name(), self.event_message());
     }
 
-    /// Like [`report_as_event`](Self::report_as_event), but the message says that a recovery has settled the transaction.
+    /// Like [`report_as_event`](Self::report_as_event), but the message says that a recovery has settled the
+    /// transaction.
     pub(super) fn report_as_recovered(&self, guard: Option<&Guard>) {
         let message = format!("recovered: {}", self.event_message());
         report_event(guard, &self.id().to_string(), self.state_name(), message);
@@ -107,9 +111,9 @@ pub struct Recovered {
     /// The outcomes of the transactions that were unfinished, the oldest first.
     pub outcomes: Vec<TransactionOutcome>,
     /// Staged transactions without a record in this journal, with the participant's name. They belong to a coordinator
-    /// with another journal, or their journal was lost. They stay as they are, because another journal may have committed them. If their
-    /// journal is lost for good, settle them with `tenure tx recover ID --decision`, or
-    /// [at the participant](crate::participant::Participant::rollback).
+    /// with another journal, or their journal was lost. They stay as they are, because another journal may have
+    /// committed them. If their journal is lost for good, settle them with `tenure tx recover ID --decision`, or [at
+    /// the participant](crate::participant::Participant::rollback).
     pub orphans: Vec<(String, Branch)>,
     /// Participants that could not be asked, with their errors.
     pub away: Vec<(String, Error)>,
@@ -121,14 +125,12 @@ pub struct Recovered {
 impl Recovered {
     /// Whether everything is settled at every participant.
     pub fn is_complete(&self) -> bool {
-        // A transaction is settled if its decision is known and every participant has acknowledged that decision.
         let is_settled = |outcome: &TransactionOutcome| match outcome {
             TransactionOutcome::Committed { pending, .. } | TransactionOutcome::RolledBack { pending, .. } => {
                 pending.is_empty()
             }
             TransactionOutcome::Unknown { .. } => false,
         };
-        // `orphans` are staged transactions without a record, and `away` are participants that could not be asked.
         let Self { outcomes, orphans, away, unreadable } = self;
         orphans.is_empty() && away.is_empty() && unreadable.is_empty() && outcomes.iter().all(is_settled)
     }

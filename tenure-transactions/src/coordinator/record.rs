@@ -1,3 +1,5 @@
+//! The record of a two-phase transaction in the journal.
+
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
@@ -95,13 +97,12 @@ impl<'a> Records<'a> {
         for entry in entries {
             match TransactionRecord::read(entry) {
                 Ok(Some(record)) => readable.push(record),
-                // The content cannot be read, but the id shows that the entry belongs to a transaction.
                 Err(error) if entry.id.parse::<TransactionId>().is_ok() => unreadable.push((entry, error)),
-                // The entry is of another kind, or it is unreadable and lacks the id of a transaction. It belongs to a saga, or to
-                // another program.
+                // The entry belongs to a saga, or to another program.
                 Ok(None) | Err(_) => {}
             }
         }
+
         readable.sort_by_key(|record| (record.since, record.branch.id));
         Self { readable, unreadable }
     }

@@ -1,11 +1,4 @@
 //! Recovery: settling the transactions that other coordinators have left unfinished.
-//!
-//! * To *settle* a transaction is to roll it back if it is undecided, and to tell its participants the decision.
-//! * The journal has one *record* for each transaction. The record is *done* when all participants have acknowledged the decision.
-//! * A *share* is one participant's part of a transaction. It is *staged* from the prepare until the commit or rollback. Afterwards
-//!   the participant keeps the share's outcome until a coordinator tells it to *forget* the share.
-//! * A `Branch` names a transaction, with its lock and fence.
-//! * A *hold* is one grant of a lock. A later hold has a higher fence.
 
 use std::time::Duration;
 
@@ -40,20 +33,21 @@ impl<'a> Scope<'a> {
         }
     }
 
-    /// Whether the recovery has to handle this transaction. `record` is `None` if the transaction has no readable record.
+    /// Whether the recovery has to handle this transaction. `record` is `None` if the transaction has no readable
+    /// record.
     fn includes(self, branch: &Branch, record: Option<&TransactionRecord>) -> bool {
         match self {
             Self::LockOf(guard) => {
                 if branch.lock != guard.name() {
                     return false;
                 }
-                // A hold can be handed to another process, and the hold's fence then stays the same. So another process may have left
-                // a transaction with our own fence. Such a transaction is included, unless this process is running it right now.
+                // A hold can be handed to another process, and the hold's fence then stays the same. So another process
+                // may have left a transaction with our own fence. Such a transaction is included, unless this process
+                // is running it right now.
                 if branch.fence == guard.fence() {
                     let is_running_here = Running::is_marked(guard, branch.id.to_string());
                     return !is_running_here;
                 }
-                // Transactions of earlier holds are included, and those of later holds are not.
                 branch.fence < guard.fence()
             }
             Self::BegunBy(time) => match record {
@@ -64,8 +58,8 @@ impl<'a> Scope<'a> {
         }
     }
 
-    /// Whether an unreadable entry may belong to this recovery. The answer is yes, unless the recovery is for one lock and the
-    /// entry names a different lock.
+    /// Whether an unreadable entry may belong to this recovery. The answer is yes, unless the recovery is for one lock
+    /// and the entry names a different lock.
     fn may_include_unreadable(self, entry: &Entry) -> bool {
         match (self.guard(), entry.lock()) {
             (Some(guard), Some(lock_of_entry)) => guard.name() == lock_of_entry,
@@ -75,8 +69,8 @@ impl<'a> Scope<'a> {
 }
 
 impl Coordinator {
-    /// Settles what earlier holders of this lock left unfinished, and has the participants refuse their transactions from now
-    /// on. Call it once for each hold, before you use what the lock protects.
+    /// Settles what earlier holders of this lock left unfinished, and has the participants refuse their transactions
+    /// from now on. Call it once for each hold, before you use what the lock protects.
     ///
     /// # Errors
     ///
@@ -104,15 +98,14 @@ impl Coordinator {
         self.recover_in(Scope::BegunBy(time)).await
     }
 
-    /// Recovers the transactions in `scope`. It first settles the unfinished records of the journal, and then compares the shares
-    /// that the participants have listed with the journal.
+    /// Recovers the transactions in `scope`. It first settles the unfinished records of the journal, and then compares
+    /// the shares that the participants have listed with the journal.
     async fn recover_in(&self, scope: Scope<'_>) -> Result<Recovered> {
         let mut recovered = Recovered::default();
-        // The participants are asked before the journal is read. A coordinator writes a record before it stages any work, so the
-        // record of each listed share has been written by the time the journal is read.
+        // The participants are asked before the journal is read. A coordinator writes a record before it stages any
+        // work, so the record of each listed share has been written by the time the journal is read.
         let shares_per_participant = self.announce_fence_and_list_shares(scope.guard()).await;
-        // `unsettled` returns the journal's entries that have no expiry. An unfinished record never has an expiry, so all unfinished
-        // records are among these entries. The loop below skips the few records among them that are done.
+        // Unfinished records never have an expiry, so all of them are among these entries.
         let entries = retry(&self.env, self.timeout, || self.journal.unsettled()).await?;
         let records = Records::read(&entries);
 
@@ -121,9 +114,10 @@ impl Coordinator {
                 recovered.unreadable.push((entry.id.clone(), error));
             }
         }
+
         for record in &records.readable {
-            // If a participant has committed or rolled back against the decision, the record is kept for an operator, without an
-            // expiry. So `unsettled` can return a record that is done.
+            // If a participant has committed or rolled back against the decision, the record is kept for an operator,
+            // without an expiry. So `unsettled` can return a record that is done.
             if record.done || !scope.includes(&record.branch, Some(record)) {
                 continue;
             }
@@ -134,6 +128,7 @@ impl Coordinator {
                 Err(error) => return Err(error),
             }
         }
+
         for (participant, listed) in self.participants.iter().zip(shares_per_participant) {
             match listed {
                 Ok(shares) => {
@@ -141,10 +136,10 @@ impl Coordinator {
                         self.reconcile_share(participant.as_ref(), share, scope, &mut recovered).await?;
                     }
                 }
-                // `away` collects the participants that could not be asked.
                 Err(error) => recovered.away.push((participant.name().to_owned(), error)),
             }
         }
+
         for (id, error) in &recovered.unreadable {
             report_event(scope.guard(), id, "unreadable", format!("the journal record cannot be read: {error}"));
         }
@@ -153,15 +148,15 @@ impl Coordinator {
 
     /// Asks all participants at once for their shares, and returns the answers in the order of the participants.
     ///
-    /// With a guard, each participant first stores the guard's fence, and from then on refuses prepares of earlier holds. It lists
-    /// only the shares of the guard's lock. Without a guard, it lists the shares of all locks.
+    /// With a guard, each participant first stores the guard's fence, and from then on refuses prepares of earlier
+    /// holds. It lists only the shares of the guard's lock. Without a guard, it lists the shares of all locks.
     async fn announce_fence_and_list_shares(&self, guard: Option<&Guard>) -> Vec<Result<Vec<Share>>> {
         let lock = guard.map(Guard::name);
         // A list of all locks takes many round trips, and a retry would start from the beginning.
         let call_limit = if lock.is_some() { self.timeout / 2 } else { self.timeout.saturating_mul(6) };
+
         let mut calls: Vec<BoxFuture<'_, _>> = Vec::new();
         for participant in &self.participants {
-            // `retry` calls this closure for each attempt.
             let list = move || async move {
                 if let Some(guard) = guard {
                     participant.learn_fence(guard.name(), guard.fence()).await?;
@@ -203,23 +198,25 @@ impl Coordinator {
         if !scope.includes(&branch, record.as_ref()) {
             return Ok(());
         }
+
         let name = participant.name();
-        // A share without a record is not touched, because its record may be in another journal. If the share is staged, the caller
-        // learns of it as an *orphan*.
+        // A share without a record is not touched, because its record may be in another journal.
         let Some(record) = record else {
             if state == ShareState::Staged {
                 recovered.orphans.push((name.to_owned(), branch));
             }
             return Ok(());
         };
-        // If the record is not done, the share stays as it is. `recover_in` has just tried to settle such records.
+        // `recover_in` has just tried to settle the records that are not done.
         if !record.done {
             return Ok(());
         }
+
         match state {
             // The list is older than this outcome.
             ShareState::Staged if recovered.outcomes.iter().any(|outcome| outcome.id() == branch.id) => {}
-            // The work is staged although the transaction is done. The participant was restored from a backup, for example.
+            // The work is staged although the transaction is done. The participant was restored from a backup, for
+            // example.
             ShareState::Staged => {
                 // The decision can be repeated only if the record names this participant and has a decision.
                 let Some(location) = record.participants.get(name) else { return Ok(()) };
@@ -229,8 +226,8 @@ impl Coordinator {
                     recovered.away.push((name.to_owned(), error));
                 }
             }
-            // The share is finished, but its coordinator has not told the participant to forget it. An error is ignored, because
-            // the next recovery repeats the call.
+            // The share is finished, but its coordinator has not told the participant to forget it. An error is
+            // ignored, because the next recovery repeats the call.
             ShareState::Committed | ShareState::RolledBack => {
                 let _ = with_call_timeout(&self.env, participant.forget(&branch)).await;
             }
@@ -259,8 +256,8 @@ impl Coordinator {
 
     /// Rolls a transaction back if it is undecided, tells its participants the decision, and reports the outcome.
     ///
-    /// `guard` is used only for the report. If it holds the transaction's lock, its client gets an event. Otherwise the outcome
-    /// goes to the log.
+    /// `guard` is used only for the report. If it holds the transaction's lock, its client gets an event. Otherwise the
+    /// outcome goes to the log.
     pub(super) async fn settle(&self, id: TransactionId, guard: Option<&Guard>) -> Result<TransactionOutcome> {
         let missing = || {
             let journal = self.journal.location();
@@ -269,6 +266,7 @@ impl Coordinator {
         };
         let find = || self.load_record(id).boxed();
         let snapshot = retry(&self.env, self.timeout, find).await?.ok_or_else(missing)?;
+
         let guard_of_its_lock = guard.filter(|guard| guard.name() == snapshot.record.branch.lock);
         let outcome = match self.roll_back_if_undecided(snapshot).await {
             Ok(Some(decided)) => self.tell_all_and_finish(decided).await,
@@ -280,7 +278,8 @@ impl Coordinator {
         Ok(outcome)
     }
 
-    /// Decides to roll a transaction back, unless it is decided. Returns the decided record, or `None` if the record is gone.
+    /// Decides to roll a transaction back, unless it is decided. Returns the decided record, or `None` if the record is
+    /// gone.
     async fn roll_back_if_undecided(&self, snapshot: Snapshot) -> Result<Option<Snapshot>> {
         if snapshot.record.decision.is_some() {
             return Ok(Some(snapshot));
@@ -291,8 +290,8 @@ impl Coordinator {
 
     /// Deletes the record of a finished transaction now, without waiting for the [retention](Self::retention).
     ///
-    /// A record with [heuristics](TransactionRecord::heuristics), which name the participants that did not follow the decision, never
-    /// expires. Delete it with this function after somebody has looked at it.
+    /// A record with [heuristics](TransactionRecord::heuristics), which name the participants that did not follow the
+    /// decision, never expires. Delete it with this function after somebody has looked at it.
     ///
     /// # Errors
     ///
@@ -311,8 +310,8 @@ impl Coordinator {
                 "the transaction {id} is not finished at every participant: recover it first"
             )));
         }
+
         let entry_id = id.to_string();
-        // `forget` deletes the entry if it still has this version.
         let is_deleted = with_call_timeout(&self.env, self.journal.forget(&entry_id, snapshot.version)).await?;
         // Somebody else may have deleted it meanwhile, which is as good.
         if !is_deleted && with_call_timeout(&self.env, self.journal.load(&entry_id)).await?.is_some() {

@@ -1,11 +1,6 @@
 //! Deciding a transaction in the journal, and telling the decision to its participants.
 //!
-//! * The journal has one *record* for each transaction. A write names the version that it expects, and *conflicts* if the record
-//!   has another version. Several coordinators may work on one record at once, because any of them may recover the transaction.
-//! * An error is *ambiguous* if no reply came, so the write may have been carried out, or may yet be.
-//! * A *heuristic* is what a participant did against the decision, usually because an operator intervened.
-//! * A record is *done* when all participants have acknowledged the decision.
-//! * A `Branch` names a transaction, with its lock and fence.
+//! Several coordinators may work on one record at once, because any of them may recover the transaction.
 
 use std::collections::BTreeMap;
 
@@ -59,9 +54,9 @@ impl Coordinator {
         let write = || self.journal.write(&id, no_entry_yet, &value, Keep::UntilForgotten);
         match retry(&self.env, self.timeout, write).await? {
             Written::Done(version) => Ok(Snapshot { record, version }),
-            // The id is new, so a conflict means that an earlier attempt of this `retry` has written the record, and its reply was
-            // lost. That attempt has created the first version. If a recovery has changed the record since, our next write
-            // conflicts, and `decide` then reads the record again.
+            // The id is new, so a conflict means that an earlier attempt of this `retry` has written the record, and
+            // its reply was lost. That attempt has created the first version. If a recovery has changed the record
+            // since, our next write conflicts, and `decide` then reads the record again.
             Written::Conflict => Ok(Snapshot { record, version: FIRST_VERSION }),
         }
     }
@@ -69,10 +64,11 @@ impl Coordinator {
     /// Writes a decision into the record, and retries until the coordinator's timeout. The decision is to roll back if
     /// `reason_to_roll_back` gives a reason, and otherwise to commit.
     ///
-    /// Returns the decided record. If another coordinator has decided first, the record has that coordinator's decision.
+    /// Returns the decided record. If another coordinator has decided first, the record has that coordinator's
+    /// decision.
     ///
-    /// Returns `None` if the record is gone and none of our writes can have reached it. Another coordinator has then recovered the
-    /// transaction some time ago, and a recovery always rolls an undecided transaction back.
+    /// Returns `None` if the record is gone and none of our writes can have reached it. Another coordinator has then
+    /// recovered the transaction some time ago, and a recovery always rolls an undecided transaction back.
     ///
     /// # Errors
     ///
@@ -86,14 +82,15 @@ impl Coordinator {
         let deadline = self.env.now() + self.timeout;
         let mut backoff = INITIAL_BACKOFF;
         let mut attempts = DecisionAttempts { snapshot, unanswered_write: None };
+
         loop {
             let proposal = with_decision(&attempts.snapshot.record, reason_to_roll_back());
             match self.try_to_decide(id, proposal, &mut attempts).await {
                 Ok(Some(decided)) => return Ok(Some(decided)),
-                // The record is gone.
                 Ok(None) => {
                     if let Some(error) = attempts.unanswered_write {
-                        // Our decision may have been stored and carried out before the record was deleted. So the outcome is unknown.
+                        // Our decision may have been stored and carried out before the record was deleted. So the
+                        // outcome is unknown.
                         return Err(error);
                     }
                     return Ok(None);
@@ -111,8 +108,8 @@ impl Coordinator {
         }
     }
 
-    /// One attempt of [`decide`](Self::decide): writes `proposal`, and reads the record if that write is not confirmed. Returns the
-    /// decided record, or `None` if the record is gone.
+    /// One attempt of [`decide`](Self::decide): writes `proposal`, and reads the record if that write is not confirmed.
+    /// Returns the decided record, or `None` if the record is gone.
     ///
     /// If the record is still undecided, the result is a transient error, so that `decide` tries again.
     async fn try_to_decide(
@@ -124,22 +121,24 @@ impl Coordinator {
         let written = self.replace_if_unchanged(&attempts.snapshot, &proposal, Keep::UntilForgotten).await;
         match written {
             Ok(Written::Done(version)) => return Ok(Some(Snapshot { record: proposal, version })),
-            // The record has changed since our snapshot. The read below shows how.
             Ok(Written::Conflict) => {}
             // No reply came. The read below may show that the write has succeeded.
             Err(error) if error.is_ambiguous() => attempts.unanswered_write = Some(error),
-            // This write has certainly failed, but an earlier unanswered one may have succeeded, so the record is read below.
+            // This write has certainly failed, but an earlier unanswered one may have succeeded, so the record is read
+            // below.
             Err(_) if attempts.unanswered_write.is_some() => {}
             Err(error) => return Err(error),
         }
+
         // The journal may have a decision by now, ours or somebody else's.
         let Some(found) = with_call_timeout(&self.env, self.load_record(id)).await? else { return Ok(None) };
         if found.record.decision.is_some() {
             return Ok(Some(found));
         }
+
         attempts.snapshot = found;
-        // If a write got no reply, its error explains best why there is no decision. Such an error is always transient, so `decide` may
-        // try again.
+        // If a write got no reply, its error explains best why there is no decision. Such an error is always transient,
+        // so `decide` may try again.
         if let Some(error) = &attempts.unanswered_write {
             return Err(error.clone());
         }
@@ -148,14 +147,13 @@ impl Coordinator {
         Err(Error::new(ErrorKind::Unavailable, message))
     }
 
-    /// Tells the decision to all participants, and stores their answers in the record. If that makes the record done, it lets the
-    /// participants forget the transaction. For a record that is done already, it only builds the outcome.
+    /// Tells the decision to all participants, and stores their answers in the record. If that makes the record done,
+    /// it lets the participants forget the transaction. For a record that is done already, it only builds the outcome.
     pub(super) async fn tell_all_and_finish(&self, decided: Snapshot) -> TransactionOutcome {
         let TransactionRecord { branch, participants, mut heuristics, reason, decision, done, .. } =
             decided.record.clone();
-        // Callers only pass a record that has a decision.
         let decision = decision.expect("only decided transactions are driven");
-        // The participants that have not acknowledged the decision, each with its last error.
+
         let mut pending = Vec::new();
         if !done {
             let mut calls: Vec<BoxFuture<'_, _>> = Vec::new();
@@ -166,7 +164,6 @@ impl Coordinator {
             for (name, answer) in participants.keys().zip(answers) {
                 match answer {
                     Ok(Ack::Done) => {}
-                    // The participant has acted against the decision, and cannot undo that.
                     Ok(Ack::Heuristic(action)) => {
                         heuristics.insert(name.clone(), action);
                     }
@@ -176,6 +173,7 @@ impl Coordinator {
                     }
                 }
             }
+
             let all_acknowledged = pending.is_empty();
             match self.store_answers(decided, &heuristics, all_acknowledged).await {
                 Ok(stored) => {
@@ -190,19 +188,20 @@ impl Coordinator {
                 }
             }
         }
+
         let id = branch.id;
         match decision {
             Decision::Commit => TransactionOutcome::Committed { id, pending, heuristics },
             Decision::RollBack => {
-                // The record stores only the text of the reason. If it has none, the message is empty.
+                // The record stores only the text of the reason.
                 let reason = Error::new(ErrorKind::RolledBack, reason.unwrap_or_default());
                 TransactionOutcome::RolledBack { id, reason, pending, heuristics }
             }
         }
     }
 
-    /// Tells the decision to one participant, and retries until the coordinator's timeout. `location` is the participant's address
-    /// according to the transaction's record.
+    /// Tells the decision to one participant, and retries until the coordinator's timeout. `location` is the
+    /// participant's address according to the transaction's record.
     pub(super) async fn tell_decision(
         &self,
         name: &str,
@@ -215,9 +214,10 @@ impl Coordinator {
                 format!("this coordinator has no participant {name:?} ({location}): recover where there is one");
             return Err(Error::new(ErrorKind::Missing, message));
         };
+
         let own_location = participant.location();
-        // Another service may have a participant with the same name. So the locations must match too, unless the user has declared
-        // that the participant has moved away from `location`.
+        // Another service may have a participant with the same name. So the locations must match too, unless the user
+        // has declared that the participant has moved away from `location`.
         let is_same_participant = own_location == location || self.has_moved(name, location);
         if !is_same_participant {
             let message = format!(
@@ -231,15 +231,15 @@ impl Coordinator {
         retry(&self.env, self.timeout, || participant.settle_at(&site, &record.branch, decision)).await
     }
 
-    /// Adds `heuristics` to the record in the journal, and marks the record as done if all participants have acknowledged the
-    /// decision.
+    /// Adds `heuristics` to the record in the journal, and marks the record as done if all participants have
+    /// acknowledged the decision.
     async fn store_answers(
         &self,
         mut snapshot: Snapshot,
         heuristics: &BTreeMap<String, HeuristicAction>,
         all_acknowledged: bool,
     ) -> Result<StoredAnswers> {
-        // Each round is one compare-and-set. After a conflict, the next round begins with the record as it is then.
+        // Each round is one compare-and-set.
         while !snapshot.record.done {
             let mut next = snapshot.record.clone();
             next.heuristics.extend(heuristics.clone());
@@ -248,6 +248,7 @@ impl Coordinator {
             if has_nothing_to_write {
                 break;
             }
+
             // A record with heuristics never expires, because an operator has to look at it.
             let may_expire = next.done && next.heuristics.is_empty();
             let keep = if may_expire { Keep::For(self.retention) } else { Keep::UntilForgotten };
@@ -257,21 +258,25 @@ impl Coordinator {
                 log_new_heuristics(&snapshot.record, &next);
                 return Ok(StoredAnswers { heuristics: next.heuristics, may_forget: next.done });
             }
-            // The write has conflicted. Either another coordinator has changed the record, or an earlier attempt of ours has
-            // succeeded and its reply was lost.
+
+            // The write has conflicted. Either another coordinator has changed the record, or an earlier attempt of
+            // ours has succeeded and its reply was lost.
             let find = || self.load_record(next.branch.id).boxed();
             match retry(&self.env, self.timeout, find).await? {
                 Some(found) => snapshot = found,
-                // The record has been deleted meanwhile. So the journal cannot confirm that the transaction is done, and we do not
-                // let the participants forget it.
+                // The record has been deleted meanwhile. So the journal cannot confirm that the transaction is done,
+                // and we do not let the participants forget it.
                 None => return Ok(StoredAnswers { heuristics: next.heuristics, may_forget: false }),
             }
         }
-        // Nothing is left to write: the record is done already, or it has all our heuristics and cannot be marked as done yet.
+
+        // Nothing is left to write: the record is done already, or it has all our heuristics and cannot be marked as
+        // done yet.
         Ok(StoredAnswers { heuristics: snapshot.record.heuristics, may_forget: snapshot.record.done })
     }
 
-    /// Tells the participants that nobody will ask about the transaction any more. The next recovery repeats what fails here.
+    /// Tells the participants that nobody will ask about the transaction any more. The next recovery repeats what fails
+    /// here.
     async fn let_participants_forget(&self, participants: &BTreeMap<String, String>, branch: &Branch) {
         let mut calls: Vec<BoxFuture<'_, _>> = Vec::new();
         for participant in participants.keys().filter_map(|name| self.participant_named(name)) {
@@ -288,7 +293,6 @@ impl Coordinator {
         with_call_timeout(&self.env, write).await
     }
 
-    /// Reads the record of a transaction from the journal.
     pub(super) async fn load_record(&self, id: TransactionId) -> Result<Option<Snapshot>> {
         let Some(entry) = self.journal.load(&id.to_string()).await? else { return Ok(None) };
         let record = TransactionRecord::read(&entry)?;
@@ -307,7 +311,6 @@ fn with_decision(record: &TransactionRecord, reason_to_roll_back: Option<Error>)
     decided
 }
 
-/// Logs an error for each participant that has a heuristic in `after` but not in `before`.
 fn log_new_heuristics(before: &TransactionRecord, after: &TransactionRecord) {
     let id = after.branch.id;
     let decision = after.decision;

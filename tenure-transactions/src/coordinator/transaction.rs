@@ -1,10 +1,4 @@
 //! One two-phase transaction, from its first record in the journal to its outcome.
-//!
-//! * A *hold* is one grant of a lock, and the `Guard` proves it. A *degraded* hold goes on without the store, and has no fence.
-//! * The transaction's *record* in the journal stores the decision: to commit or to roll back.
-//! * A participant *prepares* by *staging* its work: it stores the work durably, and waits for the decision.
-//! * To *settle* a transaction is to roll it back if it is undecided, and to tell its participants the decision.
-//! * A *recovery* settles the transactions that others have left unfinished. Any process may run one at any time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -48,11 +42,12 @@ impl<'a> TwoPhase<'a> {
 
     /// Commits the work of all participants, or of none.
     ///
-    /// The transactions of one hold take effect in order. This one waits for those that the process is running at the same
-    /// participants, and settles those that were left staged there. If one of them cannot be settled, this one is rolled back.
+    /// The transactions of one hold take effect in order. This one waits for those that the process is running at the
+    /// same participants, and settles those that were left staged there. If one of them cannot be settled, this one is
+    /// rolled back.
     ///
-    /// A participant that is still `pending` afterwards shows the old data. [Resolve](Coordinator::resolve) the transaction
-    /// before you read from it.
+    /// A participant that is still `pending` afterwards shows the old data. [Resolve](Coordinator::resolve) the
+    /// transaction before you read from it.
     ///
     /// # Errors
     ///
@@ -65,9 +60,11 @@ impl<'a> TwoPhase<'a> {
     /// [Resolve](Coordinator::resolve) it by its [id](Self::id), or leave it to recovery.
     pub async fn commit(self) -> Result<TransactionOutcome> {
         self.check()?;
+
         let guard = self.guard;
         let span = report::transaction_span(self.id, guard, self.work.len());
         let outcome = span.clone().instrument(self.run()).await;
+
         // The span counts only an unknown outcome as an error, and not a rollback.
         let error_type = match outcome {
             TransactionOutcome::Unknown { .. } => Some("unknown"),
@@ -78,11 +75,13 @@ impl<'a> TwoPhase<'a> {
         Ok(outcome)
     }
 
-    /// Checks that the work names each participant once, that the coordinator has them all, and that the hold has a fence.
+    /// Checks that the work names each participant once, that the coordinator has them all, and that the hold has a
+    /// fence.
     fn check(&self) -> Result<()> {
         if self.work.is_empty() {
             return Err(invalid("the transaction has no work for any participant: add some"));
         }
+
         let mut seen = BTreeSet::new();
         for (name, _) in &self.work {
             if self.coordinator.participant_named(name).is_none() {
@@ -93,6 +92,7 @@ impl<'a> TwoPhase<'a> {
                 return Err(invalid(format!("the participant {name:?} has work twice: add all its work at once")));
             }
         }
+
         if self.guard.is_degraded() {
             let lock = self.guard.name();
             let message =
@@ -106,8 +106,7 @@ impl<'a> TwoPhase<'a> {
     async fn run(self) -> TransactionOutcome {
         let Self { coordinator, guard, id, .. } = self;
         let participant_names = self.work.iter().map(|(name, _)| name.as_str()).collect();
-        // The transactions of one hold take turns at each participant. We wait for the earlier transactions, unless the hold is lost
-        // first. `_turn` then keeps later transactions waiting, until it is dropped at the end of this function.
+        // `_turn` keeps later transactions of this hold waiting until the end of this function.
         let _turn = tokio::select! {
             biased;
             turn = order::lock_participants(guard, participant_names) => turn,
@@ -117,10 +116,9 @@ impl<'a> TwoPhase<'a> {
         if !guard.is_held() {
             return self.rolled_back_outcome(lock_lost_error());
         }
-        // A `Branch` is what the participants learn about the transaction.
+
         let branch = Branch { id, lock: guard.name().to_owned(), fence: guard.fence() };
-        // Another task may run a recovery under the same hold, which would roll this transaction back. So we mark the transaction as
-        // running until this function returns. Such a recovery leaves a marked transaction alone.
+        // Without the mark, a recovery by another task under the same hold would roll this transaction back.
         let _running_mark = Running::mark(guard, id.to_string());
 
         let locations = self.locations();
@@ -133,15 +131,15 @@ impl<'a> TwoPhase<'a> {
             },
             _ = guard.lost() => return self.rolled_back_outcome(lock_lost_error()),
         };
-        // The snapshot is the record together with its version in the journal.
         let snapshot = match coordinator.write_first_record(record).await {
             Ok(snapshot) => snapshot,
-            // No participant has prepared yet, so there is nothing to undo. If the failed write still reaches the journal, a
-            // recovery rolls that record back.
+            // No participant has prepared yet, so there is nothing to undo. If the failed write still reaches the
+            // journal, a recovery rolls that record back.
             Err(error) => return self.rolled_back_outcome(journal_error(error)),
         };
-        // We wait for all prepares, unless the hold is lost first. A prepare that was already sent may then arrive after the
-        // rollback. That is safe, because a participant refuses a prepare after a rollback.
+
+        // If the hold is lost, a prepare that was already sent may arrive after the rollback. That is safe, because a
+        // participant refuses a prepare after a rollback.
         let prepared = tokio::select! {
             biased;
             _ = guard.lost() => Err(lock_lost_error()),
@@ -176,7 +174,8 @@ impl<'a> TwoPhase<'a> {
         Ok(sites)
     }
 
-    /// Prepares all participants at once, and waits for all of them. Returns the first failure in the order of the work.
+    /// Prepares all participants at once, and waits for all of them. Returns the first failure in the order of the
+    /// work.
     async fn prepare_all(&self, branch: &Branch) -> Result<()> {
         let mut prepares: Vec<BoxFuture<'_, _>> = Vec::new();
         for (name, work) in &self.work {
@@ -188,9 +187,11 @@ impl<'a> TwoPhase<'a> {
         Ok(())
     }
 
-    /// Settles the transactions that our own hold has left staged at one participant, and then prepares that participant.
+    /// Settles the transactions that our own hold has left staged at one participant, and then prepares that
+    /// participant.
     ///
-    /// A refusal becomes an error. If its cause is a transaction of an earlier hold, this also settles that transaction.
+    /// A refusal becomes an error. If its cause is a transaction of an earlier hold, this also settles that
+    /// transaction.
     async fn prepare_one(&self, name: &str, branch: &Branch, work: &[u8]) -> Result<()> {
         let Coordinator { env, timeout, .. } = self.coordinator;
         let participant = self.coordinator.participant_named(name).expect("`check` has found it");
@@ -199,15 +200,16 @@ impl<'a> TwoPhase<'a> {
             .settle_earlier_of_same_hold(participant.as_ref(), branch, self.guard)
             .await
             .map_err(add_participant_name)?;
+
         let refusal = match retry(env, *timeout, || participant.prepare(branch, work)).await {
             Ok(Vote::Prepared) => return Ok(()),
             Ok(refusal) => refusal,
             Err(error) => return Err(add_participant_name(error)),
         };
-        // `InDoubt` says that an earlier hold has left a transaction staged at the participant.
+
         if let Vote::InDoubt { id: earlier_id } = refusal {
-            // We settle the earlier transaction, so that the caller's next transaction can succeed. Our own transaction still fails,
-            // because settling may change data that the caller has already read.
+            // We settle the earlier transaction, so that the caller's next transaction can succeed. Our own transaction
+            // still fails, because settling may change data that the caller has already read.
             let settled = self.coordinator.settle(earlier_id, Some(self.guard)).await;
             if settled.as_ref().is_err_and(|error| error.kind() == ErrorKind::Missing) {
                 let message = format!(
@@ -222,10 +224,12 @@ impl<'a> TwoPhase<'a> {
         Err(Error::new(ErrorKind::RolledBack, format!("{name} refused: {refusal}")))
     }
 
-    /// Writes the decision to the journal: to commit if all participants have prepared and the lock is still held, otherwise to
-    /// roll back. Then it tells the participants. If a recovery has written a decision first, that decision counts instead.
+    /// Writes the decision to the journal: to commit if all participants have prepared and the lock is still held,
+    /// otherwise to roll back. Then it tells the participants. If a recovery has written a decision first, that
+    /// decision counts instead.
     async fn decide_and_tell(&self, snapshot: Snapshot, prepared: Result<()>) -> TransactionOutcome {
-        // `decide` calls this before each attempt to write, so it notices if the lock is lost meanwhile. `None` means to commit.
+        // `decide` calls this before each attempt to write, so it notices if the lock is lost meanwhile. `None` means
+        // to commit.
         let reason_to_roll_back = || match &prepared {
             Err(error) => Some(error.clone()),
             Ok(()) if self.guard.is_held() => None,
@@ -245,10 +249,12 @@ impl<'a> TwoPhase<'a> {
             // The decision was certainly not written, so recovery rolls the transaction back.
             Err(error) => return self.unconfirmed_rollback(journal_error(error)),
         };
+
         let mut outcome = self.coordinator.tell_all_and_finish(decided).await;
         if let TransactionOutcome::RolledBack { reason, .. } = &mut outcome {
-            // `reason` was rebuilt from the record, which stores the text of an error but not its kind. If the text matches our own
-            // reason, the stored decision is ours. Then the caller gets our original error, which still has its kind.
+            // `reason` was rebuilt from the record, which stores the text of an error but not its kind. If the text
+            // matches our own reason, the stored decision is ours. Then the caller gets our original error, which still
+            // has its kind.
             let own_reason = match prepared {
                 Err(error) => error,
                 // If all have prepared, our only possible reason was the loss of the lock.

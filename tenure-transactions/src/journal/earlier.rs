@@ -1,14 +1,13 @@
-//! Records in the shape of the first release, which has the same format number. They are converted when they are read, and
-//! get the present shape with their next write.
+//! Records in the shape of the first release, which has the same format number. They are converted when they are read,
+//! and get the present shape with their next write.
 
 use serde_json::{Map, Value};
 
-/// Converts a JSON record from the shape of the first release to the present one. Returns `None` if it does not have that earlier
-/// shape.
+/// Converts a JSON record from the shape of the first release to the present one. Returns `None` if it does not have
+/// that earlier shape.
 pub(super) fn convert(record: &[u8]) -> Option<Value> {
     let mut record: Map<String, Value> = serde_json::from_slice(record).ok()?;
     match record.get("kind")?.as_str()? {
-        // Both functions change `record` in place.
         "two-phase" => convert_transaction(&mut record)?,
         "saga" => convert_saga(&mut record)?,
         _ => return None,
@@ -16,8 +15,8 @@ pub(super) fn convert(record: &[u8]) -> Option<Value> {
     Some(Value::Object(record))
 }
 
-/// Converts the record of a two-phase transaction in place. It splits `state` into `decision` and `done`, and turns two lists into
-/// maps. Returns `None` if the record does not have the earlier shape.
+/// Converts the record of a two-phase transaction in place. It splits `state` into `decision` and `done`, and turns two
+/// lists into maps. Returns `None` if the record does not have the earlier shape.
 fn convert_transaction(record: &mut Map<String, Value>) -> Option<()> {
     let (decision, done) = match record.remove("state")?.as_str()? {
         "preparing" => (None, false),
@@ -29,11 +28,12 @@ fn convert_transaction(record: &mut Map<String, Value>) -> Option<()> {
     };
     record.insert("decision".to_owned(), Value::from(decision));
     record.insert("done".to_owned(), Value::from(done));
+
     // `[{"name": N, "location": L}]` becomes `{N: L}`.
     if let Some(participants) = record.get_mut("participants") {
         *participants = list_to_map(participants, "name", "location")?;
     }
-    // Heuristics are what participants did against the decision. `[{"participant": P, "did": D}]` becomes `{P: D}`.
+    // `[{"participant": P, "did": D}]` becomes `{P: D}`.
     if let Some(heuristics) = record.get_mut("heuristics") {
         *heuristics = list_to_map(heuristics, "participant", "did")?;
     }

@@ -1,3 +1,5 @@
+//! A journal in memory.
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -34,7 +36,6 @@ impl MemoryJournal {
     fn with_unexpired_entries<T>(&self, work: impl FnOnce(&mut Entries, u64) -> T) -> T {
         let now = self.env.wall();
         let mut entries = self.entries.lock();
-        // An entry without an expiry always stays.
         entries.retain(|_, (_, expires)| expires.is_none_or(|expires| now < expires));
         work(&mut entries, now)
     }
@@ -54,12 +55,11 @@ impl Journal for MemoryJournal {
 
     async fn write(&self, id: &str, expected: Option<u64>, value: &[u8], keep: Keep) -> Result<Written> {
         Ok(self.with_unexpired_entries(|entries, now| {
-            // Both versions are `None` if the caller expects no entry and there is none.
             let stored_version = entries.get(id).map(|(entry, _)| entry.version);
             if stored_version != expected {
                 return Written::Conflict;
             }
-            // A new entry gets version 1.
+
             let version = stored_version.unwrap_or(0) + 1;
             let expires = match keep {
                 Keep::UntilForgotten => None,

@@ -155,12 +155,10 @@ pub enum Written {
 /// A file may have been created.
 pub async fn open_journal(url: &str) -> Result<Arc<dyn Journal>> {
     let expected = "expected sqlite:path, redis://host or postgres://host/database. Each needs the feature of its name";
-    // `Layout::of` parses the URL as that of a lock store, and says which kind of store it names.
     match Layout::of(url) {
         #[cfg(feature = "sqlite")]
         Ok(Layout::File(_)) => Ok(Arc::new(SqliteJournal::connect(url).await?)),
         #[cfg(feature = "redis")]
-        // `Server` is a single Redis or Valkey server.
         Ok(Layout::Server(_)) => Ok(Arc::new(RedisJournal::connect(url).await?)),
         #[cfg(feature = "postgres")]
         Ok(Layout::Postgres(_)) => Ok(Arc::new(PostgresJournal::connect(url).await?)),
@@ -193,8 +191,8 @@ impl Head {
 }
 
 impl Entry {
-    /// Decodes the JSON record in this entry. A record belongs to either a transaction or a saga, and `kind` says which the
-    /// caller wants. Returns `None` for a record of another kind.
+    /// Decodes the JSON record in this entry. A record belongs to either a transaction or a saga, and `kind` says which
+    /// the caller wants. Returns `None` for a record of another kind.
     ///
     /// # Errors
     ///
@@ -204,6 +202,7 @@ impl Entry {
             let message = format!("the journal record {:?} is damaged: {error}", self.id);
             Error::with_source(ErrorKind::Corrupt, message, error)
         };
+
         // Only the kind and the format are read at first, because they decide how to read the rest.
         let head: Head = serde_json::from_slice(&self.value).map_err(damaged)?;
         if head.kind != kind {
@@ -216,12 +215,13 @@ impl Entry {
                 format!("the journal record {id:?} has format {format}, but this program reads {FORMAT}: upgrade it");
             return Err(Error::new(ErrorKind::Unsupported, message));
         }
+
         let error = match serde_json::from_slice(&self.value) {
             Ok(record) => return Ok(Some(record)),
             Err(error) => error,
         };
-        // The record does not have the present shape. It may come from the first release of this crate, which wrote another shape
-        // under the same format number. If it cannot be converted from that shape, it is damaged.
+
+        // The first release of this crate wrote another shape under the same format number.
         let Some(converted) = earlier::convert(&self.value) else { return Err(damaged(error)) };
         let record = serde_json::from_value(converted).map_err(damaged)?;
         Ok(Some(record))

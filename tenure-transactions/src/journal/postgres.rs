@@ -1,9 +1,7 @@
 //! A journal in a Postgres table.
 //!
-//! A write is a compare-and-set: it names the version of the entry that it expects, or `None` if it expects no entry.
-//!
-//! `PostgresServer` runs a statement in one of two ways. Its `write` fails unless the synchronous standbys, if there are any, have
-//! confirmed the commit. Its `read` does not check that.
+//! `PostgresServer` runs a statement in one of two ways. Its `write` fails unless the synchronous standbys, if there
+//! are any, have confirmed the commit. Its `read` does not check that.
 
 use async_trait::async_trait;
 #[cfg(doc)]
@@ -17,8 +15,8 @@ use super::{Entry, Journal, Keep, LONGEST_KEEP, Written};
 
 /// A journal in the table `tenure_journal` of a Postgres database, 12 or newer.
 ///
-/// It is durable if the server has `fsync=on`. If a standby may take over, it has to be a synchronous one. While that standby
-/// confirms nothing, entries can be listed, but neither written nor loaded.
+/// It is durable if the server has `fsync=on`. If a standby may take over, it has to be a synchronous one. While that
+/// standby confirms nothing, entries can be listed, but neither written nor loaded.
 ///
 /// Behind a pooler in transaction mode, add `pgbouncer=true` to the URL. Otherwise its other clients get our settings.
 ///
@@ -26,7 +24,8 @@ use super::{Entry, Journal, Keep, LONGEST_KEEP, Written};
 ///
 /// # TLS
 ///
-/// The URL may contain `sslmode`, `sslrootcert` and the other options of [`tenure::store::Postgres`] for its connection.
+/// The URL may contain `sslmode`, `sslrootcert` and the other options of [`tenure::store::Postgres`] for its
+/// connection.
 #[derive(Clone, Debug)]
 pub struct PostgresJournal(PostgresServer);
 
@@ -65,9 +64,9 @@ impl PostgresJournal {
 
     /// Returns the entries in these rows of [`SELECT_ENTRIES`], once the synchronous standbys have them.
     ///
-    /// A row can be visible although no standby has it, if its writer's wait for the standbys was cancelled. A failover may undo
-    /// such a row, so nobody may act on it yet. This function therefore locks one of the rows, which Postgres treats as a write.
-    /// The commit of that write waits until the standbys have it, and with it all earlier writes.
+    /// A row can be visible although no standby has it, if its writer's wait for the standbys was cancelled. A failover
+    /// may undo such a row, so nobody may act on it yet. This function therefore locks one of the rows, which Postgres
+    /// treats as a write. The commit of that write waits until the standbys have it, and with it all earlier writes.
     async fn entries_once_replicated(&self, rows: &[Row]) -> Result<Vec<Entry>> {
         const LOCK_ONE_ROW: &str = "SELECT FROM tenure_journal WHERE id = ANY ($1) LIMIT 1 FOR KEY SHARE";
         let ids: Vec<&str> = rows.iter().filter(|row| must_wait_for_standbys(row)).map(|row| row.get("id")).collect();
@@ -87,14 +86,14 @@ impl PostgresJournal {
         // This deletes only a small batch and skips locked rows, so it does not delay the caller for long.
         const DELETE_SOME_EXPIRED: &str = "DELETE FROM tenure_journal WHERE id IN
             (SELECT id FROM tenure_journal WHERE expires <= now() LIMIT 20 FOR UPDATE SKIP LOCKED)";
-        // The standbys need not confirm this change. So we use `read`, which runs any statement without checking their confirmation.
+        // The standbys need not confirm this change, so it uses `read`.
         let _ = self.0.read(async |client| client.execute_typed(DELETE_SOME_EXPIRED, &[]).await).await;
     }
 }
 
 /// Selects entries. The fourth column says whether the reader has to [wait for the
-/// standbys](PostgresJournal::entries_once_replicated). It is true if the server has synchronous standbys, and this session may
-/// write. A session that cannot write cannot act on the entries, so it need not wait.
+/// standbys](PostgresJournal::entries_once_replicated). It is true if the server has synchronous standbys, and this
+/// session may write. A session that cannot write cannot act on the entries, so it need not wait.
 const SELECT_ENTRIES: &str = "SELECT id, version, value, current_setting('synchronous_standby_names') <> ''
     AND current_setting('transaction_read_only') = 'off' AND has_table_privilege(tableoid, 'UPDATE') FROM tenure_journal";
 
@@ -117,8 +116,8 @@ impl Journal for PostgresJournal {
     }
 
     async fn write(&self, id: &str, expected: Option<u64>, value: &[u8], keep: Keep) -> Result<Written> {
-        // An expired row may still exist. It counts as absent, so the insert overwrites it and the update ignores it. Both
-        // statements return no row if the entry is not as expected.
+        // An expired row may still exist. It counts as absent, so the insert overwrites it and the update ignores it.
+        // Both statements return no row if the entry is not as expected.
         const INSERT_IF_ABSENT: &str = "INSERT INTO tenure_journal AS j (id, version, value, expires)
             VALUES ($1, 1, $2, now() + make_interval(secs => $3))
             ON CONFLICT (id) DO UPDATE SET version = 1, value = excluded.value, expires = excluded.expires
@@ -126,10 +125,10 @@ impl Journal for PostgresJournal {
         const UPDATE_IF_VERSION_MATCHES: &str = "UPDATE tenure_journal
             SET version = version + 1, value = $2, expires = now() + make_interval(secs => $3)
             WHERE id = $1 AND version = $4 AND (expires IS NULL OR expires > now()) RETURNING version";
+
         let keep_seconds: Option<f64> = match keep {
-            // The statements get NULL as `$3`, and so they set `expires` to NULL, which means no expiry.
+            // A NULL in `$3` makes `expires` NULL.
             Keep::UntilForgotten => None,
-            // The time is capped, because Postgres refuses a date that is extremely far away.
             Keep::For(time) => Some(time.min(LONGEST_KEEP).as_secs_f64()),
         };
         let expected = expected.map(|version| version as i64);
@@ -142,10 +141,10 @@ impl Journal for PostgresJournal {
         }
 
         let row = self.0.write(async |client| client.query_typed_opt(statement, &params).await).await?;
-        // Each write of an expiring entry cleans up some entries that have expired.
         if keep_seconds.is_some() {
             self.delete_some_expired().await;
         }
+
         match row {
             Some(row) => Ok(Written::Done(row.get::<_, i64>("version") as u64)),
             None => Ok(Written::Conflict),

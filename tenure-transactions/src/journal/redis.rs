@@ -1,7 +1,7 @@
 //! A journal on a Redis server.
 //!
-//! Each entry is a hash with a version and a value. A Lua script makes each change as a compare-and-set on the version. The script
-//! also maintains a set with the ids of the *unsettled* entries, which are those without an expiry.
+//! Each entry is a hash with a version and a value. A Lua script makes each change as a compare-and-set on the version.
+//! The script also maintains a set with the ids of the *unsettled* entries, which are those without an expiry.
 
 use std::sync::LazyLock;
 
@@ -73,7 +73,6 @@ impl RedisJournal {
         let mut found = Vec::new();
         for batch in ids.chunks(LOADS_AT_ONCE) {
             let loaded = try_join_all(batch.iter().map(|id| self.load(id))).await?;
-            // `flatten` skips the `None` of each entry that does not exist.
             found.extend(loaded.into_iter().flatten());
         }
         Ok(found)
@@ -81,8 +80,8 @@ impl RedisJournal {
 
     /// Runs the script that writes or deletes an entry.
     ///
-    /// * For a write, `args` are the expected version, the value, and the milliseconds to keep the entry. The result is the new
-    ///   version.
+    /// * For a write, `args` are the expected version, the value, and the milliseconds to keep the entry. The result is
+    ///   the new version.
     /// * For a deletion, `args` is only the expected version.
     ///
     /// In both cases, the result is [`CONFLICT`] if the entry does not have the expected version.
@@ -123,12 +122,12 @@ impl Journal for RedisJournal {
         let keep_millis = match keep {
             Keep::UntilForgotten => String::new(),
             Keep::For(time) => {
-                // Redis refuses an expiry that is extremely far away.
                 let millis = time.min(LONGEST_KEEP).as_millis();
                 // An expiry of 0 ms would delete the entry at once.
                 millis.max(1).to_string()
             }
         };
+
         match self.run_change_script(id, &[expected.as_bytes(), value, keep_millis.as_bytes()]).await? {
             CONFLICT => Ok(Written::Conflict),
             version => Ok(Written::Done(version)),
@@ -142,11 +141,10 @@ impl Journal for RedisJournal {
     }
 
     async fn list(&self) -> Result<Vec<Entry>> {
-        // An entry has the key `prefix:journal:{id}`, where the braces are part of the key. This finds all such keys, and cuts the
-        // ids out of them.
         let before_id = format!("{}:journal:{{", self.0.prefix());
         let after_id = '}';
         let keys = self.0.scan("listing the journal", &format!("{before_id}*{after_id}")).await?;
+
         let mut ids = Vec::new();
         for key in &keys {
             if let Some(rest) = key.strip_prefix(&before_id)

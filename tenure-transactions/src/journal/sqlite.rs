@@ -1,7 +1,6 @@
 //! A journal in a SQLite file.
 //!
-//! SQLite's calls block, so one thread owns the connection, and the async methods send it jobs. A write is a compare-and-set: it
-//! names the version of the entry that it expects, or `None` if it expects no entry.
+//! SQLite's calls block, so one thread owns the connection, and the async methods send it jobs.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
@@ -63,8 +62,8 @@ impl SqliteJournal {
         let (send_opened, opened) = oneshot::channel();
         let path = Arc::new(path);
         let thread_path = path.clone();
-        // The thread opens the file, reports the result through `send_opened`, and then runs the jobs. A send fails only if the caller
-        // has stopped waiting.
+
+        // A send fails only if the caller has stopped waiting.
         let thread_main = move || match Database::open(&thread_path, busy_timeout, may_create) {
             Ok(mut database) => {
                 let _ = send_opened.send(Ok(()));
@@ -81,10 +80,10 @@ impl SqliteJournal {
             let message = format!("the operating system refused a thread for {}: {error}", path.display());
             Error::with_source(ErrorKind::Unavailable, message, error)
         })?;
+
         match opened.await {
             Ok(Ok(())) => Ok(Self { path, jobs, env: Env::system() }),
             Ok(Err(error)) => Err(error),
-            // The thread has dropped the sender without a result.
             Err(_) => Err(thread_ended_error(&path, ErrorKind::Unavailable)),
         }
     }
@@ -98,9 +97,11 @@ impl SqliteJournal {
         let job: Job = Box::new(move |connection| {
             let _ = send_answer.send(work(connection));
         });
+
         // If the send fails, the job has certainly not run.
         self.jobs.send(job).map_err(|_| thread_ended_error(&self.path, ErrorKind::Unavailable))?;
-        // If the thread ends after the send, the job may have run. `NoReply` tells the caller that the outcome is unknown.
+        // If the thread ends after the send, the job may have run. `NoReply` tells the caller that the outcome is
+        // unknown.
         let result = answer.await.map_err(|_| thread_ended_error(&self.path, ErrorKind::NoReply))?;
         result.map_err(|error| sqlite_explain(&self.path, error))
     }
@@ -117,8 +118,8 @@ impl SqliteJournal {
 /// The open file of a journal.
 struct Database {
     connection: Connection,
-    /// Registers the file as open in this process, so that a forked child refuses to open it: SQLite's file locks would not work
-    /// there. It has to outlive the connection, so it is the last field.
+    /// Registers the file as open in this process, so that a forked child refuses to open it: SQLite's file locks would
+    /// not work there. It has to outlive the connection, so it is the last field.
     _fork_guard: SqliteOpenFile,
 }
 
@@ -141,15 +142,20 @@ fn open_connection(path: &Path, busy_timeout: Duration) -> Result<Connection> {
     if is_certainly_missing {
         return Err(Error::new(ErrorKind::Missing, format!("there is no journal at {}", path.display())));
     }
+
     // Only one thread uses the connection, so SQLite needs no mutex for it.
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let mut connection = Connection::open_with_flags(path, flags).map_err(explain)?;
     connection.busy_timeout(busy_timeout).map_err(explain)?;
-    // `fullfsync` makes macOS flush the disk's own cache, which its normal `fsync` does not. Other systems ignore this setting.
+    // `fullfsync` makes macOS flush the disk's own cache, which its normal `fsync` does not. Other systems ignore this
+    // setting.
     connection.execute_batch("PRAGMA fullfsync = ON").map_err(explain)?;
-    // The switch to WAL below is stored in the file. So we first make sure that the file is not another program's database.
+
+    // The switch to WAL below is stored in the file. So we first make sure that the file is not another program's
+    // database.
     refuse_foreign_file(&connection, path)?;
     connection.execute_batch("PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL").map_err(explain)?;
+
     // `Immediate` takes the write lock at once, so two processes cannot both find the file empty.
     let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate).map_err(explain)?;
     if read_contents(&tx, path)? == Contents::Nothing {
@@ -182,6 +188,7 @@ fn read_contents(connection: &Connection, path: &Path) -> Result<Contents> {
     let read_columns = |row: &Row<'_>| Ok((row.get(0)?, row.get(1)?, row.get(2)?));
     let (application_id, version, tables): (i64, i64, i64) =
         connection.query_row(READ_HEADER_AND_COUNT_TABLES, [], read_columns).map_err(explain)?;
+
     if application_id == APPLICATION_ID && version == SCHEMA_VERSION {
         return Ok(Contents::Journal);
     }
@@ -229,6 +236,7 @@ impl Journal for SqliteJournal {
         const SELECT_VERSION: &str = "SELECT version FROM entry WHERE id = ?1";
         const UPSERT: &str = "INSERT INTO entry (id, version, value, expires) VALUES (?1, ?2, ?3, ?4)
                        ON CONFLICT (id) DO UPDATE SET version = ?2, value = ?3, expires = ?4";
+
         let id = id.to_owned();
         let value = value.to_vec();
         let now = self.env.wall() as i64;
@@ -239,6 +247,7 @@ impl Journal for SqliteJournal {
                 Some(now.saturating_add(keep_micros))
             }
         };
+
         let write = move |connection: &mut Connection| {
             let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
             // Each write first deletes all expired entries, so an expired entry counts as absent below.
@@ -247,16 +256,17 @@ impl Journal for SqliteJournal {
             if stored_version.map(|version| version as u64) != expected {
                 return Ok(WriteOutcome::Conflict);
             }
-            // A new entry gets version 1.
+
             let version = stored_version.unwrap_or(0) + 1;
             tx.execute(UPSERT, params![id, version, value, expires])?;
-            // After a failed commit, the entry may have been written. So this error is kept apart from those above, after which
-            // nothing has changed.
+            // After a failed commit, the entry may have been written. So this error is kept apart from those above,
+            // after which nothing has changed.
             match tx.commit() {
                 Ok(()) => Ok(WriteOutcome::Committed { version: version as u64 }),
                 Err(error) => Ok(WriteOutcome::CommitFailed(error)),
             }
         };
+
         match self.run_on_thread(write).await? {
             WriteOutcome::Committed { version } => Ok(Written::Done(version)),
             WriteOutcome::Conflict => Ok(Written::Conflict),

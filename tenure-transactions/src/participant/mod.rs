@@ -41,9 +41,9 @@ use crate::coordinator::Decision;
 /// Each method is one atomic step. It is durable before it is answered, and may be repeated, arrive late, or never
 /// arrive. After an error, the step may have been carried out, or may yet be.
 ///
-/// For each lock, a participant stores the newest fence it has seen. **`learn_fence`** is called when a holder begins. From
-/// then on nobody with an older fence can prepare, so the holder can rely on what it reads. For each transaction, it stores the staged work,
-/// or the outcome. The module `conformance` (feature `conformance`) checks all of this.
+/// For each lock, a participant stores the newest fence it has seen. **`learn_fence`** is called when a holder begins.
+/// From then on nobody with an older fence can prepare, so the holder can rely on what it reads. For each transaction,
+/// it stores the staged work, or the outcome. The module `conformance` (feature `conformance`) checks all of this.
 ///
 /// **`prepare`** checks these conditions in this order:
 ///
@@ -92,8 +92,8 @@ pub trait Participant: Debug + Send + Sync + 'static {
     /// The transactions that it may not forget yet, under this lock or under any. The oldest fence comes first.
     async fn list(&self, lock: Option<&str>) -> Result<Vec<Share>>;
 
-    /// Whether work may be staged under this lock. If so, the coordinator [lists](Self::list) it before a prepare, and first
-    /// settles what the same hold left. Implement it if a list takes long.
+    /// Whether work may be staged under this lock. If so, the coordinator [lists](Self::list) it before a prepare, and
+    /// first settles what the same hold left. Implement it if a list takes long.
     async fn may_have_staged(&self, _lock: &str) -> Result<bool> {
         Ok(true)
     }
@@ -221,7 +221,8 @@ impl fmt::Display for HeuristicAction {
     }
 }
 
-/// A participant's share of a transaction.
+/// A participant's part of a transaction. It is *staged* from the prepare until the commit or rollback. Afterwards the
+/// participant keeps its outcome until it [may forget](Participant::forget) the transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Share {
     /// The transaction.
@@ -241,8 +242,8 @@ pub enum ShareState {
 
 /// Work for one of the participants of this crate: operations for each of the three steps.
 ///
-/// **Reserve instead of checking.** Others may change the data between prepare and commit. So withdraw in `reserve` what the
-/// commit needs, and return it in `rollback`.
+/// **Reserve instead of checking.** Others may change the data between prepare and commit. So withdraw in `reserve`
+/// what the commit needs, and return it in `rollback`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[must_use]

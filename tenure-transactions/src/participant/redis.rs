@@ -1,11 +1,9 @@
 //! Redis as a participant of two-phase transactions.
 //!
-//! A *share* is this participant's part of one transaction, and a `Branch` names that transaction with its lock and fence. A share
-//! is *staged* from the prepare until the commit or rollback. It is *open* until the coordinator allows the participant to forget
-//! it.
+//! A share is *open* until the coordinator allows the participant to forget it.
 //!
-//! Each lock has one Redis hash with all its shares. A Lua script runs each *step* on that hash atomically. The steps are `learn`,
-//! `prepare`, `commit`, `rollback`, `forget` and `list`.
+//! Each lock has one Redis hash with all its shares. A Lua script runs each *step* on that hash atomically. The steps
+//! are `learn`, `prepare`, `commit`, `rollback`, `forget` and `list`.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -30,8 +28,8 @@ static SCRIPT: LazyLock<RedisScript> = LazyLock::new(|| RedisScript::new(include
 /// A user needs the rights to `prefix:share:*` and to the keys of the work:
 ///
 /// ```text
-/// ACL SETUSER shares on >password ~tenure:share:* ~account:* +evalsha +script|load +scan +hget +hgetall +hscan +hset +hdel
-///     +hincrby +persist +pexpire +type +get +set +del +incrby +decrby +sadd +rpush +ping +time +info +config|get
+/// ACL SETUSER shares on >password ~tenure:share:* ~account:* +evalsha +script|load +scan +hget +hgetall +hscan +hset
+///     +hdel +hincrby +persist +pexpire +type +get +set +del +incrby +decrby +sadd +rpush +ping +time +info +config|get
 /// ```
 ///
 /// Clones share one connection, which reconnects.
@@ -55,7 +53,8 @@ const LOCKS_AT_ONCE: usize = 1_000;
 /// The work of the steps other than a prepare.
 const NO_WORK: &[u8] = b"";
 
-/// The script's answer: a word for the result, and for some results a detail. For example, `stale` comes with the newest fence.
+/// The script's answer: a word for the result, and for some results a detail. For example, `stale` comes with the
+/// newest fence.
 struct Answer {
     word: String,
     detail: Option<String>,
@@ -81,6 +80,7 @@ impl RedisParticipant {
         if !is_valid_name {
             return Err(invalid(format!("invalid participant name {name:?}: expected 1 to 64 of A-Z a-z 0-9 - _ .")));
         }
+
         // These two texts only appear in error messages.
         let who_needs_the_server = "a participant";
         let what_must_not_be_lost = "a prepared transaction";
@@ -89,11 +89,11 @@ impl RedisParticipant {
         Ok(Self { name, server })
     }
 
-    /// Runs one step of a transaction.
     async fn run_step(&self, step: &str, branch: &Branch, work: &[u8]) -> Result<Answer> {
         let error_context = format!("{step} of the transaction {} at {}", branch.id, self.name);
         let args = ScriptArgs { step, transaction_id: &branch.id.to_string(), fence: branch.fence, work };
         let value = self.run_script(&error_context, &branch.lock, args).await?;
+
         let words: Vec<String> = redis::from_redis_value(value).map_err(|_| self.server.unreadable(&error_context))?;
         let mut words = words.into_iter();
         let Some(word) = words.next() else { return Err(self.server.unreadable(&error_context)) };
@@ -108,17 +108,15 @@ impl RedisParticipant {
         self.server.run(error_context, &SCRIPT, &[key.as_bytes()], &argv).await
     }
 
-    /// Runs the step `commit` or `rollback`, and translates the answer of the script.
     async fn commit_or_roll_back(&self, step: &str, branch: &Branch) -> Result<Ack> {
         let answer = self.run_step(step, branch, NO_WORK).await?;
         match (answer.word.as_str(), answer.detail.as_deref()) {
             ("done", _) => Ok(Ack::Done),
-            // A heuristic answer means that the participant cannot follow the decision. The detail says what has happened to the
-            // work instead: it was committed, rolled back or lost.
             ("heuristic", Some("commit")) => Ok(Ack::Heuristic(HeuristicAction::Commit)),
             ("heuristic", Some("roll-back")) => Ok(Ack::Heuristic(HeuristicAction::RollBack)),
             ("heuristic", Some("lose")) => Ok(Ack::Heuristic(HeuristicAction::Lose)),
-            // The script cannot run the work's commands for this step, because somebody has changed their keys since the prepare.
+            // The script cannot run the work's commands for this step, because somebody has changed their keys since
+            // the prepare.
             ("unable", Some(why)) => {
                 let name = &self.name;
                 let server = self.server.server();
@@ -132,8 +130,8 @@ impl RedisParticipant {
         }
     }
 
-    /// Checks the work without asking the server. Returns the reason if the work is malformed, or has a number that is out of
-    /// range.
+    /// Checks the work without asking the server. Returns the reason if the work is malformed, or has a number that is
+    /// out of range.
     fn reason_to_refuse(&self, work: &[u8]) -> Option<String> {
         match serde_json::from_slice::<RedisWork>(work) {
             Ok(work) => number_out_of_range(&work),
@@ -157,6 +155,7 @@ impl RedisParticipant {
             let answer = self.run_script(error_context, lock, args).await?;
             let (next_cursor, page): (String, BTreeMap<String, Vec<u8>>) =
                 redis::from_redis_value(answer).map_err(|_| self.server.unreadable(error_context))?;
+
             fields.extend(page);
             if next_cursor == "0" {
                 return Ok(fields.iter().filter_map(|(field, value)| parse_open_share(lock, field, value)).collect());
@@ -165,7 +164,6 @@ impl RedisParticipant {
         }
     }
 
-    /// The open shares of all locks.
     async fn open_shares_of_all_locks(&self) -> Result<Vec<Share>> {
         // The name of the lock is the last part of a key. So the key for an empty name is the prefix of all keys.
         let prefix = self.hash_key("");
@@ -187,8 +185,8 @@ impl RedisParticipant {
     }
 }
 
-/// Parses one field of a lock's hash as an open share. Returns `None` if the field is not a share, or if the share may be
-/// forgotten.
+/// Parses one field of a lock's hash as an open share. Returns `None` if the field is not a share, or if the share may
+/// be forgotten.
 ///
 /// The name of a share's field is the id of its transaction. The value has these parts:
 ///
@@ -205,6 +203,7 @@ fn parse_open_share(lock: &str, field: &str, value: &[u8]) -> Option<Share> {
     if !is_open {
         return None;
     }
+
     let state = match state_letter {
         b's' => ShareState::Staged,
         b'c' => ShareState::Committed,
@@ -237,16 +236,15 @@ impl Participant for RedisParticipant {
         if let Some(why) = self.reason_to_refuse(work) {
             return Ok(Vote::Unable(why));
         }
+
         let answer = self.run_step("prepare", branch, work).await?;
         match (answer.word.as_str(), answer.detail) {
             ("prepared", _) => Ok(Vote::Prepared),
             ("rolled-back", _) => Ok(Vote::RolledBack),
-            // The lock has a newer holder, and the detail is that holder's fence.
             ("stale", Some(newest)) => {
                 let newest = newest.parse().map_err(|_| self.server.unreadable("prepare"))?;
                 Ok(Vote::Stale { newest: Fence::new(newest) })
             }
-            // A transaction of an earlier holder is still staged, and the detail is the id of that transaction.
             ("in-doubt", Some(id)) => Ok(Vote::InDoubt { id: id.parse()? }),
             ("unable", Some(why)) => Ok(Vote::Unable(why)),
             _ => Err(self.server.unreadable("prepare")),
@@ -266,8 +264,8 @@ impl Participant for RedisParticipant {
         Ok(())
     }
 
-    /// Reads only the field `open` of the hash, which counts the open shares and is usually 0. A list would be slow, because the
-    /// hash has a field for each transaction of the present hold.
+    /// Reads only the field `open` of the hash, which counts the open shares and is usually 0. A list would be slow,
+    /// because the hash has a field for each transaction of the present hold.
     async fn may_have_staged(&self, lock: &str) -> Result<bool> {
         let open =
             self.server.ask("listing the shares", redis::cmd("HGET").arg(self.hash_key(lock)).arg("open")).await?;
@@ -299,8 +297,8 @@ impl Participant for RedisParticipant {
 /// let credit = RedisWork::new().commit(RedisOp::Add { key: "account:23".into(), by: 2_500 });
 /// ```
 ///
-/// All commands of a step are checked before the first one runs: the types of the keys, the numbers, and whether there is
-/// enough to take. The commands of `commit` are checked at prepare too.
+/// All commands of a step are checked before the first one runs: the types of the keys, the numbers, and whether there
+/// is enough to take. The commands of `commit` are checked at prepare too.
 pub type RedisWork = Work<RedisOp>;
 
 /// A command. Keys and values are text.
@@ -325,13 +323,12 @@ pub enum RedisOp {
     Push { key: String, value: String },
 }
 
-/// Returns an error message for the first number in the work that is out of range. The script counts with the floating-point numbers
-/// of Lua, which are exact only below 2^53.
+/// Returns an error message for the first number in the work that is out of range. The script counts with the
+/// floating-point numbers of Lua, which are exact only below 2^53.
 fn number_out_of_range(work: &RedisWork) -> Option<String> {
     const LIMIT: i64 = 1 << 53;
     for op in work.reserve.iter().chain(&work.commit).chain(&work.rollback) {
         match op {
-            // The amount to take must not be negative, but the amount to add may be.
             RedisOp::Take { key, by } if !(0..LIMIT).contains(by) => {
                 return Some(format!("cannot take {by} from {key:?}: expected 0 to 2^53"));
             }

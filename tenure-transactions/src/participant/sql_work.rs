@@ -20,9 +20,9 @@ use super::Work;
 /// let credit = SqlWork::new().commit(Statement::new(give).param(cents).param(account).rows(1));
 /// ```
 ///
-/// The statements of `commit` are tried at prepare and undone, so that impossible ones are refused there. If others change
-/// the data in between, the commit can still fail. Then the transaction stays committed but unfinished, and `tenure tx ls`
-/// shows it. Statements must not begin or end SQL transactions.
+/// The statements of `commit` are tried at prepare and undone, so that impossible ones are refused there. If others
+/// change the data in between, the commit can still fail. Then the transaction stays committed but unfinished, and
+/// `tenure tx ls` shows it. Statements must not begin or end SQL transactions.
 ///
 /// `SET LOCAL` lasts for one step, so repeat it in each step that needs it. A plain `SET` would stay on the connection.
 pub type SqlWork = Work<Statement>;
@@ -34,6 +34,7 @@ pub struct Statement {
     pub(super) sql: String,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) params: Vec<Param>,
+    /// The number of rows that it must affect; `None` accepts any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) rows: Option<u64>,
 }

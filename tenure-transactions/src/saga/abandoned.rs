@@ -79,6 +79,7 @@ fn checked_lock(builder: LockBuilder, status: &SagaStatus) -> Result<Lock> {
         let message = format!("saga {id:?} runs under the lock {lock:?}, not under {name:?}: return that lock");
         return Err(Error::new(ErrorKind::Mismatch, message));
     }
+
     if !internals::is_plain_mutex(&lock) {
         return Err(invalid(format!(
             "the lock {name:?} is shared or has an owner, so it could be granted while the saga is still running: \

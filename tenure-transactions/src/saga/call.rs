@@ -116,8 +116,8 @@ impl<C> fmt::Debug for Call<C> {
 pub struct Failure {
     pub(super) error: Box<dyn StdError + Send + Sync>,
     pub(super) is_fatal: bool,
-    /// Whether the error reports a lost lock or a stale fence. That lock may be the one that protects this saga, or another one
-    /// that the step uses.
+    /// Whether the error reports a lost lock or a stale fence. That lock may be the one that protects this saga, or
+    /// another one that the step uses.
     pub(super) reports_lost_lock: bool,
 }
 
@@ -137,7 +137,8 @@ impl<E: StdError + Send + Sync + 'static> From<E> for Failure {
     /// Makes a failure that is retried, with two special cases for the errors of `tenure` and `tenure_fence`:
     ///
     /// * An invalid or unsupported request is not retried.
-    /// * After a stale fence or a lost lock, the saga asks the store whether its own lock is lost, and ends this run if it is.
+    /// * After a stale fence or a lost lock, the saga asks the store whether its own lock is lost, and ends this run if
+    ///   it is.
     fn from(error: E) -> Self {
         let dyn_error: &(dyn StdError + 'static) = &error;
         let mut is_fatal = false;

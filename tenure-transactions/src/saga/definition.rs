@@ -1,7 +1,4 @@
 //! The definition of a saga: its steps, how often they are retried, and its builder.
-//!
-//! Each step has an *action*, and a *compensation* that undoes the action. A `SagaStatus` is the progress of one saga, as the
-//! journal stores it. A *run* is one call that works on a saga, and a later run continues where an earlier one has stopped.
 
 use std::error::Error as StdError;
 use std::fmt;
@@ -70,9 +67,9 @@ impl Delays {
         Self::Given(Box::new(move |index| delays().into_iter().nth(index)))
     }
 
-    /// The delay after the failed attempt with this number. The first attempt has the number 1. Returns `None` if no retry is left.
+    /// The delay after the failed attempt with this number. The first attempt has the number 1. Returns `None` if no
+    /// retry is left.
     pub(super) fn delay_after_attempt(&self, attempt: u32, env: &Env) -> Option<Duration> {
-        // The delay after attempt 1 has the index 0.
         let delay_index = attempt.saturating_sub(1);
         match self {
             Self::Doubling { retries, longest } => {
@@ -98,8 +95,8 @@ impl<C> Definition<C> {
         failure.is_fatal || self.fatal_error_tests.iter().any(|is_fatal| is_fatal(&*failure.error))
     }
 
-    /// Checks that the stored saga may be continued: it has the version and the steps of this definition, it runs under the lock of
-    /// `guard`, and no later holder of that lock has taken it over.
+    /// Checks that the stored saga may be continued: it has the version and the steps of this definition, it runs under
+    /// the lock of `guard`, and no later holder of that lock has taken it over.
     pub(super) fn check_may_continue(&self, status: &SagaStatus, guard: &Guard) -> Result<()> {
         let SagaStatus { id, saga, version, steps, lock, fence, .. } = status;
         let recorded_steps: Vec<&str> = steps.iter().map(|step| step.name.as_str()).collect();
@@ -114,12 +111,12 @@ impl<C> Definition<C> {
             );
             return Err(Error::new(ErrorKind::Mismatch, message));
         }
+
         if lock != guard.name() {
             let message =
                 format!("saga {id:?} runs under the lock {lock:?}, not under {:?}: take that lock", guard.name());
             return Err(Error::new(ErrorKind::Mismatch, message));
         }
-        // The status has the fence of the last holder that has worked on the saga. A later holder has a higher fence.
         if *fence > guard.fence() {
             let message = format!("saga {id:?} was taken over by a later holder of its lock, with fence {fence}");
             return Err(Error::new(ErrorKind::Lost, message));
@@ -127,15 +124,16 @@ impl<C> Definition<C> {
         Ok(())
     }
 
-    /// A new run calls this on the status that an earlier run has left. If that status has an active step, the earlier run was
-    /// interrupted in that step, and its attempt counts as failed. The step then gets another attempt, or is given up if it has had
-    /// too many.
+    /// A new run calls this on the status that an earlier run has left. If that status has an active step, the earlier
+    /// run was interrupted in that step, and its attempt counts as failed. The step then gets another attempt, or is
+    /// given up if it has had too many.
     pub(super) fn count_interrupted_attempt(&self, status: &mut SagaStatus, env: &Env) {
         let (index, delays) = match status.active_step() {
             ActiveStep::Action(index) => (index, &self.action_delays),
             ActiveStep::Compensation(index) => (index, &self.compensation_delays),
             ActiveStep::Nothing => return,
         };
+
         let attempts = status.steps[index].attempts;
         let error = format!("attempt {attempts} was interrupted: its process died, or lost the lock");
         let has_retries_left = delays.delay_after_attempt(attempts, env).is_some();
@@ -195,17 +193,16 @@ impl<C: Send + Sync + 'static> SagaBuilder<C> {
         U: Fn(Call<C>) -> UF + Send + Sync + 'static,
         UF: Future<Output = Result<(), Failure>> + Send + 'static,
     {
-        // All steps are stored in one list, so they need one type. Therefore their futures are boxed, and the output of an action
-        // is converted to JSON.
+        // All steps are stored in one list, so they need one type.
         let boxed_action = move |call| -> StepFuture<Value> {
             let attempt = action(call);
             Box::pin(async move {
                 let output = attempt.await?;
-                // If the output cannot be converted, the step fails without a retry.
                 serde_json::to_value(output).map_err(Failure::fatal)
             })
         };
         let boxed_compensation = move |call| -> StepFuture<()> { Box::pin(compensation(call)) };
+
         self.0.steps.push(Step {
             name: name.into(),
             action: Box::new(boxed_action),
@@ -260,6 +257,7 @@ impl<C: Send + Sync + 'static> SagaBuilder<C> {
         if steps.is_empty() {
             return Err(invalid(format!("saga {name:?} has no steps: add one")));
         }
+
         for (index, step) in steps.iter().enumerate() {
             check_name("step", &step.name)?;
             let earlier_steps = &steps[..index];
@@ -267,17 +265,17 @@ impl<C: Send + Sync + 'static> SagaBuilder<C> {
                 return Err(invalid(format!("saga {name:?} has two steps named {:?}: rename one", step.name)));
             }
         }
+
         let minute_to_year = Duration::from_secs(60)..=365 * DAY;
         if !minute_to_year.contains(retention) {
-            // The user sets the retention with the method `keep`.
             return Err(invalid(format!("keep of {retention:?} is out of range: expected a minute to a year")));
         }
         Ok(Saga { definition: Arc::new(self.0), context: context.into(), journal })
     }
 }
 
-/// Checks a name. `what` is "saga" or "step", for the message. The name must have no slash, because slashes separate the parts of
-/// an idempotency key.
+/// Checks a name. `what` is "saga" or "step", for the message. The name must have no slash, because slashes separate
+/// the parts of an idempotency key.
 fn check_name(what: &str, name: &str) -> Result<()> {
     let has_valid_length = (1..=NAME_MAX).contains(&name.len());
     let has_forbidden_character = name.contains('/') || name.contains(char::is_control);

@@ -150,8 +150,8 @@ impl<C: Send + Sync + 'static> Saga<C> {
         self.check_and_run(id, Intent::Resume, guard).await
     }
 
-    /// Continues all unfinished sagas of this name under this lock, one after another, except those that are stuck, or that this
-    /// process runs under the same hold. Returns their ids and results, and logs each error as a warning.
+    /// Continues all unfinished sagas of this name under this lock, one after another, except those that are stuck, or
+    /// that this process runs under the same hold. Returns their ids and results, and logs each error as a warning.
     ///
     /// An unreadable record is reported as an error, and stays as it is. If its lock is unknown, this happens under
     /// every lock.
@@ -166,19 +166,18 @@ impl<C: Send + Sync + 'static> Saga<C> {
     pub async fn resume_all(&self, guard: &Guard) -> Result<Vec<(String, Result<SagaStatus>)>> {
         let env = internals::env(guard);
         let list_future = retry(&env, MAX_OUTAGE, || self.journal.unsettled());
-        // `protect` runs the future until the lock is lost. The first `?` is for that loss, and the second for an error of the journal.
         let entries = guard.protect(list_future).await??;
-        // The id of an entry is `saga:NAME/ID`. With an empty `ID`, that is the prefix of all sagas with this name.
+
         let prefix = entry_id(&self.definition.name, "");
         let mut results = Vec::new();
         for entry in &entries {
             let Some(id) = entry.id.strip_prefix(&prefix) else { continue };
-            // `entry.lock()` is the name of the lock in the record. If even that name is unreadable, the entry is not skipped, so
-            // that it is reported below.
+            // If even the lock's name is unreadable, the entry is not skipped, so that it is reported below.
             let is_under_another_lock = entry.lock().is_some_and(|lock| lock != guard.name());
             if is_under_another_lock {
                 continue;
             }
+
             // The entry is read again, because another task may have resumed the saga since the list was read.
             let load_future = retry(&env, MAX_OUTAGE, || self.journal.load(&entry.id));
             let Some(latest) = guard.protect(load_future).await?? else { continue };
@@ -190,7 +189,6 @@ impl<C: Send + Sync + 'static> Saga<C> {
                     }
                     resumed
                 }
-                // The saga needs no resuming, or the entry is not a saga.
                 Ok(_) => continue,
                 Err(error) => {
                     let message = format!("the journal record cannot be read: {error}");
@@ -198,6 +196,7 @@ impl<C: Send + Sync + 'static> Saga<C> {
                     Err(error)
                 }
             };
+
             match result {
                 // Without the lock, the remaining sagas cannot be resumed either.
                 Err(error) if !guard.is_held() => return Err(error),
@@ -279,12 +278,12 @@ impl<C: Send + Sync + 'static> Saga<C> {
             let message = format!("the hold on {lock:?} is degraded and has no fence, so it cannot protect a saga");
             return Err(Error::new(ErrorKind::Unsupported, message));
         }
+
         let span = report::saga_span(&self.definition.name, id, guard);
-        // `protect` ends the run with an error if the lock is lost.
         let protected_run = guard.protect(self.run_to_end(id, &intent, guard));
         let result_unless_lost = span.clone().instrument(protected_run).await;
-        // The outer error is the loss of the lock, and the inner error is a failure of the run. The caller gets either.
         let result: Result<SagaStatus> = result_unless_lost.flatten();
+
         let outcome = match &result {
             Ok(status) => status.state.to_string(),
             Err(_) => "failed".to_owned(),
@@ -304,8 +303,8 @@ impl<C: Send + Sync + 'static> Saga<C> {
         let mut run = Run::take_over(self, guard, id, intent).await?;
         run.run_steps().await?;
         let status = run.status;
-        // A saga that was already stuck or compensated before this run is not reported again. For a new saga, `state_before` is
-        // `None`.
+
+        // A saga that was already stuck or compensated before this run is not reported again.
         let has_changed_state = run.state_before != Some(status.state);
         if has_changed_state {
             let name = format!("{}/{id}", self.definition.name);
@@ -321,7 +320,6 @@ impl<C: Send + Sync + 'static> Saga<C> {
 
 /// Whether the saga has steps left to run, and this process is not running them under the guard's hold already.
 fn needs_resuming(status: &SagaStatus, guard: &Guard) -> bool {
-    // `status.run` is the id of the run that has last written the record.
     let is_running_here = status.fence == guard.fence() && Running::is_marked(guard, status.run.clone());
     status.has_steps_left() && !is_running_here
 }

@@ -1,6 +1,6 @@
-//! One run of a saga. A *run* is one call that works on a saga, until the saga ends or the lock is lost. The journal stores the
-//! progress of the saga as its *record*, a `SagaStatus`. The run takes that record over from earlier runs, and then alternates
-//! between a step and a write.
+//! One run of a saga. A *run* is one call that works on a saga, until the saga ends or the lock is lost. The journal
+//! stores the progress of the saga as its *record*, a `SagaStatus`. The run takes that record over from earlier runs,
+//! and then alternates between a step and a write.
 //!
 //! ```text
 //!   write: step begun ──▶ action ──▶ write: step done, next one begun ──▶ action ──▶ …
@@ -11,9 +11,6 @@
 //!
 //! Each write names the version that it has seen, and contains the holder's fence. A later holder begins with a write
 //! of its own. Therefore a late write of an earlier one finds another version, and changes nothing.
-//!
-//! Each step has an *action*, and a *compensation* that undoes the action. A saga is *settled* if it has ended, as completed or as
-//! compensated. It is *stuck* if a compensation has failed for good.
 
 use std::time::Duration;
 
@@ -58,7 +55,6 @@ pub(super) enum Intent {
 pub(super) struct Run<'a, C> {
     saga: &'a Saga<C>,
     guard: &'a Guard,
-    /// The clock and the source of randomness.
     env: Env,
     entry_id: String,
     /// The version of the entry that this run has last read or written; `None` before the first write of a new saga.
@@ -71,8 +67,8 @@ pub(super) struct Run<'a, C> {
 }
 
 impl<'a, C> Run<'a, C> {
-    /// Begins a saga, or takes an existing one over, by writing its record. After this write, no earlier run can write any more. A
-    /// settled saga is returned without a write.
+    /// Begins a saga, or takes an existing one over, by writing its record. After this write, no earlier run can write
+    /// any more. A settled saga is returned without a write.
     pub(super) async fn take_over(saga: &'a Saga<C>, guard: &'a Guard, id: &str, intent: &Intent) -> Result<Self> {
         let mut retries = 0;
         loop {
@@ -80,24 +76,25 @@ impl<'a, C> Run<'a, C> {
             if run.status.is_settled() {
                 return Ok(run);
             }
+
             let run_id = random_run_id(&run.env);
-            // The record names the run that owns it, by the fence of the run's holder and by the run's id.
             run.status.fence = guard.fence();
             run.status.run = run_id.clone();
             run.running_mark = Some(Running::mark(guard, run_id));
+
             match run.write_status().await {
                 Ok(()) => return Ok(run),
-                // `is_lost` means here that another run has written between our load and our write. If that was a late write of an
-                // earlier run, the next round can succeed. If a later holder of the lock has written, the record has a higher fence
-                // than ours, and the next `load` refuses to continue the saga.
+                // `is_lost` means here that another run has written between our load and our write. If that was a late
+                // write of an earlier run, the next round can succeed. If a later holder of the lock has written, the
+                // record has a higher fence than ours, and the next `load` refuses to continue the saga.
                 Err(error) if error.is_lost() && retries < MAX_TAKEOVER_RETRIES => retries += 1,
                 Err(error) => return Err(error),
             }
         }
     }
 
-    /// Reads the saga from the journal, or makes a new status if the journal has none. For an existing saga, it checks that this
-    /// run may continue it, and updates the status in memory for the next attempt. It writes nothing.
+    /// Reads the saga from the journal, or makes a new status if the journal has none. For an existing saga, it checks
+    /// that this run may continue it, and updates the status in memory for the next attempt. It writes nothing.
     async fn load(saga: &'a Saga<C>, guard: &'a Guard, id: &str, intent: &Intent) -> Result<Self> {
         let definition = &saga.definition;
         let env = internals::env(guard);
@@ -128,8 +125,8 @@ impl<'a, C> Run<'a, C> {
                 format!("saga {id:?} was begun with another input: use another id for new work, or resume this saga");
             return Err(Error::new(ErrorKind::Mismatch, message));
         }
+
         let state_before = Some(status.state);
-        // If the earlier run has stopped in the middle of a step, that attempt counts as failed, which may use up the retries.
         definition.count_interrupted_attempt(&mut status, &env);
         if let Intent::Retry = intent {
             status.restart_stuck_compensation();
@@ -144,20 +141,20 @@ impl<'a, C> Run<'a, C> {
     /// [`ErrorKind::Lost`] if the lock is lost, or another run has taken the saga over; those of the journal.
     pub(super) async fn run_steps(&mut self) -> Result<()> {
         loop {
-            // The caller drops this future when the lock is lost, but it can do so only while the future is waiting. If no step
-            // ever waits, only this check keeps the next step from beginning without the lock.
+            // The caller drops this future when the lock is lost, but it can do so only while the future is waiting. If
+            // no step ever waits, only this check keeps the next step from beginning without the lock.
             if !self.guard.is_held() {
                 let lock = self.guard.name();
                 let message = format!("the lock {lock:?} is no longer held: its next holder can resume the saga");
                 return Err(Error::new(ErrorKind::Lost, message));
             }
+
             let attempt = match self.status.active_step() {
                 ActiveStep::Action(index) => self.attempt_action(index).await,
                 ActiveStep::Compensation(index) => self.attempt_compensation(index).await,
                 ActiveStep::Nothing => return Ok(()),
             };
             match attempt {
-                // The attempt has advanced the status in memory, and this stores it.
                 Ok(()) => self.write_status().await?,
                 Err(failure) => self.handle_failure(failure).await?,
             }
@@ -185,13 +182,12 @@ impl<'a, C> Run<'a, C> {
         Call { context: self.saga.context.clone(), status: self.status.clone(), step_index, fence: self.guard.fence() }
     }
 
-    /// Reports a failed attempt at the active step, and writes it to the journal. If the step is to be retried, this then sleeps
-    /// for the delay before the next attempt. Otherwise it gives the step up: a failed action starts the compensations, and a
-    /// failed compensation leaves the saga stuck.
+    /// Reports a failed attempt at the active step, and writes it to the journal. If the step is to be retried, this
+    /// then sleeps for the delay before the next attempt. Otherwise it gives the step up: a failed action starts the
+    /// compensations, and a failed compensation leaves the saga stuck.
     async fn handle_failure(&mut self, failure: Failure) -> Result<()> {
-        // A step may fail with an error about a lost lock. That is either our own lock, or another one that the step uses. If it is
-        // ours, a later holder may be working on this saga already, so this run must not compensate anything. `refresh` renews our lock
-        // in the store, and so shows whether it is lost.
+        // The lost lock is either our own, or another one that the step uses. If it is ours, a later holder may be
+        // working on this saga already, so this run must not compensate anything.
         if failure.reports_lost_lock {
             match self.guard.refresh().await {
                 Err(error) if error.is_lost() => return Err(error),
@@ -199,6 +195,7 @@ impl<'a, C> Run<'a, C> {
                 _ => {}
             }
         }
+
         let definition = &self.saga.definition;
         let (index, delays, message_prefix) = match self.status.active_step() {
             ActiveStep::Action(index) => (index, &definition.action_delays, ""),
@@ -210,7 +207,6 @@ impl<'a, C> Run<'a, C> {
         let message = format!("attempt {attempt} at {message_prefix}{} failed: {failure}", step.name);
         report_event(Some(self.guard), &format!("{}/{}", definition.name, self.status.id), "step_failed", message);
 
-        // The pause stays zero if the step is given up.
         let mut pause = Duration::ZERO;
         let delay_if_retries_left = delays.delay_after_attempt(attempt, &self.env);
         match delay_if_retries_left {
@@ -218,9 +214,9 @@ impl<'a, C> Run<'a, C> {
                 self.status.count_failure_for_retry(index, failure.to_string());
                 pause = delay;
             }
-            // The retries are used up, or the failure is fatal.
             _ => self.status.give_up(failure.to_string()),
         }
+
         self.write_status().await?;
         self.env.sleep(pause).await;
         Ok(())
@@ -233,13 +229,15 @@ impl<'a, C> Run<'a, C> {
     /// [`ErrorKind::Lost`] if another run has taken the saga over; those of the journal, after which the status may
     /// have been written.
     async fn write_status(&mut self) -> Result<()> {
-        // Each write gets a new number. If the reply to the write is lost, `version_of_own_write` looks for that number in the journal.
+        // Each write gets a new number. If the reply to the write is lost, `version_of_own_write` looks for that number
+        // in the journal.
         self.status.writes += 1;
         self.status.updated = self.env.wall();
         // Only the record of a saga that has ended may expire.
         let keep =
             if self.status.is_settled() { Keep::For(self.saga.definition.retention) } else { Keep::UntilForgotten };
         let value = self.status.encode();
+
         let journal = &self.saga.journal;
         // Repeating the write is safe, because at most one attempt finds the expected version.
         let write = || journal.write(&self.entry_id, self.version, &value, keep);
@@ -255,8 +253,9 @@ impl<'a, C> Run<'a, C> {
         Ok(())
     }
 
-    /// Examines the entry that was read after a write has conflicted. If the entry contains that very write, this returns its
-    /// version. Otherwise another run has taken the saga over, or the record was deleted, and this fails with `ErrorKind::Lost`.
+    /// Examines the entry that was read after a write has conflicted. If the entry contains that very write, this
+    /// returns its version. Otherwise another run has taken the saga over, or the record was deleted, and this fails
+    /// with `ErrorKind::Lost`.
     fn version_of_own_write(&self, found: Option<Entry>) -> Result<u64> {
         let ours = &self.status;
         let id = &ours.id;
@@ -264,13 +263,14 @@ impl<'a, C> Run<'a, C> {
             let message = format!("somebody deleted the journal record of saga {id:?} while it was running");
             return Err(Error::new(ErrorKind::Lost, message));
         };
+
         let stored = read_status(&entry)?;
-        // `run` is the random id of the run that wrote the record, and `writes` counts the writes. Together they identify one
-        // write.
+        // Together, `run` and `writes` identify one write.
         let is_our_last_write = stored.run == ours.run && stored.writes == ours.writes;
         if is_our_last_write {
             return Ok(entry.version);
         }
+
         let who = if stored.fence > ours.fence { "a later holder of its lock" } else { "another run" };
         let message = format!("saga {id:?} was taken over by {who}, with fence {}", stored.fence);
         Err(Error::new(ErrorKind::Lost, message))
@@ -285,6 +285,7 @@ fn new_status<C>(saga: &Saga<C>, guard: &Guard, id: &str, intent: &Intent, env: 
         let message = format!("there is no saga {id:?} of {name:?} in the journal ({journal}): it may have expired");
         return Err(Error::new(ErrorKind::Missing, message));
     };
+
     let steps = saga.definition.step_names();
     let mut status = SagaStatus::new(name, *version, &steps, id, input.clone());
     status.lock = guard.name().to_owned();

@@ -45,7 +45,8 @@ pub struct SagaStatus {
     pub lock: String,
     /// The fence of the latest holder that has continued it.
     pub fence: Fence,
-    /// The random id of the run that wrote this. By this and `writes`, a run recognises its own write when a reply was lost.
+    /// The random id of the run that wrote this. By this and `writes`, a run recognises its own write when a reply was
+    /// lost.
     pub(super) run: String,
     /// How often the record was written.
     pub(super) writes: u64,
@@ -121,8 +122,8 @@ pub(super) enum ActiveStep {
 }
 
 impl SagaStatus {
-    /// The status of a new saga, whose first action is about to run. The fields `lock`, `fence`, `run`, `since` and `updated` get
-    /// placeholders, which the caller replaces before the first write.
+    /// The status of a new saga, whose first action is about to run. The fields `lock`, `fence`, `run`, `since` and
+    /// `updated` get placeholders, which the caller replaces before the first write.
     pub(super) fn new(saga: &str, version: u32, steps: &[&str], id: &str, input: Value) -> Self {
         let pending_step = |name: &str| SagaStep {
             name: name.to_owned(),
@@ -147,6 +148,7 @@ impl SagaStatus {
             since: 0,
             updated: 0,
         };
+
         let first_step = 0;
         status.begin_action(first_step);
         status
@@ -190,13 +192,14 @@ impl SagaStatus {
             let names: Vec<_> = self.steps.iter().map(|step| step.name.as_str()).collect();
             return Err(invalid(format!("saga {:?} has no step {step:?}, only {}", self.saga, names.join(", "))));
         };
+
         let Some(output) = &found.output else { return Ok(None) };
         let describe_value = || format!("the output of step {step:?} of saga {:?}", self.id);
         from_json(output, describe_value).map(Some)
     }
 
-    /// The action or compensation that has to run now. A step is marked as `Begun` or `Undoing` before it runs, so this is the step
-    /// with that mark.
+    /// The action or compensation that has to run now. A step is marked as `Begun` or `Undoing` before it runs, so this
+    /// is the step with that mark.
     pub(super) fn active_step(&self) -> ActiveStep {
         match self.state {
             SagaState::Running => match self.index_of_step_in(StepState::Begun) {
@@ -221,6 +224,7 @@ impl SagaStatus {
         step.state = StepState::Done;
         step.output = Some(output);
         step.error = None;
+
         let next_index = index + 1;
         if next_index < self.steps.len() {
             self.begin_action(next_index);
@@ -235,11 +239,13 @@ impl SagaStatus {
         step.attempts = 1;
     }
 
-    /// Marks the step as undone, and the step before it as undoing. After the first step, it marks the saga as compensated.
+    /// Marks the step as undone, and the step before it as undoing. After the first step, it marks the saga as
+    /// compensated.
     pub(super) fn finish_compensation_and_advance(&mut self, index: usize) {
         let step = &mut self.steps[index];
         step.state = StepState::Undone;
         step.error = None;
+
         if index > 0 {
             self.begin_compensation(index - 1);
         } else {
@@ -261,8 +267,8 @@ impl SagaStatus {
         step.error = Some(error);
     }
 
-    /// Stops retrying the active step. After a failed action, the saga begins to compensate. After a failed compensation, the saga
-    /// is stuck.
+    /// Stops retrying the active step. After a failed action, the saga begins to compensate. After a failed
+    /// compensation, the saga is stuck.
     pub(super) fn give_up(&mut self, error: String) {
         match self.active_step() {
             ActiveStep::Action(index) => {
@@ -321,6 +327,7 @@ impl fmt::Display for SagaStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { saga, id, state, steps, .. } = self;
         write!(f, "{saga}/{id} is {state}")?;
+
         // At most one step is active. A stuck saga has one too: the step whose compensation has failed.
         let active = steps.iter().find(|step| matches!(step.state, StepState::Begun | StepState::Undoing));
         if let Some(step) = active {
@@ -330,7 +337,6 @@ impl fmt::Display for SagaStatus {
                 write!(f, ": {error}")?;
             }
         } else if let Some(cause) = &self.cause {
-            // The saga is compensated, and `cause` names the action that has failed.
             write!(f, ", because {cause}")?;
         }
         Ok(())

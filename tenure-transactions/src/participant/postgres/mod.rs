@@ -3,12 +3,12 @@
 //! It uses tables of staged work instead of `PREPARE TRANSACTION`, which is off by default, keeps its row locks until
 //! the decision, and prevents vacuuming.
 //!
-//! * A *share* is this participant's part of one transaction, and a row of `tenure_share`. It is *staged* from the prepare until
-//!   the commit or rollback. It is *finished* once the coordinator has allowed the participant to forget it.
-//! * A `Branch` names a transaction, with its lock and fence. A *hold* is one grant of a lock, and a later hold has a higher fence.
+//! * A share is a row of `tenure_share`. It is *finished* once the coordinator has allowed the participant to
+//!   forget it.
 //! * Each lock has a *fence row* in `tenure_share_fence`, with the newest fence that this participant has seen.
-//! * A *step* is one call of the coordinator, such as a prepare. Each step is one SQL transaction. The step returns an `End`, which
-//!   says whether to commit or roll back that SQL transaction, and contains the answer for the coordinator.
+//! * A *step* is one call of the coordinator, such as a prepare. Each step is one SQL transaction. The step returns an
+//!   `End`, which says whether to commit or roll back that SQL transaction, and contains the answer for the
+//!   coordinator.
 
 mod schema;
 mod scope;
@@ -36,15 +36,15 @@ use crate::{TransactionId, invalid};
 /// It stores its shares in the tables `tenure_share` and `tenure_share_fence`. Each step is one SQL transaction. Steps
 /// under the same lock run one after another, others in parallel.
 ///
-/// The URL can ask for TLS, as that of a [journal](crate::journal::PostgresJournal#tls). Records contain it without these
-/// options, so pass `--participant NAME=URL` to `tenure tx recover` if you need them. Clones share up to eight connections.
+/// The URL can ask for TLS, as that of a [journal](crate::journal::PostgresJournal#tls). Records contain it without
+/// these options, so pass `--participant NAME=URL` to `tenure tx recover` if you need them. Clones share up to eight
+/// connections.
 ///
 /// Behind a pooler in transaction mode, add `pgbouncer=true` to the URL. Otherwise its other clients get our settings.
 #[derive(Clone, Debug)]
 pub struct PostgresParticipant {
     name: String,
     server: PostgresServer,
-    /// Counts calls of `forget`.
     forget_calls: Arc<AtomicU32>,
 }
 
@@ -96,15 +96,16 @@ impl PostgresParticipant {
         self.server.migrate(Self::MIGRATION).await
     }
 
-    /// Locks the fence row of `lock`, so that other steps under this lock wait. Returns the newest fence, and leaves it unchanged.
+    /// Locks the fence row of `lock`, so that other steps under this lock wait. Returns the newest fence, and leaves it
+    /// unchanged.
     async fn lock_fence_row(&self, tx: &Transaction<'_>, lock: &str) -> Result<Fence> {
         self.lock_and_raise_fence_row(tx, lock, Fence::NONE).await
     }
 
     /// Locks the fence row of `lock`, and stores `fence` in it if that is newer. Returns the newest fence.
     ///
-    /// It writes the row even if the fence stays the same. So the commit of every step waits for the synchronous standbys, even if
-    /// the step is a repetition and finds its work already done.
+    /// It writes the row even if the fence stays the same. So the commit of every step waits for the synchronous
+    /// standbys, even if the step is a repetition and finds its work already done.
     async fn lock_and_raise_fence_row(&self, tx: &Transaction<'_>, lock: &str, fence: Fence) -> Result<Fence> {
         const RAISE: &str = "INSERT INTO tenure_share_fence AS f (participant, lock, fence) VALUES ($1, $2, $3)
             ON CONFLICT (participant, lock) DO UPDATE SET fence = GREATEST(f.fence, excluded.fence), used = now()
@@ -128,6 +129,7 @@ impl PostgresParticipant {
             .query_typed_opt(FIND, &[(&self.name, Type::TEXT), (&branch.id.to_string(), Type::TEXT)])
             .await
             .map_err(explain)?;
+
         let Some(row) = found else { return Ok(None) };
         let work = match row.get::<_, Option<&[u8]>>("work") {
             Some(json) => self.parse_work(json)?,
@@ -146,6 +148,7 @@ impl PostgresParticipant {
         const PUT: &str = "INSERT INTO tenure_share (participant, id, lock, fence, state, work)
             VALUES ($1, $2, $3, $4, $5, $6)
             ON CONFLICT (participant, id) DO UPDATE SET state = excluded.state, work = excluded.work";
+
         let (state, work) = match new_state {
             NewState::Staged { work } => ("staged", Some(work)),
             NewState::Committed => ("committed", None),
@@ -170,18 +173,19 @@ impl PostgresParticipant {
         Ok(())
     }
 
-    /// The step of a prepare. It refuses if the transaction was rolled back here, if its fence is stale, if an older hold has left
-    /// a share staged, or if the work is impossible. A refusal rolls the SQL transaction back.
+    /// The step of a prepare. It refuses if the transaction was rolled back here, if its fence is stale, if an older
+    /// hold has left a share staged, or if the work is impossible. A refusal rolls the SQL transaction back.
     ///
     /// Otherwise it runs the statements that reserve, stages the work, and deletes finished shares of older holds.
     async fn check_and_stage(&self, tx: &Transaction<'_>, branch: &Branch, work: &[u8]) -> Result<End<Vote>> {
         const STAGED_BY_OLDER_HOLD: &str = "SELECT id FROM tenure_share
             WHERE participant = $1 AND lock = $2 AND fence < $3 AND state = 'staged' LIMIT 1";
-        // This deletes at most 1,000 rows, because a hold that lasted some days may have left millions. `DELETE` has no `LIMIT`, so
-        // a subquery selects the rows by `ctid`, their physical address.
+        // This deletes at most 1,000 rows, because a hold that lasted some days may have left millions. `DELETE` has no
+        // `LIMIT`, so a subquery selects the rows by `ctid`, their physical address.
         const DELETE_FINISHED_OF_OLDER_HOLDS: &str =
             "DELETE FROM tenure_share WHERE ctid = ANY (ARRAY(SELECT ctid FROM tenure_share
             WHERE participant = $1 AND lock = $2 AND fence < $3 AND finished IS NOT NULL LIMIT 1000))";
+
         let explain = |error| self.server.explain(error);
         let refuse = |vote| Ok(End::RollBack(vote));
         let newest = self.lock_and_raise_fence_row(tx, &branch.lock, branch.fence).await?;
@@ -194,6 +198,7 @@ impl PostgresParticipant {
         if newest > branch.fence {
             return refuse(Vote::Stale { newest });
         }
+
         let fence = branch.fence.get() as i64;
         let older_holds: &Params<'_> = &[(&self.name, Type::TEXT), (&branch.lock, Type::TEXT), (&fence, Type::INT8)];
         let staged_by_older_hold = tx.query_typed_opt(STAGED_BY_OLDER_HOLD, older_holds).await.map_err(explain)?;
@@ -213,8 +218,8 @@ impl PostgresParticipant {
         Ok(End::Commit(Vote::Prepared))
     }
 
-    /// Runs the user's statements that reserve what the commit needs. Then it tests the user's statements for the commit and those
-    /// for the rollback: it runs each list inside a savepoint, and undoes it.
+    /// Runs the user's statements that reserve what the commit needs. Then it tests the user's statements for the
+    /// commit and those for the rollback: it runs each list inside a savepoint, and undoes it.
     async fn reserve_and_dry_run(&self, tx: &Transaction<'_>, work: &[u8]) -> Result<()> {
         let explain = |error| self.server.explain(error);
         let work = self.parse_work(work)?;
@@ -236,14 +241,16 @@ impl PostgresParticipant {
             if statements.is_empty() {
                 continue;
             }
+
             tx.batch_execute(&begin_trial).await.map_err(explain)?;
             self.run_statements(tx, statements).await?;
             if let Some(departure) = &departure {
                 departure.check(step, &Scope::read(tx).await.map_err(explain)?)?;
             }
-            // This checks the deferred constraints now. Otherwise Postgres would first check them in the real commit or rollback,
-            // when it is too late to refuse.
+            // This checks the deferred constraints now. Otherwise Postgres would first check them in the real commit or
+            // rollback, when it is too late to refuse.
             tx.batch_execute("SET CONSTRAINTS ALL IMMEDIATE").await.map_err(explain)?;
+
             let undo = "ROLLBACK TO SAVEPOINT tenure_trial; RELEASE SAVEPOINT tenure_trial";
             tx.batch_execute(undo).await.map_err(explain)?;
         }
@@ -263,7 +270,7 @@ impl PostgresParticipant {
                     self.server.explain(error)
                 }
             })?;
-            // `rows` is `None` if the user accepts any number of affected rows.
+
             if let Some(expected) = statement.rows
                 && count != expected
             {
@@ -291,6 +298,7 @@ impl PostgresParticipant {
                 }
                 return Ok(End::Commit(Ack::Done));
             };
+
             let (new_state, statements) = match (state, decision) {
                 (ShareState::Staged, Decision::Commit) => (NewState::Committed, &work.commit),
                 (ShareState::Staged, Decision::RollBack) => (NewState::RolledBack, &work.rollback),
@@ -326,7 +334,8 @@ fn lacks_parameters(error: &tokio_postgres::Error) -> bool {
     })
 }
 
-/// Ends a step without any change. Tells the coordinator that its decision cannot be followed, and what has happened to the work instead.
+/// Ends a step without any change. Tells the coordinator that its decision cannot be followed, and what has happened to
+/// the work instead.
 fn cannot_follow_decision(what_happened: HeuristicAction) -> End<Ack> {
     End::RollBack(Ack::Heuristic(what_happened))
 }
@@ -391,20 +400,21 @@ impl Participant for PostgresParticipant {
     }
 
     async fn forget(&self, branch: &Branch) -> Result<()> {
-        // This statement is a cleanup, which only some calls run, after their step. It deletes the rows of locks that were not used for
-        // a week and have only finished shares. After so long, no late message is still on its way.
+        // After a week without use, no late message for a lock is still on its way.
         const DELETE_UNUSED_LOCKS: &str = "WITH gone AS (DELETE FROM tenure_share_fence AS f WHERE participant = $1
                 AND used < now() - interval '7 days' AND NOT EXISTS (SELECT FROM tenure_share AS s
                     WHERE s.participant = f.participant AND s.lock = f.lock AND s.finished IS NULL)
                 RETURNING lock)
             DELETE FROM tenure_share WHERE participant = $1 AND lock IN (SELECT lock FROM gone)";
-        // After its commit or rollback, we only keep a share in case its prepare arrives late. If the lock has a newer fence by now, such a
-        // prepare is refused as stale anyway, so the share can be deleted at once. `$3` is the lock's newest fence.
+        // After its commit or rollback, we only keep a share in case its prepare arrives late. If the lock has a newer
+        // fence by now, such a prepare is refused as stale anyway, so the share can be deleted at once. `$3` is the
+        // lock's newest fence.
         const DELETE_IF_OLDER: &str =
             "DELETE FROM tenure_share WHERE participant = $1 AND id = $2 AND fence < $3 AND state <> 'staged'";
         // If the share has not been deleted, this marks it as finished. The prepare of a later hold deletes it then.
         const MARK_FINISHED: &str =
             "UPDATE tenure_share SET finished = now() WHERE participant = $1 AND id = $2 AND state <> 'staged'";
+
         let step = async |tx: &Transaction<'_>| {
             let newest_fence = self.lock_fence_row(tx, &branch.lock).await?;
             let newest_fence_as_bigint = newest_fence.get() as i64;
@@ -420,11 +430,10 @@ impl Participant for PostgresParticipant {
             Ok(End::Commit(()))
         };
         self.server.transact(step).await?;
+
         let earlier_calls = self.forget_calls.fetch_add(1, Ordering::Relaxed);
-        // The first call, and then one in `SWEEP_EVERY`, also cleans up unused locks.
         if earlier_calls.is_multiple_of(SWEEP_EVERY) {
-            // The cleanup may fail or be lost without harm, so its result is ignored. It uses `read` although it deletes rows,
-            // because `read` does not require that the standbys confirm the change.
+            // The cleanup may fail or be lost without harm. It uses `read`, because the standbys need not confirm it.
             let _ = self
                 .server
                 .read(async |client| client.execute_typed(DELETE_UNUSED_LOCKS, &[(&self.name, Type::TEXT)]).await)
@@ -434,13 +443,13 @@ impl Participant for PostgresParticipant {
     }
 
     async fn list(&self, lock: Option<&str>) -> Result<Vec<Share>> {
-        // If `lock` is `None`, `$2` is NULL, and the `COALESCE` lets every lock match.
         const LIST: &str = "SELECT id, lock, fence, state FROM tenure_share
             WHERE participant = $1 AND finished IS NULL AND lock = COALESCE($2, lock) ORDER BY fence, id";
         let rows = self
             .server
             .read(async |client| client.query_typed(LIST, &[(&self.name, Type::TEXT), (&lock, Type::TEXT)]).await)
             .await?;
+
         let mut shares = Vec::new();
         for row in &rows {
             let branch = Branch { id: transaction_id_of_row(row)?, lock: row.get("lock"), fence: fence_of_row(row) };

@@ -126,6 +126,7 @@ impl PostgresParticipant {
         for table in share_tables(tx.client()).await.map_err(|error| self.server.explain(error))? {
             tables.push((self.evidence(tx, &table, branch).await?, table));
         }
+
         let strongest = tables.iter().map(|(evidence, _)| *evidence).max().unwrap_or(Evidence::Nothing);
         tables.retain(|(evidence, _)| *evidence == strongest);
         Ok((strongest, tables.into_iter().map(|(_, table)| table).collect()))
@@ -144,6 +145,7 @@ impl PostgresParticipant {
         let id = branch.id.to_string();
         let params: &Params<'_> = &[(&self.name, Type::TEXT), (&id, Type::TEXT), (&branch.lock, Type::TEXT)];
         let row = tx.query_typed_one(&find, params).await.map_err(|error| self.server.explain(error))?;
+
         Ok(match row.get("state") {
             Some("rolled-back") => Evidence::Tombstone,
             Some(_) => Evidence::Prepared,

@@ -134,6 +134,7 @@ impl Participant for PostgresTenants {
                 (self.in_schemas(&self.infer_search_path(branch, decision).await?), Origin::Unknown)
             }
         };
+
         let ack = tenant.settle(origin, branch, decision).await?;
         self.found.lock().insert(branch.id, tenant);
         Ok(ack)
@@ -155,6 +156,7 @@ impl Participant for PostgresTenants {
                 shares.push(share);
             }
         }
+
         shares.sort_by_key(|share| (share.branch.fence, share.branch.id));
         Ok(shares)
     }
