@@ -1,7 +1,7 @@
 //! Which requests the server answers.
 //!
-//! Any site can make a browser send requests to this machine: the check of `Origin` refuses them. A site can also point its own
-//! name at this machine: the check of `Host` refuses that. Only the token keeps out other people and programs.
+//! Any site can make a browser send requests to this machine: the check of `Origin` refuses them. A site can also point
+//! its own name at this machine: the check of `Host` refuses that. Only the token keeps out other people and programs.
 
 use std::cell::Cell;
 use std::env::VarError;
@@ -21,7 +21,6 @@ const VARIABLE: &str = "TENURE_UI_TOKEN";
 /// An open page sends one request a second.
 const REQUESTS_PER_SECOND: u32 = 100;
 
-/// The answer to a request that is refused.
 pub(super) struct Refusal {
     pub(super) status: StatusCode,
     pub(super) message: &'static str,
@@ -62,15 +61,16 @@ impl Access {
     /// Takes the token from the environment. If there is none and the options need one, it makes a random one.
     pub(super) fn new(options: &Ui) -> Result<Self> {
         let may_change = options.allow_break || options.allow_job_changes;
-        // Other machines can reach us if we listen on a public address, or through a proxy, which is what --host is for.
+        // Other machines can reach us if we listen on a public address, or through a proxy, which is what --host is
+        // for.
         let needs_token = may_change || !options.listen.ip().is_loopback() || !options.hosts.is_empty();
+
         let is_valid =
             |token: &str| (16..=256).contains(&token.len()) && token.bytes().all(|byte| byte.is_ascii_graphic());
         let token = match std::env::var(VARIABLE) {
             Ok(token) if is_valid(token.trim()) => Token::Given(token.trim().to_owned()),
             Err(VarError::NotPresent) if needs_token => Token::Random(format!("{:032x}", rand::random::<u128>())),
             Err(VarError::NotPresent) => Token::NotNeeded,
-            // The variable is set, but its value is no valid token.
             _ => {
                 let fix = "give 16 to 256 ASCII characters without spaces, as from `openssl rand -hex 16`, or unset it";
                 return Err(Failure::usage(format!("{VARIABLE} is no valid token: {fix}")));
@@ -87,7 +87,8 @@ impl Access {
         }
     }
 
-    /// Refuses a request that is for a host name that we do not have, or that comes from another site. Every request must pass this.
+    /// Refuses a request that is for a host name that we do not have, or that comes from another site. Every request
+    /// must pass this.
     pub(super) fn check_site(&self, headers: &HeaderMap) -> Result<(), Refusal> {
         let host = headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
         // Any port is fine, because a tunnel may change it.
@@ -96,6 +97,7 @@ impl Access {
             let message = "This host name is not allowed. Start tenure ui with --host NAME.";
             return Err(Refusal::new(StatusCode::FORBIDDEN, message));
         }
+
         // Programs send no `Origin`, and a browser sends none when it opens the page.
         let Some(origin) = headers.get(ORIGIN) else { return Ok(()) };
         let is_our_site = *origin == format!("http://{host}") || *origin == format!("https://{host}");
@@ -112,16 +114,18 @@ impl Access {
         is_ip_address || is_given_name || host.eq_ignore_ascii_case("localhost")
     }
 
-    /// A request for data or for a change must pass this in addition to [`check_site`](Self::check_site). It checks the header
-    /// Sec-Fetch-Site and the token, and then counts the request against the limit per second.
+    /// A request for data or for a change must pass this in addition to [`check_site`](Self::check_site). It checks the
+    /// header Sec-Fetch-Site and the token, and then counts the request against the limit per second.
     pub(super) fn check_api_request(&self, headers: &HeaderMap, now: Instant) -> Result<(), Refusal> {
-        // If another site makes the browser load our URL as an image, the request has no `Origin`, but it has this header. Its value is
-        // "same-origin" for our own page, and "none" if the user has typed the URL. Programs do not send the header.
+        // If another site makes the browser load our URL as an image, the request has no `Origin`, but it has this
+        // header. Its value is "same-origin" for our own page, and "none" if the user has typed the URL. Programs do
+        // not send the header.
         let is_from_other_site =
             headers.get("sec-fetch-site").is_some_and(|site| site != "same-origin" && site != "none");
         if is_from_other_site {
             return Err(Refusal::new(StatusCode::FORBIDDEN, "The request comes from another site."));
         }
+
         self.check_token(headers)?;
         self.count_request(now)
     }
@@ -131,6 +135,7 @@ impl Access {
             Token::NotNeeded => return Ok(()),
             Token::Given(token) | Token::Random(token) => token,
         };
+
         let sent = headers.get(AUTHORIZATION).and_then(|value| value.as_bytes().strip_prefix(b"Bearer "));
         if sent.is_some_and(|sent| is_same(sent, token.as_bytes())) {
             return Ok(());
@@ -146,10 +151,12 @@ impl Access {
         if now - present_second.began >= Duration::from_secs(1) {
             present_second = Second::beginning(now);
         }
+
         if present_second.requests >= REQUESTS_PER_SECOND {
             let message = "tenure ui gets too many requests. Try again in a second.";
             return Err(Refusal::new(StatusCode::TOO_MANY_REQUESTS, message));
         }
+
         present_second.requests += 1;
         self.second.set(present_second);
         Ok(())
@@ -161,6 +168,7 @@ fn is_same(sent: &[u8], token: &[u8]) -> bool {
     if sent.len() != token.len() {
         return false;
     }
+
     let mut different_bits = 0;
     for (sent_byte, token_byte) in sent.iter().zip(token) {
         // `black_box` keeps the compiler from ending the loop at the first difference.

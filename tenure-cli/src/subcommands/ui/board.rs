@@ -1,6 +1,5 @@
-//! The board is all that the server knows of the store: the last picture, whether the store is down, and recent holds and waits.
-//!
-//! A sample is the result of one read of the store. A picture has the locks and jobs of a sample that succeeded.
+//! The board is all that the server knows of the store: the last picture, whether the store is down, and recent holds
+//! and waits.
 
 use std::cmp::Reverse;
 use std::collections::HashSet;
@@ -25,7 +24,8 @@ const WHO_MAX: usize = 120;
 #[derive(Default)]
 pub(super) struct Board {
     pub(super) picture: Option<Picture>,
-    /// Each read of the store sets this, even one that fails. It is false again while the reader rests for lack of a browser.
+    /// Each read of the store sets this, even one that fails. It is false again while the reader rests for lack of a
+    /// browser.
     pub(super) is_being_updated: bool,
     /// Why the last read failed.
     pub(super) down: Option<String>,
@@ -38,7 +38,8 @@ pub(super) struct Board {
     pub(super) runs: Runs,
 }
 
-/// The last read that succeeded. Its locks are sorted by their number of waiters, and its jobs by how much they need attention.
+/// The last read that succeeded. Its locks are sorted by their number of waiters, and its jobs by how much they need
+/// attention.
 pub(super) struct Picture {
     pub(super) contents: Contents<Lock>,
     pub(super) at: Instant,
@@ -59,30 +60,28 @@ pub(super) struct Hold {
 }
 
 impl Board {
-    /// Updates the board with a new sample, the job histories that were read with it, and the client that has read them.
+    /// Updates the board with a new sample, the job histories that were read with it, and the client that has read
+    /// them.
     ///
     /// If the read has failed, the previous picture stays. Otherwise the sample becomes the new picture.
     pub(super) fn add(&mut self, sample: Sample<Lock>, histories: Vec<(String, Entry)>, client: Option<Client>) {
         self.down = sample.contents.as_ref().err().map(|failure| failure.message.clone());
         self.client = client;
-        // While no browser asks for data, the reader takes a break and clears `is_being_updated`. So `follows_previous_read` is false
-        // for the first sample after such a break.
+        // This is false for the first sample after a break, which the reader takes while no browser asks for data.
         let follows_previous_read = self.is_being_updated;
         self.is_being_updated = true;
         let Ok(mut contents) = sample.contents else { return };
+
         if let Ok(locks) = &mut contents.locks {
-            // The locks with the most waiters come first. Among equal ones, those that cannot be read come first.
             locks.sort_by_key(|lock| Reverse((lock.blocked_waiters().len(), lock.info.unreadable.is_some())));
         }
         if let Ok(jobs) = &mut contents.jobs {
             self.runs.add(histories);
-            // This drops the histories of jobs that the store no longer has.
             self.runs.retain(jobs);
-            // First come the jobs that have failed, are overdue or cannot be read, then the paused ones, and then those whose last failure
-            // is most recent.
             let failed_at = |job: &JobInfo| self.runs.last_failure(job).map(|run| run.started);
             jobs.sort_by_cached_key(|job| Reverse((is_troubled(job), job.paused.is_some(), failed_at(job))));
         }
+
         let picture = Picture { contents, at: sample.began, interval: sample.next_read - sample.began };
         let previous = self.picture.take();
         // After a break, we do not know what has happened between the two pictures, so we do not compare them.
@@ -93,7 +92,8 @@ impl Board {
         self.picture = Some(picture);
     }
 
-    /// The client to read with, and the jobs whose runs a page lacks. `None` if there are no such jobs, or the store is down.
+    /// The client to read with, and the jobs whose runs a page lacks. `None` if there are no such jobs, or the store is
+    /// down.
     pub(super) fn missing_runs(&self) -> Option<(Client, Vec<JobInfo>)> {
         let jobs = self.runs.missing(self.picture.as_ref()?.jobs());
         if jobs.is_empty() {
@@ -112,7 +112,8 @@ impl Board {
         }
     }
 
-    /// For each of the locks with the most waiters, logs how long all its waiters together have waited since the picture `before`.
+    /// For each of the locks with the most waiters, logs how long all its waiters together have waited since the
+    /// picture `before`.
     fn remember_waits(&mut self, before: &Picture, now: &Picture) {
         let between_pictures = now.at - before.at;
         // A picture's locks are sorted by their number of waiters.
@@ -141,9 +142,7 @@ impl Picture {
 
 impl From<LockInfo> for Lock {
     fn from(info: LockInfo) -> Self {
-        // A lock has a leader if it is used for an election.
         let leader = Leader::of(&info);
-        // A search finds the lock by the description of each holder and waiter, and by the leader's address.
         let mut words: Vec<String> = info.holders.iter().chain(&info.waiters).map(describe_holder).collect();
         if let Some(leader) = &leader
             && let Some(address) = &leader.address

@@ -1,4 +1,5 @@
-//! The changes that a page can ask for. The caller has checked the request's site, token and method, and the right to change.
+//! The changes that a page can ask for. The caller has checked the request's site, token and method, and the right to
+//! change.
 
 use std::time::Duration;
 
@@ -23,7 +24,8 @@ pub(super) type Answer = (StatusCode, String);
 pub(super) enum Change {
     Break(Holder),
     Trigger,
-    /// `shown_fence` is the fence of the last run that the user saw, so that a second click cannot allow a second attempt.
+    /// `shown_fence` is the fence of the last run that the user saw, so that a second click cannot allow a second
+    /// attempt.
     Retry {
         shown_fence: Option<Fence>,
     },
@@ -56,6 +58,7 @@ impl Change {
             Some(Err(error)) => error,
             None => tenure::Error::new(ErrorKind::NoReply, "it does not answer"),
         };
+
         match error.kind() {
             ErrorKind::Invalid => (StatusCode::BAD_REQUEST, format!("Nothing was changed: {error}")),
             // The store works, but no machine has taken the triggered run in time.
@@ -77,8 +80,7 @@ impl Change {
     async fn apply(&self, client: &Client, name: &str) -> tenure::Result<Applied> {
         match self {
             Self::Break(holder) => {
-                // The holder learns who has broken its lock from the setting `purpose` of the breaking client. So we build a second
-                // client, with our name in that setting.
+                // The holder learns who has broken its lock from the `purpose` of the breaking client.
                 let purpose = format!("tenure ui of {}", identity::user());
                 let client = op_timeout::client_builder(client.store().clone()).purpose(purpose).build()?;
                 let is_broken = client.break_holder(name, holder).await?;
@@ -110,7 +112,6 @@ impl Change {
         }
     }
 
-    /// Prints to stderr that the change was made.
     fn log(&self, name: &str, out: Output) {
         let (mut event, text) = match self {
             Self::Break(holder) => (
@@ -124,6 +125,7 @@ impl Change {
             }
             Self::Resume => (json!({ "event": "resumed" }), format!("resumed {name}")),
         };
+
         event["name"] = json!(name);
         out.report(&event, &text);
     }
@@ -131,8 +133,7 @@ impl Change {
 
 /// Allows the job one more attempt, unless it has run again since the page showed it.
 ///
-/// Each run has its own fence, which is a number that rises. `shown_fence` is the fence of the last run that the page showed, or `None`
-/// if the page showed no run.
+/// `shown_fence` is `None` if the page showed no run.
 async fn retry(job: &Job, name: &str, shown_fence: Option<Fence>) -> tenure::Result<Applied> {
     let info = job.info().await?;
     let last_run = info.as_ref().and_then(|info| info.last_run.as_ref());
@@ -140,11 +141,14 @@ async fn retry(job: &Job, name: &str, shown_fence: Option<Fence>) -> tenure::Res
     if last_fence != shown_fence {
         return Ok(Applied::Conflict("Nothing was changed: the job has run again since the page showed it."));
     }
+
     match shown_fence {
-        // A run may have begun just now. So we use `retry_after`, which does nothing unless the last run still has this fence.
+        // A run may have begun just now. So we use `retry_after`, which does nothing unless the last run still has this
+        // fence.
         Some(fence) => job.retry_after(fence).await?,
         None => job.retry().await?,
     }
+
     let is_paused = info.is_some_and(|info| info.paused.is_some());
     let when = if is_paused { ", which begins after the pause" } else { "" };
     Ok(Applied::Done(format!("Allowed “{name}” one more attempt{when}.")))

@@ -1,4 +1,4 @@
-//! What earlier samples showed: holds that have ended, and waits. It has a fixed limit in time and in size.
+//! The ended holds and the waits that earlier samples showed. The history has a fixed limit in time and in size.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
@@ -46,6 +46,7 @@ impl Log<Duration> {
         for entry in self.recent(now) {
             *sums.entry(&entry.lock).or_default() += entry.value;
         }
+
         let mut sums = Vec::from_iter(sums);
         sums.sort_by_key(|(_, sum)| Reverse(*sum));
         sums

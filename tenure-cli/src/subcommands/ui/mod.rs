@@ -7,8 +7,9 @@
 //!                                └──▶ changes.rs ──▶ store
 //! ```
 //!
-//! A sample is the result of one read of the store. The board is our copy of what the samples have shown, together with the history of
-//! each job's runs. Requests for data only look at the board, so more browsers add no load on the store. Without a browser, nothing is read.
+//! A sample is the result of one read of the store. The board is our copy of what the samples have shown, together with
+//! the history of each job's runs. Requests for data only look at the board, so more browsers add no load on the store.
+//! Without a browser, nothing is read.
 
 mod access;
 mod board;
@@ -40,7 +41,8 @@ use crate::shared::{clock, duration};
 const DEFAULT_INTERVAL: Duration = Duration::from_secs(1);
 /// The store is read for this long after the last request for data.
 const IDLE_AFTER: Duration = Duration::from_secs(10);
-/// After reading histories, we leave the store alone for this many times as long as that took. The reader does the same for a sample.
+/// After reading histories, we leave the store alone for this many times as long as that took. The reader does the same
+/// for a sample.
 const REST_FACTOR: u32 = 4;
 
 /// Serve a web page that shows locks, leaders and jobs
@@ -59,7 +61,8 @@ pub(crate) struct Ui {
     #[arg(long)]
     allow_job_changes: bool,
 
-    /// A name by which browsers reach the page, besides localhost and IP addresses; needs the token, and can be repeated
+    /// A name by which browsers reach the page, besides localhost and IP addresses; needs the token, and can be
+    /// repeated
     #[arg(long = "host", value_name = "NAME", value_parser = access::host_name)]
     hosts: Vec<String>,
 
@@ -82,11 +85,11 @@ pub(crate) async fn ui(store: &StoreChoice, options: &Ui, out: Output) -> Result
     if interval.is_zero() {
         return Err(Failure::usage("--interval must not be zero: give 1s or so"));
     }
+
     let access = Access::new(options)?;
     let server = Server::bind(options.listen).await?;
-    // This only checks the URL and the files that it names. It does not connect.
     store.check()?;
-    // The plan says what the reader reads, and how often.
+
     let plan = Plan {
         pattern: &options.pattern,
         locks: true,
@@ -95,19 +98,17 @@ pub(crate) async fn ui(store: &StoreChoice, options: &Ui, out: Output) -> Result
         pause: interval,
         timeout: options.timeout,
     };
-    // We open the store, and tell systemd that we have started when that has succeeded or has taken a second.
     let reader = systemd::report_start_after(Reader::open(store, plan, out), out).await?;
     announce(server.address, &access, out);
 
     let (board_sender, board) = watch::channel(Board::default());
     // The routes send the time of each request, so that the store is only read while a browser asks.
     let (request_time_sender, last_asked) = watch::channel(clock::now());
-    // A page may change a lock or a job. The routes then notify `changed`, so that the store is read again at once.
     let changed = &Notify::new();
     let store_without_password = store.name().place();
     let routes =
         Routes { access, board, asked: request_time_sender, store: store_without_password, options, changed, out };
-    // This future never ends. `serve` runs it beside the requests.
+
     let keep_reading = read_again_and_again(reader, board_sender, last_asked, changed, options.timeout);
     // The slowest requests are those that change a lock or a job. So their time limit serves for all requests.
     let time_for_answer = changes::TIME_LIMIT;
@@ -127,33 +128,32 @@ async fn read_again_and_again(
 ) -> Infallible {
     loop {
         let mut sample = reader.read().await;
-        // There is no client if that read has failed.
         let client = reader.client();
+
         let histories_began = clock::now();
-        // The list is empty if the store is down, or cannot list its jobs.
         let jobs: &[JobInfo] = match &sample.contents {
             Ok(contents) => contents.jobs.as_deref().unwrap_or_default(),
             Err(_) => &[],
         };
-        // Each request marks on the board which jobs its page shows. `take_due` uses those marks to choose the histories that we read
-        // now, and then clears the marks. They are in a `RefCell`, so `borrow` is enough to change them.
+        // Despite the `borrow`, this clears the marks that the requests have left on the board.
         let due_jobs = board.borrow().runs.take_due(jobs);
         let histories = match &client {
             Some(client) => runs::read(client, due_jobs, timeout).await,
             None => Vec::new(),
         };
+
         let histories_took = clock::now() - histories_began;
         // The reader has planned its next read without the histories. So we add their time, and a rest for the store.
         sample.next_read += histories_took + REST_FACTOR * histories_took;
         let next_read = sample.next_read;
         board.send_modify(|board| board.add(sample, histories, client));
+
         tokio::select! {
             () = clock::sleep_until(next_read) => {}
-            // A page has changed a lock or a job.
             () = changed.notified() => {}
-            // During the pause, this arm reads the histories that a page still lacks. It never ends.
             never = read_missing_histories(&board, timeout) => match never {},
         }
+
         let idle_at = *last_asked.borrow_and_update() + IDLE_AFTER;
         if clock::now() > idle_at {
             // No browser shows the page, so we read nothing until the next request.
@@ -163,7 +163,8 @@ async fn read_again_and_again(
     }
 }
 
-/// Twice a second, reads the histories of the jobs that a page shows and that were never read, and puts them on the board.
+/// Twice a second, reads the histories of the jobs that a page shows and that were never read, and puts them on the
+/// board.
 ///
 /// That happens once for each job, however many browsers show it.
 async fn read_missing_histories(board: &watch::Sender<Board>, timeout: Duration) -> Infallible {
@@ -180,7 +181,6 @@ fn announce(address: SocketAddr, access: &Access, out: Output) {
     // Browsers refuse to open 0.0.0.0.
     let host =
         if address.ip().is_unspecified() { format!("localhost:{}", address.port()) } else { address.to_string() };
-    // If we have generated a random access token, the link ends with the fragment `#token=…`. Otherwise the fragment is empty.
     let url = format!("http://{host}/{}", access.fragment());
     out.report(&serde_json::json!({ "event": "listening", "url": url }), &format!("open {url} (Ctrl-C stops)"));
     if !address.ip().is_loopback() {

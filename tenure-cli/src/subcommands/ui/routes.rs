@@ -1,7 +1,4 @@
 //! The answer to each request: the page's files, the state, and the changes.
-//!
-//! The board is our copy of the store's state, which a reader in `mod.rs` keeps up to date. Its picture has the locks and jobs of the last
-//! read that succeeded.
 
 use std::time::{Duration, Instant};
 
@@ -48,7 +45,8 @@ const FILES: [File; 8] = [
 
 const PATHS_OF_CHANGES: [&str; 5] = ["/api/break", "/api/trigger", "/api/retry", "/api/pause", "/api/resume"];
 
-/// With trusted types, the browser refuses to turn any string of a script into HTML. The hash is that of the script in `index.html`.
+/// With trusted types, the browser refuses to turn any string of a script into HTML. The hash is that of the script in
+/// `index.html`.
 const POLICY: &str = "default-src 'none'; script-src 'self' 'sha256-HG5Pfn4J0fe/r+uEUsewd9IKu6CUQjfOOOJeu91adow='; \
                       style-src 'self'; img-src 'self'; connect-src 'self'; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
@@ -75,12 +73,12 @@ pub(super) struct Routes<'a> {
 }
 
 impl Routes<'_> {
-    /// Answers a request, and adds our security headers to every response.
     pub(super) async fn answer(&self, request: &Request) -> Response {
         let mut response = match self.route(request).await {
             Ok(response) => response,
             Err(refusal) => message(refusal.status, refusal.message),
         };
+
         if response.status() == StatusCode::UNAUTHORIZED {
             response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
         }
@@ -90,17 +88,16 @@ impl Routes<'_> {
         response
     }
 
-    /// Checks that the request is allowed, and passes it to the handler of its path.
     async fn route(&self, request: &Request) -> Result<Response, Refusal> {
-        // A proxy that serves us under `/locks` may replace that prefix by `/`, so that `/locks/api` arrives as `//api`.
+        // A proxy that serves us under `/locks` may replace that prefix by `/`, so that `/locks/api` arrives as
+        // `//api`.
         let mut path = request.uri().path();
         if path.starts_with("//") {
             path = &path[1..];
         }
-        // This checks the headers Host and Origin.
+
         self.access.check_site(request.headers())?;
         if path.starts_with("/api/") {
-            // This checks the access token, and counts the request against the rate limit.
             self.access.check_api_request(request.headers(), clock::now())?;
             self.wait_for_current_board().await;
         }
@@ -112,6 +109,7 @@ impl Routes<'_> {
             }
             return self.make_change(path, request).await;
         }
+
         if method != Method::GET && method != Method::HEAD {
             return Ok(wrong_method("GET, HEAD"));
         }
@@ -126,20 +124,23 @@ impl Routes<'_> {
 
     /// Tells the reader that a browser asks for data, and waits a limited time until the board is current.
     ///
-    /// The reader stops while no requests come, so the first request after such a time has to wait for one read of the store.
+    /// The reader stops while no requests come, so the first request after such a time has to wait for one read of the
+    /// store.
     async fn wait_for_current_board(&self) {
         self.asked.send_replace(clock::now());
         let mut board = self.board.clone();
         clock::timeout(FIRST_READ, board.wait_for(|board| board.is_being_updated)).await;
     }
 
-    /// The JSON for the page. The parameter `lock` chooses the page of one lock or job, and otherwise `q` is the text of a search.
+    /// The JSON for the page. The parameter `lock` chooses the page of one lock or job, and otherwise `q` is the text
+    /// of a search.
     fn state(&self, request: &Request) -> Response {
         let filter = match optional_parameter(request, "lock") {
             Some(name) => Filter::Name(name),
             None => Filter::Search(parameter(request, "q").trim().to_lowercase()),
         };
         let rows = parameter(request, "rows").parse().unwrap_or(MAX_ROWS).min(MAX_ROWS);
+
         let board = self.board.borrow();
         let mut state = json!({
             "store": self.store,
@@ -152,7 +153,8 @@ impl Routes<'_> {
         respond("application/json", state.to_string())
     }
 
-    /// Makes the change that the request asks for. After a success, it wakes the reader, which then updates the board at once.
+    /// Makes the change that the request asks for. After a success, it wakes the reader, which then updates the board
+    /// at once.
     async fn make_change(&self, path: &str, request: &Request) -> Result<Response, Refusal> {
         const DOWN: Refusal =
             Refusal::new(StatusCode::SERVICE_UNAVAILABLE, "Nothing was changed: the store cannot be read.");
@@ -161,7 +163,7 @@ impl Routes<'_> {
         } else {
             self.requested_job_change(path, request)?
         };
-        // The board has no client while the store is down.
+
         let client = self.board.borrow().client.clone().ok_or(DOWN)?;
         let (status, text) = change.make(&client, &name, self.out).await;
         if status.is_success() {
@@ -176,8 +178,8 @@ impl Routes<'_> {
             let why = "This page may not break locks. Start tenure ui with --allow-break.";
             return Err(Refusal::new(StatusCode::FORBIDDEN, why));
         }
+
         let name = parameter(request, "lock");
-        // The page names a holder by its handle, which is a hash of the holder's secret id.
         let wanted_handle = parameter(request, "handle");
         let Some(holder) = self.find_holder_in_last_picture(&name, &wanted_handle) else {
             return Err(Refusal::new(StatusCode::CONFLICT, HOLDER_IS_GONE_MESSAGE));
@@ -191,10 +193,12 @@ impl Routes<'_> {
             let why = "This page may not change jobs. Start tenure ui with --allow-job-changes.";
             return Err(Refusal::new(StatusCode::FORBIDDEN, why));
         }
+
         let name = parameter(request, "job");
         if !self.shows_job(&name) {
             return Err(Refusal::new(StatusCode::NOT_FOUND, "Nothing was changed: this page shows no such job."));
         }
+
         let change = match path {
             "/api/trigger" => Change::Trigger,
             "/api/retry" => Change::Retry { shown_fence: fence_of_retry(request)? },
@@ -215,7 +219,6 @@ impl Routes<'_> {
         picture.jobs().iter().any(|job| job.name == name)
     }
 
-    /// The holder of the lock `name` that has this handle.
     fn find_holder_in_last_picture(&self, name: &str, wanted_handle: &str) -> Option<Holder> {
         let board = self.board.borrow();
         let lock = board.picture.as_ref()?.locks().iter().find(|lock| lock.info.name == name)?;

@@ -1,7 +1,7 @@
-//! The latest runs of each job. A history takes about eight reads of the store, so it is only read again after its job has run,
-//! or while a page shows all of it.
+//! The latest runs of each job. A history takes about eight reads of the store, so it is only read again after its job
+//! has run, or while a page shows all of it.
 //!
-//! A sample is one read of all locks and jobs of the store. The histories that are due are read after each sample.
+//! The histories that are due are read after each sample.
 
 use std::cell::RefCell;
 use std::cmp::Reverse;
@@ -22,7 +22,8 @@ const PER_SAMPLE: usize = 200;
 const READS_PER_HISTORY: usize = 8;
 /// How many histories are read at the same time.
 const AT_ONCE: usize = 8;
-/// A machine stores the output of a failure after its result. So a history that was read this soon after a failure is read again.
+/// A machine stores the output of a failure after its result. So a history that was read this soon after a failure is
+/// read again.
 const SETTLING: Duration = Duration::from_secs(15);
 
 #[derive(Default)]
@@ -53,12 +54,14 @@ impl Runs {
 
     /// The job's latest failure, however old it is.
     pub(super) fn last_failure<'a>(&'a self, job: &'a JobInfo) -> Option<&'a RunInfo> {
-        // The job's state has its last run, and the history that we have read has its last failure. Only a failed run has a cause.
+        // Only a failed run has a cause.
         let last_run_if_failed = job.last_run.as_ref().filter(|run| run.cause().is_some());
         let from_history = self.history(job).and_then(|history| history.last_failure.as_ref());
         let Some(last_run) = last_run_if_failed else { return from_history };
         let Some(from_history) = from_history else { return Some(last_run) };
-        // A later run has a higher fence or attempt. If both are the same run, we take the history's copy, because only that has the output.
+
+        // A later run has a higher fence or attempt. If both are the same run, we take the history's copy, because only
+        // that has the output.
         let is_history_outdated = (last_run.fence, last_run.attempt) > (from_history.fence, from_history.attempt);
         if is_history_outdated { Some(last_run) } else { Some(from_history) }
     }
@@ -75,7 +78,8 @@ impl Runs {
         self.opened.borrow_mut().insert(job.name.clone());
     }
 
-    /// Chooses the jobs whose histories are read now. A history is due if it is outdated, or if the job's own page is open.
+    /// Chooses the jobs whose histories are read now. A history is due if it is outdated, or if the job's own page is
+    /// open.
     ///
     /// It also empties the sets `shown` and `opened`, which each page fills again with its next request.
     pub(super) fn take_due<'a>(&self, jobs: &'a [JobInfo]) -> Vec<&'a JobInfo> {
@@ -83,14 +87,17 @@ impl Runs {
         let opened = self.opened.take();
         let is_due = |job: &&JobInfo| self.is_outdated(job) || opened.contains(&job.name);
         let mut due: Vec<&JobInfo> = jobs.iter().filter(is_due).collect();
-        // The jobs on a page come first. Then come those that were never read (`None`), and then those that were read longest ago.
+
+        // The jobs on a page come first. Then come those that were never read (`None`), and then those that were read
+        // longest ago.
         due.sort_by_cached_key(|job| {
             let is_shown = shown.contains(&job.name);
             let read_at = self.of(job).map(|entry| entry.read_at);
             (Reverse(is_shown), read_at)
         });
-        // We usually read at most `PER_SAMPLE` histories. In a large store, the sample itself takes about one read for each job. We allow
-        // the same number of reads for the histories, and each history takes `READS_PER_HISTORY` of them.
+
+        // In a large store, the sample itself takes about one read for each job. We allow as many reads for the
+        // histories.
         let limit_in_large_store = jobs.len() / READS_PER_HISTORY;
         due.truncate(PER_SAMPLE.max(limit_in_large_store));
         due
@@ -139,7 +146,6 @@ impl Entry {
 /// Reads the histories of these jobs, as many as it can within `limit`. Returns each with the name of its job.
 pub(super) async fn read(client: &Client, jobs: Vec<&JobInfo>, limit: Duration) -> Vec<(String, Entry)> {
     let reads = stream::iter(jobs).map(|job| read_one(client, job)).buffer_unordered(AT_ONCE);
-    // When the time is over, the reads that have not ended are dropped.
     let results: Vec<_> = reads.take_until(clock::sleep(limit)).collect().await;
     results.into_iter().flatten().collect()
 }

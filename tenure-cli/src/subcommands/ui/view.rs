@@ -1,8 +1,7 @@
 //! The part of the board that one page shows, as JSON. `page/src/state.d.ts` has its types.
 //!
-//! The board is our copy of the store's state. Its picture has the locks and jobs of the last read that succeeded. A page is either the
-//! overview, which a search may narrow, or the page of one lock or job. A lock has a leader if it is used for an election, and its
-//! waiters then do not count as blocked. The timeline is a chart with one row for each lock, called a lane, and one bar for each hold.
+//! A page is either the overview, which a search may narrow, or the page of one lock or job. The timeline is a chart
+//! with one row for each lock, called a lane, and one bar for each hold.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
@@ -55,17 +54,15 @@ impl Filter {
 
 /// The data of the overview, or of the page of one name. Each list has at most `max_rows` rows.
 ///
-/// It also records on the board which jobs this page shows, so that their histories are read first. Returns `None` until a read of the
-/// store has succeeded.
+/// It also records on the board which jobs this page shows, so that their histories are read first. Returns `None`
+/// until a read of the store has succeeded.
 pub(super) fn picture(board: &Board, filter: &Filter, max_rows: usize) -> Option<Value> {
     let picture = board.picture.as_ref()?;
     let all_locks = picture.locks();
     let all_jobs = picture.jobs();
     let is_overview = matches!(filter, Filter::Search(_));
 
-    // These are the locks that the filter finds. A search also looks through a lock's `words`, which describe its holders and waiters.
     let found: Vec<&Lock> = all_locks.iter().filter(|lock| filter.matches(&lock.info.name, &[&lock.words])).collect();
-    // The overview shows the found locks in two lists: those with a leader, and the rest. On the page of one name, `leaders` is empty.
     let (leaders, locks): (Vec<&Lock>, Vec<&Lock>) =
         found.iter().partition(|lock| is_overview && lock.leader.is_some());
     let entries_per_lock = if is_overview { ENTRIES_IN_OVERVIEW } else { max_rows };
@@ -79,7 +76,6 @@ pub(super) fn picture(board: &Board, filter: &Filter, max_rows: usize) -> Option
         board.runs.mark_as_shown(job);
     }
     if let Some(job) = opened_job {
-        // The history of a job is read again and again while its own page is open.
         board.runs.mark_as_opened(job);
     }
 
@@ -101,7 +97,7 @@ pub(super) fn picture(board: &Board, filter: &Filter, max_rows: usize) -> Option
         "leaders": list(&leaders, max_rows, lock_row),
         "jobs": list_or_error(&jobs, max_rows, jobs_error, |job| job_json(job, &board.runs)),
         "history": opened_job.and_then(|job| history_json(job, &board.runs)),
-        // The page of a job lets the user retry the job. This is the scheduled time that such a retry would run.
+        // A retry from the job's page would run this slot.
         "latest_slot": opened_job.and_then(latest_slot).map(timestamp),
         "timeline": timeline(board, picture, filter, &found),
         "contended": contended(board, picture, filter, &found),
@@ -145,14 +141,14 @@ fn job_words<'a>(job: &'a JobInfo, runs: &'a Runs) -> Vec<&'a str> {
     words
 }
 
-/// The row of a job.
 fn job_json(job: &JobInfo, runs: &Runs) -> Value {
     let mut row = json!(JobJson::from(job));
     // The fence is a text, because JavaScript would round a large number.
     row["fence"] = json!(job.last_run.as_ref().map(|run| run.fence.to_string()));
     let runs_oldest_first = runs.list(job).iter().rev();
-    // The strip is a small chart of the recent runs. It gets the result and the duration of each.
+    // The strip is a small chart of the recent runs.
     row["strip"] = runs_oldest_first.map(|run| json!([run.result.as_str(), run.duration.map(ms)])).collect();
+
     row["last_failure"] = json!(runs.last_failure(job).map(RunJson::from));
     if let Some(failure) = row["last_failure"].as_object_mut() {
         // Only the job's own page shows the output.
@@ -164,7 +160,6 @@ fn job_json(job: &JobInfo, runs: &Runs) -> Value {
 /// The history for a job's own page; `None` until it was read.
 fn history_json(job: &JobInfo, runs: &Runs) -> Option<Value> {
     let history = &runs.of(job)?.history;
-    // A gap is a series of scheduled times at which the job did not run.
     let gaps = history.as_ref().map(GapJson::all).unwrap_or_default();
     let error = history.as_ref().err();
     let rows: Vec<RunJson> = runs.list(job).iter().map(RunJson::from).collect();
@@ -187,7 +182,9 @@ fn lock_json(lock: &Lock, max_entries: usize) -> Value {
             "fence": entry.fence.map(|fence| fence.to_string()),
         })
     };
-    // Other subcommands show a semaphore as "2 of 5 slots". On the page, a slot is a job's scheduled time, so we write "2 of 5 permits".
+
+    // Other subcommands show a semaphore as "2 of 5 slots". On the page, a slot is a job's scheduled time, so we write
+    // "2 of 5 permits".
     let unit_of_semaphore = "permits";
     json!({
         "name": info.name,
@@ -199,17 +196,16 @@ fn lock_json(lock: &Lock, max_entries: usize) -> Value {
     })
 }
 
-/// The lanes of the timeline, with a bar for each present or recent hold. `found` has the locks that match the `filter`.
+/// The lanes of the timeline, with a bar for each present or recent hold. `found` has the locks that match the
+/// `filter`.
 ///
 /// The lanes are sorted by name, so that they do not move from one picture to the next.
 fn timeline(board: &Board, picture: &Picture, filter: &Filter, found: &[&Lock]) -> Value {
-    // Each entry has a hold that has ended within the `WINDOW` as its `value`, and the time of that end as `at`.
     let recent = board.ended.recent(picture.at);
     let ended: Vec<&Entry<Hold>> = recent.filter(|entry| filter.matches(&entry.lock, &[&entry.value.who])).collect();
     let names = names_of_lanes(picture, found, &ended);
     let mut lanes: BTreeMap<&str, Vec<Value>> = names.into_iter().map(|name| (name, Vec::new())).collect();
 
-    // First come the bars of the present holds, and then those of the holds that have ended.
     for lock in found {
         let Some(bars) = lanes.get_mut(lock.info.name.as_str()) else { continue };
         for holder in &lock.info.holders {
@@ -227,6 +223,7 @@ fn timeline(board: &Board, picture: &Picture, filter: &Filter, found: &[&Lock]) 
             bars.push(json!({ "who": hold.who, "held": ms(hold.held), "ended": ms(ended_ago) }));
         }
     }
+
     lanes.into_iter().map(|(name, holds)| json!({ "name": name, "holds": holds })).collect()
 }
 
@@ -270,11 +267,12 @@ fn names_of_lanes<'a>(picture: &Picture, found: &[&'a Lock], ended: &[&'a Entry<
 
 /// The locks with the longest total waiting time in the recent past. `found` has the locks that match the `filter`.
 fn contended(board: &Board, picture: &Picture, filter: &Filter, found: &[&Lock]) -> Value {
-    // `board.waits` only has the names of locks, so the filter can only match a name there. But a search also finds a lock by its holders
-    // and waiters, so we show the `found` locks too.
+    // `board.waits` only has the names of locks, so the filter can only match a name there. But a search also finds a
+    // lock by its holders and waiters, so we show the `found` locks too.
     let found_with_waiters: HashSet<&str> =
         found.iter().filter(|lock| !lock.blocked_waiters().is_empty()).map(|lock| lock.info.name.as_str()).collect();
     let is_shown = |name: &str| filter.matches(name, &[]) || found_with_waiters.contains(name);
+
     let sums = board.waits.sums(picture.at);
     let shown = sums.into_iter().filter(|(name, _)| is_shown(name)).take(CONTENDED);
     shown.map(|(name, waited)| json!({ "name": name, "waited": ms(waited) })).collect()
