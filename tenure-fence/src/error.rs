@@ -1,3 +1,5 @@
+//! The error of a check.
+
 use std::error::Error as StdError;
 use std::fmt;
 

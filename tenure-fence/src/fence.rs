@@ -1,3 +1,5 @@
+//! The fencing token.
+
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -22,7 +24,8 @@ impl Fence {
         Self(number)
     }
 
-    /// The fence as a number. Those of a store are below 2^53, so they fit a `BIGINT` column and a number of JavaScript.
+    /// The fence as a number. Those of a store are below 2^53, so they fit a `BIGINT` column and a number of
+    /// JavaScript.
     ///
     /// ```
     /// let fence = tenure_fence::Fence::new(7);

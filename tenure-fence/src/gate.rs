@@ -1,3 +1,5 @@
+//! The check of a fence in the memory of a service.
+
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -48,7 +50,7 @@ struct State {
     next_turn: u64,
 }
 
-/// What the gate remembers of a resource.
+/// The gate's entry for one resource.
 struct Known {
     newest: Fence,
     /// The turn of its last use, which is its key in `by_last_use`.
@@ -82,10 +84,10 @@ impl FenceGate {
             let message = format!("invalid resource name of {} bytes: expected 1 to {MAX_NAME_BYTES}", resource.len());
             return Err(Error::new(ErrorKind::Invalid, message));
         }
+
         let mut state = self.lock_state();
         let newest = state.known.get(resource).map(|known| known.newest);
         let floor = state.floor;
-        // For a known resource, the limit is its newest fence. For an unknown one, the limit is the floor.
         match newest {
             Some(newest) if fence < newest => {
                 let message =
@@ -101,6 +103,7 @@ impl FenceGate {
             }
             _ => {}
         }
+
         state.remember(resource, fence, self.capacity);
         let is_new_fence = newest != Some(fence);
         // `state` is still locked, so nobody else passes the gate during the write.
@@ -120,7 +123,8 @@ impl FenceGate {
     /// Registers a fence that was accepted elsewhere or before. Older ones are refused from now on.
     pub fn learn(&self, resource: &str, fence: Fence) {
         let mut state = self.lock_state();
-        // An unknown resource is protected by the floor. Remembering an older fence for it would let the gate accept more.
+        // An unknown resource is protected by the floor. Remembering an older fence for it would let the gate accept
+        // more.
         if state.known.contains_key(resource) || fence >= state.floor {
             state.remember(resource, fence, self.capacity);
         }
@@ -138,11 +142,12 @@ impl FenceGate {
 }
 
 impl State {
-    /// Marks the resource as the most recently used one, and stores `fence` for it if that is newer. If the gate then has more than
-    /// `capacity` resources, this forgets the least recently used ones.
+    /// Marks the resource as the most recently used one, and stores `fence` for it if that is newer. If the gate then
+    /// has more than `capacity` resources, this forgets the least recently used ones.
     fn remember(&mut self, resource: &str, fence: Fence, capacity: usize) {
         let this_turn = self.next_turn;
         self.next_turn += 1;
+
         // `known` and `by_last_use` share one allocation of the name.
         let name = match self.known.get_mut(resource) {
             Some(known) => {
@@ -158,11 +163,13 @@ impl State {
                 name
             }
         };
+
         self.by_last_use.insert(this_turn, name);
         self.shrink_to(capacity);
     }
 
-    /// Forgets the resources that were unused for the longest time. The floor rises to their fences, so older ones stay refused.
+    /// Forgets the resources that were unused for the longest time. The floor rises to their fences, so older ones stay
+    /// refused.
     fn shrink_to(&mut self, capacity: usize) {
         while self.by_last_use.len() > capacity {
             let (_, resource) = self.by_last_use.pop_first().expect("there are more than `capacity`");
@@ -176,7 +183,8 @@ impl State {
     }
 }
 
-/// The error for `Fence::NONE`. A hold has no fence if it is *degraded*: its holder has chosen to go on without the store.
+/// The error for `Fence::NONE`. A hold has no fence if it is *degraded*: its holder has chosen to go on without the
+/// store.
 pub(crate) fn no_fence_error(resource: &str) -> Error {
     let message = format!("{resource:?} cannot be written without a fence: the hold is degraded, or has none");
     Error::new(ErrorKind::Stale, message)

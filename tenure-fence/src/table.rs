@@ -1,3 +1,5 @@
+//! The table of fences in a database, and its statements.
+
 #[cfg(any(feature = "tokio-postgres", feature = "sqlx", feature = "sqlx-09"))]
 mod postgres;
 #[cfg(feature = "rusqlite")]
@@ -87,8 +89,8 @@ CREATE TABLE IF NOT EXISTS tenure_fence (
 ) WITHOUT ROWID;
 ";
 
-/// The fences are compared in the `WHERE` of the update, which sees the row after any wait for another transaction. A sub-select
-/// would see the row as it was before that wait.
+/// The fences are compared in the `WHERE` of the update, which sees the row after any wait for another transaction. A
+/// sub-select would see the row as it was before that wait.
 const POSTGRES_CHECK: &str = "\
 INSERT INTO tenure_fence AS newest (resource, fence, changed) VALUES ($1, $2, clock_timestamp()) \
 ON CONFLICT (resource) DO UPDATE SET fence = excluded.fence, changed = excluded.changed \
@@ -121,7 +123,6 @@ impl FenceTable {
     /// [`ErrorKind::Invalid`] for any other name.
     pub fn named(name: &str) -> Result<Self> {
         let parts: Vec<&str> = name.split('.').collect();
-        // There is either only a table, or a schema and a table.
         let is_valid = parts.len() <= 2 && parts.iter().all(|part| is_identifier(part));
         if !is_valid {
             let message = format!(
@@ -130,6 +131,7 @@ impl FenceTable {
             );
             return Err(Error::new(ErrorKind::Invalid, message));
         }
+
         let quoted: Vec<String> = parts.iter().map(|part| format!("\"{part}\"")).collect();
         Ok(Self { quoted: quoted.join(".") })
     }
@@ -156,13 +158,11 @@ impl FenceTable {
         self.with_table_name(SQLITE_CHECK)
     }
 
-    /// Puts this table's name into one of the statements above.
     fn with_table_name(&self, statement: &str) -> String {
         statement.replacen(DEFAULT_NAME, &self.quoted, 1)
     }
 }
 
-/// Whether the text can be the name of a table or a schema.
 fn is_identifier(text: &str) -> bool {
     let has_valid_length = (1..=NAME_MAX).contains(&text.len());
     let has_valid_characters = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
@@ -193,6 +193,7 @@ mod shared {
         if fence == Fence::NONE {
             return Err(no_fence_error(resource));
         }
+
         // Postgres and SQLite have only signed 64-bit integers.
         i64::try_from(fence.get()).map_err(|_| {
             Error::new(ErrorKind::Invalid, format!("invalid fence {fence}: no store grants such a large one"))

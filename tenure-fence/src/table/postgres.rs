@@ -1,7 +1,7 @@
 //! The check of a fence in Postgres.
 //!
-//! The check is one statement, which inserts or updates the row of the resource. It changes that row if the fence is at least as
-//! new as the stored one, and changes no row if the fence is too old.
+//! The check is one statement, which inserts or updates the row of the resource. It changes that row if the fence is at
+//! least as new as the stored one, and changes no row if the fence is too old.
 
 use super::FenceTable;
 use super::shared::{stale_error, validate_and_convert_fence};
@@ -26,20 +26,21 @@ macro_rules! check_sqlx {
             let message = "the fence was not checked, because the connection is not in a transaction: pass `&mut tx`";
             return Err(Error::new(ErrorKind::Invalid, message));
         }
+
         let explain = |error: $core::error::Error| {
             let sqlstate = error.as_database_error().and_then(|error| error.code()).map(|code| code.into_owned());
             $table.explain_postgres(sqlstate.as_deref(), error)
         };
         let statement = $table.postgres_statement();
-        // `persistent(false)` keeps sqlx from caching the prepared statement on the server. Behind a connection pooler, a cached
-        // statement would stay on a connection that other programs use.
+        // Behind a connection pooler, a cached statement would stay on a connection that other programs use.
         let check = query($to_sql(statement.as_str())).persistent(false).bind($resource).bind(fence_number);
-        // `execute` is called on the connection and not on the query, because otherwise the compiler cannot prove that this future
-        // is `Send`.
+        // `execute` is called on the connection and not on the query, because otherwise the compiler cannot prove that
+        // this future is `Send`.
         let changed_rows = $tx.execute(check).await.map_err(explain)?.rows_affected();
         if changed_rows == 1 {
             return Ok(());
         }
+
         // The fence is too old. The newest one is read only for the message, so a failure to read it is ignored.
         let newest_statement = $table.select_newest_fence_statement();
         let select_newest = query($to_sql(newest_statement.as_str())).persistent(false).bind($resource);
@@ -47,7 +48,6 @@ macro_rules! check_sqlx {
             Ok(Some(row)) => row.try_get(0).ok(),
             Ok(None) | Err(_) => None,
         };
-        // This statement fails on purpose, so that the caller can no longer commit the transaction.
         let _ = $tx.execute(FAIL_TRANSACTION).await;
         Err(stale_error($resource, $fence, newest))
     }};
@@ -97,17 +97,18 @@ impl FenceTable {
             let sqlstate = error.code().map(|state| state.code().to_owned());
             self.explain_postgres(sqlstate.as_deref(), error)
         };
+
         // The parameters come with their types, which saves the round trip that would prepare the statement.
         let parameters: [(&(dyn ToSql + Sync), Type); 2] = [(&resource, Type::TEXT), (&fence_number, Type::INT8)];
         let changed_rows = tx.execute_typed(&self.postgres_statement(), &parameters).await.map_err(explain)?;
         if changed_rows == 1 {
             return Ok(());
         }
+
         // The fence is too old. The newest one is read only for the message, so a failure to read it is ignored.
         let rows =
             tx.query_typed(&self.select_newest_fence_statement(), &[(&resource, Type::TEXT)]).await.unwrap_or_default();
         let newest = rows.first().and_then(|row| row.try_get(0).ok());
-        // This statement fails on purpose, so that the caller can no longer commit the transaction.
         let _ = tx.batch_execute(FAIL_TRANSACTION).await;
         Err(stale_error(resource, fence, newest))
     }
@@ -116,7 +117,7 @@ impl FenceTable {
     /// another transaction for the same resource is open.
     ///
     /// ```no_run
-    /// # mod sqlx { pub use {sqlx_core::connection::Connection, sqlx_core::query::query, sqlx_postgres::PgConnection}; }
+    /// # mod sqlx { pub use {sqlx_core::{connection::Connection, query::query}, sqlx_postgres::PgConnection}; }
     /// use sqlx::{Connection, PgConnection};
     /// use tenure_fence::{Fence, FenceTable};
     ///
@@ -142,8 +143,8 @@ impl FenceTable {
         check_sqlx!(sqlx_core, std::convert::identity, self, tx, resource, fence)
     }
 
-    /// Accepts `fence` for `resource`, unless a newer one was committed, as part of a transaction of sqlx 0.9. It waits while
-    /// another transaction for the same resource is open.
+    /// Accepts `fence` for `resource`, unless a newer one was committed, as part of a transaction of sqlx 0.9. It waits
+    /// while another transaction for the same resource is open.
     ///
     /// # Errors
     ///
@@ -167,8 +168,8 @@ impl FenceTable {
         format!("SELECT fence FROM {} WHERE resource = $1", self.quoted)
     }
 
-    /// Turns the error of a failed check into one that says what the caller should do. `sqlstate` is Postgres' error code, or
-    /// `None` if the server has not answered.
+    /// Turns the error of a failed check into one that says what the caller should do. `sqlstate` is Postgres' error
+    /// code, or `None` if the server has not answered.
     ///
     /// Even without an answer, the fence counts as not accepted, because the caller must not commit after an error.
     fn explain_postgres(&self, sqlstate: Option<&str>, error: impl std::error::Error + Send + Sync + 'static) -> Error {

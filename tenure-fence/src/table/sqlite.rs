@@ -1,7 +1,7 @@
 //! The check of a fence in SQLite.
 //!
-//! The check is one statement, which inserts or updates the row of the resource. It changes that row if the fence is at least as
-//! new as the stored one, and changes no row if the fence is too old.
+//! The check is one statement, which inserts or updates the row of the resource. It changes that row if the fence is at
+//! least as new as the stored one, and changes no row if the fence is too old.
 
 use rusqlite::{Connection, ErrorCode, params};
 
@@ -52,6 +52,7 @@ impl FenceTable {
             let message = "the fence was not checked, because the connection is not in a transaction: begin one";
             return Err(Error::new(ErrorKind::Invalid, message));
         }
+
         let explain = |error| self.explain_sqlite(error);
         let check = self.sqlite_statement();
         let changed_rows =
@@ -59,6 +60,7 @@ impl FenceTable {
         if changed_rows == 1 {
             return Ok(());
         }
+
         // The fence is too old. The newest one is read only for the message, so a failure to read it is ignored.
         let select_newest = format!("SELECT fence FROM {} WHERE resource = ?1", self.quoted);
         let newest = tx.query_row(&select_newest, [resource], |row| row.get(0)).ok();
@@ -82,8 +84,8 @@ impl FenceTable {
             _ if error.to_string().contains("no such table") => {
                 (ErrorKind::Invalid, format!("there is no table {table}: create it with FenceTable::sqlite_migration"))
             }
-            // The statement does not fit the table. `Unknown` is rusqlite's name for SQLite's general error, which a missing column
-            // causes. `None` means that rusqlite itself has failed, without an error code from SQLite.
+            // The statement does not fit the table. `Unknown` is rusqlite's name for SQLite's general error, which a
+            // missing column causes. `None` means that rusqlite itself has failed, without an error code from SQLite.
             Some(ErrorCode::Unknown) | None => {
                 (ErrorKind::Invalid, format!("{table} is not the table of FenceTable::sqlite_migration: {error}"))
             }
