@@ -1,7 +1,4 @@
 //! `tenure acquire`: takes a lease, and gives its ticket to the caller.
-//!
-//! A lease holds a lock beyond the end of our process, for a time that is called its term. Its ticket is the secret text with which a
-//! later `tenure extend` or `tenure release` resumes it.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -40,15 +37,16 @@ pub(crate) struct Acquire {
     request: Request,
 }
 
-/// Waits for the lease, and writes its ticket to the file or to stdout. If that write fails, it releases the lease again.
+/// Waits for the lease, and writes its ticket to the file or to stdout. If that write fails, it releases the lease
+/// again.
 pub(crate) async fn acquire(store: &StoreChoice, mut options: Acquire, out: Output) -> Result<End> {
     // While we wait, we say who holds the lock, even if there is no terminal.
     options.request.announces_wait = true;
     let lease = match wait_for_lease(store, &options, out).await {
         Ok(lease) => lease,
-        // A signal, a busy lock or a failure has ended the wait.
         Err(stop) => return stop.end(),
     };
+
     let lease_as_json = if out.json { Some(describe_as_json(&lease)) } else { None };
     if let Err(failure) = ticket::give(lease.ticket(), options.ticket_file.as_deref(), lease_as_json) {
         // The caller has no ticket, so only we can release the lease.
@@ -60,26 +58,25 @@ pub(crate) async fn acquire(store: &StoreChoice, mut options: Acquire, out: Outp
     Ok(End::Code(0))
 }
 
-/// Opens the store and waits for the lease, unless a signal stops us.
 async fn wait_for_lease(store: &StoreChoice, options: &Acquire, out: Output) -> Result<Lease, Stop> {
     let request = &options.request;
     let term = options.term;
     let start = clock::now();
     let reporter = Reporter::new(request, out);
     let mut signals = Signals::listen().map_err(|error| Failure::system("cannot listen for signals", error))?;
+
     let opening = acquire::open(store, request.wait_limit(), reporter);
-    // The first `?` returns after a signal, and the second after an error of the store.
     let client = unless_signalled(&mut signals, opening).await??;
     if let Some(path) = &options.ticket_file
         && !request.quiet
     {
         unless_signalled(&mut signals, warn_if_in_use(&client, path, out)).await?;
     }
-    // Others see this metadata as the description of the holder. It names "tenure acquire" as the program.
+
     let metadata = identity::metadata(identity::ACQUIRE.as_ref(), request.purpose.as_deref());
     let lock = acquire::lock_builder(&client, request, term).meta(metadata).build()?;
     let take_lease = async {
-        // This is the rest of --wait after connecting. It is zero if we are not to wait, and `None` if we wait for ever.
+        // Zero means no wait, and `None` no limit.
         let time_left = acquire::remaining_wait(request.wait_limit(), clock::now() - start);
         match time_left {
             Some(Duration::ZERO) => lock.try_lease(term).await,
@@ -87,16 +84,17 @@ async fn wait_for_lease(store: &StoreChoice, options: &Acquire, out: Output) -> 
             None => lock.lease(term).await.map(Some),
         }
     };
-    // `wait_for` runs that future, and reports the wait meanwhile. It returns an error if the lock stays busy or a signal comes.
     let lease = acquire::wait_for(take_lease, &client, request, term, reporter, &mut signals).await?;
+
     let waited_ms = ms(clock::now() - start);
     let deadline_ms = unix_ms(clock::wall() + lease.remaining());
     reporter.say(&Event::Acquired { fence: lease.fence().get(), waited_ms, deadline_ms });
     Ok(lease)
 }
 
-/// Warns if the file already has the ticket of a lease that still lasts. Two pipelines that share a ticket file can release each
-/// other's locks. This is only a warning, because sharing is safe if each pipeline releases only after its own `acquire`.
+/// Warns if the file already has the ticket of a lease that still lasts. Two pipelines that share a ticket file can
+/// release each other's locks. This is only a warning, because sharing is safe if each pipeline releases only after its
+/// own `acquire`.
 async fn warn_if_in_use(client: &Client, path: &Path, out: Output) {
     // Reading a pipe or a terminal would block.
     if !path.is_file() {

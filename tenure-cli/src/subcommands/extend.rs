@@ -1,6 +1,4 @@
 //! `tenure extend`: makes a lease last longer.
-//!
-//! A lease holds a lock between processes, for a time that is called its term. Its ticket is the secret text that resumes it.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -29,16 +27,16 @@ pub(crate) struct Extend {
 pub(crate) async fn extend(store: &StoreChoice, options: &Extend, out: Output) -> Result<u8> {
     let ticket = ticket::read(options.ticket_file.as_deref())?;
     let term = options.term.unwrap_or(ticket.term());
+
     let extend = async |client: &Client| {
         let mut lease = client.resume(ticket.clone()).await?;
         lease.extend(term).await?;
         Ok(lease)
     };
     let lease = run_with_retries(store, extend).await?;
-    // Without --json, a success prints nothing.
+
     if out.json {
         let lease_as_json = describe_as_json(&lease);
-        // With --json, `print_json_or_text` ignores its text.
         let no_text = "";
         out.print_json_or_text(&lease_as_json, no_text)?;
     }

@@ -1,4 +1,5 @@
-//! The subcommands. Each has one folder or file, with its options and its help. The comments on options are their help texts.
+//! The subcommands. Each has one folder or file, with its options and its help. The comments on options are their help
+//! texts.
 //!
 //! A subcommand uses `shared/`, and never another subcommand. `cargo xtask ci layers` checks that.
 
@@ -55,16 +56,18 @@ pub(crate) enum Subcommand {
 }
 
 impl Subcommand {
-    /// Runs the subcommand and returns the exit code. `url` is the value of `--store`, and `root` defines the whole command.
+    /// Runs the subcommand and returns the exit code. `url` is the value of `--store`, and `root` defines the whole
+    /// command.
     pub(crate) async fn run(self, url: Option<&str>, root: fn() -> Command, out: Output) -> Result<u8> {
-        // This is a closure, because some subcommands need no store and must not fail if the store's configuration is wrong.
+        // This is a closure, because some subcommands need no store and must not fail if the store's configuration is
+        // wrong.
         let choose_store = || -> Result<StoreChoice> {
             let store = StoreChoice::of(url)?;
             store.warn_of_other_settings(out);
             Ok(store)
         };
-        // Some subcommands return an `End`, which is an exit code or a signal that has stopped them. We may then die of the same
-        // signal, so that our caller sees that signal.
+
+        // If a signal has stopped a subcommand, we may die of the same signal, so that our caller sees it.
         match self {
             Self::Run(options) => run::run(&choose_store()?, &options, out).await.map(End::exit_code_or_raise_signal),
             Self::Try(options) => {

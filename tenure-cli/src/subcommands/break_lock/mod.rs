@@ -26,11 +26,11 @@ pub(crate) struct Break {
     yes: bool,
 }
 
-/// Asks the user to confirm unless --yes is given, breaks the lock, and prints who has held it. Returns the exit code.
 pub(crate) async fn break_lock(store: &StoreChoice, options: &Break, out: Output) -> Result<u8> {
     let name = &options.name;
     out.say(&format!("using {}", store.name()));
     let reading_client = open_without_creating(store, out).await?;
+
     let held_by = holders(&reading_client, name).await?;
     let was_held = !held_by.is_empty();
     if was_held && !options.yes {
@@ -40,8 +40,8 @@ pub(crate) async fn break_lock(store: &StoreChoice, options: &Break, out: Output
             return Ok(DECLINED);
         }
     }
-    // The holders learn who has broken their lock from the setting `purpose` of the breaking client. So we build a second client, with
-    // the name of our user in that setting.
+
+    // The holders learn who has broken their lock from the `purpose` of the breaking client.
     let client = op_timeout::client_builder(reading_client.store().clone()).purpose(identity::user()).build()?;
     let broken_holders = client.break_lock(name).await?;
     if was_held && broken_holders.is_empty() {
@@ -51,6 +51,7 @@ pub(crate) async fn break_lock(store: &StoreChoice, options: &Break, out: Output
             return Err(cannot_break(&client, name, &held_by));
         }
     }
+
     if out.json {
         let holders: Vec<_> = broken_holders.iter().map(HolderJson::from).collect();
         print(&json(&holders))?;
@@ -64,11 +65,11 @@ pub(crate) async fn break_lock(store: &StoreChoice, options: &Break, out: Output
     Ok(0)
 }
 
-/// Returns whether the user has answered with yes.
 fn ask_to_confirm(name: &str, held_by: &[String]) -> Result<bool> {
     if !stdin().is_terminal() {
         return Err(Failure::usage("cannot ask for confirmation without a terminal: give --yes to break the lock"));
     }
+
     let question = printable(&format!("Break the lock {name}, held by {}?", holders_text(held_by)));
     let _ = write!(stderr(), "{question} [y/N] ");
     let mut answer = String::new();
@@ -76,12 +77,11 @@ fn ask_to_confirm(name: &str, held_by: &[String]) -> Result<bool> {
     Ok(matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes"))
 }
 
-/// The failure for holders whose lock the store did not let us break.
 fn cannot_break(client: &Client, name: &str, held_by: &[String]) -> Failure {
     let still_held = format!("{name} is still held by {}", holders_text(held_by));
     if tenure::internals::verifies_transactions(&**client.store()) {
-        // In such a store, a database transaction can hold a lock until the transaction ends. The description of that holder in
-        // `still_held` already says how to end it.
+        // In such a store, a database transaction can hold a lock until the transaction ends. The description of that
+        // holder in `still_held` already says how to end it.
         return Failure::new(STORE, still_held);
     }
     Failure::new(STORE, format!("{still_held}, which uses another library: delete the lock's key in Redis"))

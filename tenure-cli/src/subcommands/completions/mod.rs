@@ -28,6 +28,7 @@ pub(crate) fn answer(command: fn() -> Command) {
 pub(crate) fn completions(options: &Completions) -> Result<u8> {
     let shells = Shells::builtins();
     let shell = shells.completer(&options.shell.to_string()).expect("all shells are built in");
+
     let mut script = Vec::new();
     // The same name serves for the script, for the command that it completes, and for the program that it asks.
     let name = "tenure";

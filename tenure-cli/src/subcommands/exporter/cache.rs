@@ -1,6 +1,7 @@
-//! The metrics with which we answer a scrape, which is a request from Prometheus.
+//! The metrics with which we answer a scrape.
 //!
-//! All scrapes share one read of the store, whose result is a sample. The read goes on even if the scrapes stop waiting for it.
+//! All scrapes share one read of the store, whose result is a sample. The read goes on even if the scrapes stop waiting
+//! for it.
 
 use std::convert::Infallible;
 use std::sync::atomic::AtomicBool;
@@ -15,7 +16,8 @@ use crate::shared::clock;
 use crate::shared::output::Output;
 use crate::shared::reader::{Reader, Sample};
 
-/// The reader declares the store down after --timeout. A scrape waits this much longer, so that it still gets that result.
+/// The reader declares the store down after --timeout. A scrape waits this much longer, so that it still gets that
+/// result.
 const MARGIN: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
@@ -27,18 +29,20 @@ pub(super) struct Cache {
 }
 
 impl Cache {
-    /// Reads the store whenever a scrape asks for a new sample, and publishes the sample. It also finds out whether the store would refuse
-    /// to grant locks, and prints each change of that.
+    /// Reads the store whenever a scrape asks for a new sample, and publishes the sample. It also finds out whether the
+    /// store would refuse to grant locks, and prints each change of that.
     pub(super) async fn fill(&self, mut reader: Reader<'_>, url: &str, timeout: Duration, out: Output) -> Infallible {
         loop {
             self.sample_wanted.notified().await;
             if self.is_fresh() {
                 continue;
             }
-            // `refusal::find` may ask two servers in a row: one for the address of the master, and then the master. With a third of the
-            // timeout for each, it ends before a scrape gives up.
+
+            // `refusal::find` may ask two servers in a row: one for the address of the master, and then the master.
+            // With a third of the timeout for each, it ends before a scrape gives up.
             let limit_per_server = timeout / 3;
             let (sample, refusal) = tokio::join!(reader.read(), refusal::find(url, limit_per_server));
+
             let has_refused_before = self.refuses_locks.swap(refusal.is_some(), Relaxed);
             match refusal {
                 Some(why) if !has_refused_before => out.error(&format!("the store grants no locks: {why}")),
@@ -55,8 +59,8 @@ impl Cache {
         self.latest.borrow().as_ref().is_some_and(|sample| clock::now() < sample.next_read)
     }
 
-    /// Returns the metrics as text. Unless the sample is fresh, it asks `fill` for a new one and waits. If that read takes too long, the
-    /// metrics come from the previous sample.
+    /// Returns the metrics as text. Unless the sample is fresh, it asks `fill` for a new one and waits. If that read
+    /// takes too long, the metrics come from the previous sample.
     pub(super) async fn metrics(&self, options: &Exporter) -> String {
         let mut latest = self.latest.subscribe();
         let mut has_timed_out = false;
@@ -65,11 +69,12 @@ impl Cache {
             let new_sample = clock::timeout(options.timeout + MARGIN, latest.changed()).await;
             has_timed_out = new_sample.is_none();
         }
+
         let refuses_locks = self.refuses_locks.load(Relaxed);
         let latest = latest.borrow();
         let has_last_read_failed = latest.as_ref().is_some_and(|sample| sample.contents.is_err());
-        // Suppose that the last finished read has failed, and that our wait for the new read has timed out. If the store were still down,
-        // the new read would have failed by now. So the store is only slow, and we must not report the old failure.
+        // If the store were still down, the new read would have failed by now. So it is only slow, and we must not
+        // report the old failure.
         let is_failure_outdated = has_last_read_failed && has_timed_out;
         // Without a sample, the metrics say that the store is up, and have no figures.
         let shown_sample = if is_failure_outdated { None } else { latest.as_ref() };

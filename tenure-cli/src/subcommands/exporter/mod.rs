@@ -1,4 +1,5 @@
-//! `tenure exporter`: metrics about a store's locks and jobs for Prometheus, for deployments whose programs export none.
+//! `tenure exporter`: metrics about a store's locks and jobs for Prometheus, for deployments whose programs export
+//! none.
 //!
 //! ```text
 //!   Prometheus ──GET /metrics──▶ http.rs ────▶ cache.rs ──▶ reader.rs ──one read at a time──▶ store
@@ -97,17 +98,16 @@ fn prefix(text: &str) -> Result<String, &'static str> {
 /// Serves the metrics until the process is interrupted.
 pub(crate) async fn exporter(store: &StoreChoice, options: &Exporter, out: Output) -> Result<u8> {
     let server = Server::bind(options.listen).await?;
-    // The plan says what the reader reads, and how often.
     let plan = Plan {
         pattern: &options.pattern,
         locks: options.exports(Group::Locks),
         most_locks_to_read: options.max_read.unwrap_or(usize::MAX),
         jobs: options.exports(Group::Jobs),
-        // This is the shortest pause between two reads.
         pause: options.cache,
         timeout: options.timeout,
     };
     let reader = Reader::open(store, plan, out).await?;
+
     let url = format!("http://{}/metrics", server.address);
     out.report(
         &serde_json::json!({ "event": "listening", "url": url }),
@@ -116,11 +116,11 @@ pub(crate) async fn exporter(store: &StoreChoice, options: &Exporter, out: Outpu
     if !server.address.ip().is_loopback() {
         out.say("anybody who can reach this address can read the names of the locks and jobs");
     }
+
     let cache = Cache::default();
     let answer_request = async |request: Request| answer(&request, &cache, options).await;
-    // A request for the metrics may wait for a read of the store. So our HTTP response may take as long as the store's timeout.
+    // A request for the metrics may wait for a read of the store.
     let time_for_response = options.timeout;
-    // This future never ends. `serve` runs it beside the requests.
     let keep_cache_filled = cache.fill(reader, store.url(), options.timeout, out);
     server.serve(answer_request, time_for_response, keep_cache_filled).await;
     Ok(0)

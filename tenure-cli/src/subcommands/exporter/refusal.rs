@@ -1,9 +1,11 @@
 //! Finds out whether a store that answers reads would refuse to grant locks.
 //!
-//! A refusal is a message that says why. Each function whose name begins with `refusal_of_` returns one, or `None` if it finds none.
+//! A refusal is a message that says why. Each function whose name begins with `refusal_of_` returns one, or `None` if
+//! it finds none.
 //!
-//! The exporter's user might have no right to write, so we try no write, and ask the servers about their state. If a server does not
-//! answer a question, we assume that it grants locks. Each check connects anew, as a client would that starts now.
+//! The exporter's user might have no right to write, so we try no write, and ask the servers about their state. If a
+//! server does not answer a question, we assume that it grants locks. Each check connects anew, as a client would that
+//! starts now.
 
 use std::time::Duration;
 
@@ -48,23 +50,22 @@ async fn refusal_of_redis_servers(layout: &Layout, limit: Duration) -> Option<St
             let refusals = refusals_of_nodes(nodes, limit).await;
             if refusals.is_empty() { None } else { Some(refusals.join("; ")) }
         }
-        // The other kinds of store have no Redis server.
         _ => None,
     }
 }
 
 /// The refusal of each node that has one.
 async fn refusals_of_nodes(nodes: &[Node], limit: Duration) -> Vec<String> {
-    // The futures are boxed, because this function and `refusal_of_redis_servers` call each other.
     let answers = join_all(nodes.iter().map(|node| refusal_of_redis_servers(node.layout(), limit).boxed_local())).await;
     answers.into_iter().flatten().collect()
 }
 
-/// The refusal of the first master of a Redis Cluster that has one. `seeds` are the nodes in the URL, which all have the same login.
+/// The refusal of the first master of a Redis Cluster that has one. `seeds` are the nodes in the URL, which all have
+/// the same login.
 async fn refusal_of_cluster(seeds: &[Server], limit: Duration) -> Option<String> {
     let ranges = within(limit, ask_any(seeds, &["CLUSTER", "SLOTS"])).await?;
+
     let mut masters = Vec::new();
-    // A range only has the address of its master. We take the login for that master from the first seed.
     for range in ranges.items() {
         if let [_first_slot, _last_slot, address, ..] = range.items()
             && let Some(master) = server_at(&seeds[0], address)
@@ -72,21 +73,20 @@ async fn refusal_of_cluster(seeds: &[Server], limit: Duration) -> Option<String>
             masters.push(master);
         }
     }
-    // A master with several ranges of slots is in the list several times. We remove the duplicates.
+    // A master is listed once for each of its ranges.
     masters.sort_by(|one, other| one.name().cmp(other.name()));
     masters.dedup_by(|one, other| one.name() == other.name());
+
     let answers = join_all(masters.iter().map(|master| within(limit, refusal_of_redis(master)))).await;
     answers.into_iter().flatten().next()
 }
 
-/// The result of `question`, or `None` if it takes longer than `limit`.
 async fn within<T>(limit: Duration, question: impl Future<Output = Option<T>>) -> Option<T> {
     clock::timeout(limit, question).await.flatten()
 }
 
 /// Asks all servers at once. Returns the first answer that is a list with some items.
 async fn ask_any(servers: &[Server], question: &[&str]) -> Option<RedisValue> {
-    // `select_ok` needs a `Result`, but the reason for a failure does not matter.
     let ask = async |server: &Server| ask_for_list(server, question).await.ok_or(());
     let requests = servers.iter().map(|server| ask(server).boxed_local());
     let (answer, _slower_requests) = select_ok(requests).await.ok()?;
@@ -99,7 +99,8 @@ async fn ask_for_list(server: &Server, question: &[&str]) -> Option<RedisValue> 
     if answer.items().is_empty() { None } else { Some(answer) }
 }
 
-/// The server with the login and the options of `template`, at an `address`, which is a list that begins with a host and a port.
+/// The server with the login and the options of `template`, at an `address`, which is a list that begins with a host
+/// and a port.
 fn server_at(template: &Server, address: &RedisValue) -> Option<Server> {
     let [host, port, ..] = address.items() else { return None };
     // A cluster gives the port as a number, and a Sentinel as a text.
@@ -112,12 +113,13 @@ fn server_at(template: &Server, address: &RedisValue) -> Option<Server> {
 
 async fn refusal_of_redis(server: &Server) -> Option<String> {
     let session = server.connect().await.ok()?;
-    // Only a connection with the protocol RESP3 has pushes.
     let uses_resp3 = session.has_pushes();
     // `HELLO 3` would switch the connection to RESP3, so we only send it if the connection uses that protocol already.
     let hello = if uses_resp3 { session.ask(&["HELLO", "3"]).await.ok()? } else { RedisValue::Nil };
     let info = Info(session.ask(&["INFO"]).await.map(|answer| answer.text()).unwrap_or_default());
-    // Both answers name the role. We prefer `HELLO`, because every user may call it, while `INFO` needs a right of its own.
+
+    // Both answers name the role. We prefer `HELLO`, because every user may call it, while `INFO` needs a right of its
+    // own.
     let role_in_hello = value_in_map(&hello, "role");
     let role = role_in_hello.as_deref().or(info.field("role"));
     let problem = if matches!(role, Some("replica" | "slave")) {
@@ -125,7 +127,8 @@ async fn refusal_of_redis(server: &Server) -> Option<String> {
     } else if info.is_out_of_memory() {
         "is out of memory. Raise its maxmemory, or delete keys"
     } else if info.field("min_slaves_good_slaves") == Some("0") {
-        // The field counts the replicas that are up to date. It only exists if min-replicas-to-write is set, so zero is too few.
+        // The field counts the replicas that are up to date. It only exists if min-replicas-to-write is set, so zero is
+        // too few.
         "has fewer replicas than min-replicas-to-write. Start them"
     } else if has_disk_error(&session).await {
         "cannot write to its disk. See its log"
@@ -185,6 +188,7 @@ async fn refusal_of_postgres(url: &str) -> Option<String> {
         // The setting only counts if it applies to all clients, and not just to the exporter's own user or connection.
         "AND source IN ('configuration file', 'command line', 'database')",
     );
+
     let mut server = PostgresServer::new(url).ok()?;
     let problems = server.query(statement, &[]).await.ok()?;
     let problem = problems.first()?;

@@ -1,6 +1,4 @@
 //! The metrics in Prometheus' text format (version 0.0.4).
-//!
-//! A sample is the result of one read of the store.
 
 use std::cmp::Reverse;
 use std::fmt::Write;
@@ -17,7 +15,7 @@ use crate::shared::reader::Sample;
 
 pub(super) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// What the exporter keeps of a lock.
+/// The facts that the exporter keeps of a lock.
 pub(super) struct Figures {
     name: String,
     is_readable: bool,
@@ -30,11 +28,11 @@ pub(super) struct Figures {
 
 impl From<LockInfo> for Figures {
     fn from(lock: LockInfo) -> Self {
-        // An entry is a holder or a waiter. The store may not know when it began (`since`), or when it expires (`until`).
         let age = |entry: &Holder| entry.since.map(|since| lock.read_at.duration_since(since).unwrap_or_default());
         let time_left =
             |entry: &Holder| entry.until.map(|until| until.duration_since(lock.read_at).unwrap_or_default());
-        // If the lock elects a leader, its waiters are standbys. They may wait for months, which must not raise an alert.
+        // If the lock elects a leader, its waiters are standbys. They may wait for months, which must not raise an
+        // alert.
         let is_election = Leader::of(&lock).is_some();
         Self {
             is_readable: lock.unreadable.is_none(),
@@ -210,10 +208,13 @@ impl<'a> Text<'a> {
             "How long it took to read the store.",
             sample.took.as_secs_f64(),
         );
-        // If the store is down, we write nothing more, because the numbers of an earlier sample would look like current ones.
+
+        // If the store is down, we write nothing more, because the numbers of an earlier sample would look like current
+        // ones.
         let Ok(contents) = &sample.contents else { return };
         let age = clock::now() - sample.began;
         self.write_value("store_sample_age_seconds", "Time since this read of the store began.", age.as_secs_f64());
+
         if self.options.exports(Group::Locks) {
             let help = "Whether the store can list its locks: 1 or 0.";
             self.write_value("store_lists_locks", help, one_or_zero(contents.locks.is_ok()));
@@ -222,6 +223,7 @@ impl<'a> Text<'a> {
                 self.write_locks(locks, locks_beyond_max_read);
             }
         }
+
         if self.options.exports(Group::Jobs) {
             let help = "Whether the store can list its jobs: 1 or 0.";
             self.write_value("store_lists_jobs", help, one_or_zero(contents.jobs.is_ok()));
@@ -231,22 +233,22 @@ impl<'a> Text<'a> {
         }
     }
 
-    /// Writes the metrics of all locks together, and of single locks. `beyond_max_read` is the number of further locks that were not
-    /// read because of --max-read.
+    /// Writes the metrics of all locks together, and of single locks. `beyond_max_read` is the number of further locks
+    /// that were not read because of --max-read.
     fn write_locks(&mut self, all: &[Figures], beyond_max_read: usize) {
         let mut locks: Vec<&Figures> = all.iter().filter(|lock| lock.is_readable).collect();
         let unreadable = all.len() - locks.len();
-        // Only --max-locks locks get metrics of their own: those with the most waiters, and then those that are held longest.
         locks.sort_by_key(|lock| Reverse((lock.waiters, lock.oldest_hold)));
         let listed = &locks[..locks.len().min(self.options.max_locks)];
+
         self.write_value("store_locks", "Locks that are held or waited for.", locks.len() as f64);
         let help = "Locks that could not be read, because their record is invalid. No other metric counts them.";
-        // This metric also counts the locks beyond --max-read. The help text above does not mention them, because that option is hidden
-        // and off by default.
+        // This metric also counts the locks beyond --max-read. The help text above does not mention them, because that
+        // option is hidden and off by default.
         self.write_value("store_locks_unread", help, (unreadable + beyond_max_read) as f64);
         let help = "Locks beyond --max-locks, without metrics of their own.";
         self.write_value("store_locks_unlisted", help, (locks.len() - listed.len()) as f64);
-        // Each metric is written twice. `value` first gets all locks for `store_NAME`, and then each single lock for `lock_NAME`.
+
         for LockMetric { name, help, value } in OF_LOCKS {
             self.write_gauge(&format!("store_{name}"), help, &[Series::without_labels(value(&locks))]);
             let series: Vec<_> =
@@ -257,8 +259,9 @@ impl<'a> Text<'a> {
 
     fn write_jobs(&mut self, all: &[JobInfo]) {
         let jobs: Vec<&JobInfo> = all.iter().filter(|job| job.unreadable.is_none()).collect();
-        // Only --max-jobs jobs get metrics of their own. `all` begins with the jobs that have failed or are overdue.
+        // `all` begins with the jobs that have failed or are overdue.
         let listed = &jobs[..jobs.len().min(self.options.max_jobs)];
+
         for (name, help, count) in [
             ("store_jobs", "Jobs.", jobs.len()),
             ("store_jobs_failed", "Jobs whose last run failed.", jobs.iter().filter(|job| job.has_failed()).count()),
@@ -269,6 +272,7 @@ impl<'a> Text<'a> {
         ] {
             self.write_value(name, help, count as f64);
         }
+
         let help = "The schedule, and the machine and result of the last run. Always 1.";
         let series: Vec<_> = listed.iter().map(|job| Series::of_job_info(job)).collect();
         self.write_gauge("job_info", help, &series);
@@ -278,7 +282,6 @@ impl<'a> Text<'a> {
         }
     }
 
-    /// Writes a metric that has one value.
     fn write_value(&mut self, name: &str, help: &str, value: f64) {
         self.write_gauge(name, help, &[Series::without_labels(Some(value))]);
     }
@@ -292,6 +295,7 @@ impl<'a> Text<'a> {
                 let _ = writeln!(self.text, "{full_name}{labels} {value}");
             }
         }
+
         let renaming = DEPRECATED.iter().find(|(current_name, _)| *current_name == name);
         if let Some((_, deprecated_name)) = renaming
             && self.options.exports(Group::Deprecated)
@@ -301,9 +305,11 @@ impl<'a> Text<'a> {
     }
 }
 
-/// A label's value, with control characters as `\u{1b}`. Two names never get the same label, which would be an error for Prometheus.
+/// A label's value, with control characters as `\u{1b}`. Two names never get the same label, which would be an error
+/// for Prometheus.
 fn escaped(name: &str) -> String {
-    // A name may have the text `\u{` itself, and must not look like a name with a control character. So we escape that backslash.
+    // A name may have the text `\u{` itself, and must not look like a name with a control character. So we escape that
+    // backslash.
     let name = name.replace(r"\u{", r"\u{5c}u{");
     // `printable` would write these two as `\t` and `\r`, which a name may also have as text.
     let name = name.replace('\t', r"\u{9}").replace('\r', r"\u{d}");

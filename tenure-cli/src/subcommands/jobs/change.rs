@@ -1,7 +1,6 @@
 //! `tenure jobs trigger`, `retry`, `pause`, `resume` and `forget`.
 //!
-//! A slot is a time at which a job is due. Each attempt at a slot holds the job's lock, so the lock's fence, a number that rises with each
-//! grant, identifies the attempt.
+//! Each attempt holds the job's lock, so the lock's fence identifies the attempt.
 
 use std::time::{Duration, SystemTime};
 
@@ -36,17 +35,17 @@ pub(super) async fn retry(client: &Client, name: &str, after: Option<u64>, out: 
         let text = format!("the latest attempt of {name} has another fence, so nothing was changed");
         return report(&json!({ "name": name, "allowed": false }), &text, out);
     }
+
     match latest_fence {
         Some(fence) => {
-            // Another attempt may have begun since we read the job. So even without --after we use `retry_after`, which does nothing
-            // unless the latest attempt still has this fence.
+            // Another attempt may have begun since we read the job. So even without --after we use `retry_after`, which
+            // does nothing unless the latest attempt still has this fence.
             let retried = job.retry_after(Fence::new(fence)).await;
             retried.map_err(|error| with_advice_to_repeat(error, fence))?;
         }
-        // The job has never run.
         None => job.retry().await?,
     }
-    // In both texts, "it" is the new attempt.
+
     let when_attempt_begins = match info.paused {
         Some(_) => "The job is paused, so it begins after `tenure jobs resume`",
         None => "`tenure cron` or a program makes it within 5s; otherwise start the job's `tenure run` line",
@@ -69,25 +68,28 @@ fn with_advice_to_repeat(error: Error, fence: u64) -> Failure {
     failure
 }
 
-/// Says which slot a retry runs, and whether that slot has run before. `slot` is `None` if we cannot read the job's schedule.
+/// Says which slot a retry runs, and whether that slot has run before. `slot` is `None` if we cannot read the job's
+/// schedule.
 fn describe_slot(slot: Option<SystemTime>, info: &JobInfo) -> String {
     const UNKNOWN_SLOT: &str = "That is the latest scheduled time, however old it is, and even if it has succeeded";
     let Some(slot) = slot else { return UNKNOWN_SLOT.to_owned() };
     let Ok(time) = Timestamp::try_from(slot) else { return UNKNOWN_SLOT.to_owned() };
+
     let age_in_seconds = info.read_at.duration_since(slot).unwrap_or_default().as_secs();
     let age = Duration::from_secs(age_in_seconds);
     let state_of_slot = match &info.last_run {
         Some(run) if run.slot == slot && run.result == RunResult::Succeeded => "has succeeded already",
         Some(run) if run.slot == slot => "has failed",
-        // For a run of `tenure jobs trigger`, `run.slot` is the time of its start. This one began after our slot. We only see the last
-        // run, so we do not know whether our slot has run before it.
+        // For a run of `tenure jobs trigger`, `run.slot` is the time of its start. This one began after our slot. We
+        // only see the last run, so we do not know whether our slot has run before it.
         Some(run) if run.triggered && run.slot > slot => "may have run already",
         _ => "has never run",
     };
     format!("That is the slot {time} ({} ago), which {state_of_slot}", duration::text(age))
 }
 
-/// Turns an error of the library into our failure. If the cause is that the job does not exist, the failure suggests similar names.
+/// Turns an error of the library into our failure. If the cause is that the job does not exist, the failure suggests
+/// similar names.
 async fn explain_error(client: &Client, name: &str, error: Error) -> Failure {
     // The library gives this kind for an unknown job, but also for other mistakes. So we look the job up.
     if error.kind() == ErrorKind::Invalid {
@@ -109,6 +111,7 @@ pub(super) async fn pause(
     if let Err(error) = client.job(name).pause(reason, length).await {
         return Err(explain_error(client, name, error).await);
     }
+
     let end = match length {
         Some(length) => format!("for {}", duration::text(length)),
         None => "until `tenure jobs resume`".to_owned(),

@@ -1,6 +1,4 @@
 //! `tenure jobs history`.
-//!
-//! A slot is a time at which a job is due. A gap is a series of slots that did not run.
 
 use std::time::SystemTime;
 
@@ -21,6 +19,7 @@ pub(super) async fn history(client: &Client, name: &str, out: Output) -> Result<
     let (Some(info), Some(history)) = (info, history) else {
         return Err(no_such_job(client, name).await);
     };
+
     if history.runs.is_empty() {
         out.say(&format!("the job {name} has not run yet"));
     }
@@ -31,10 +30,10 @@ pub(super) async fn history(client: &Client, name: &str, out: Output) -> Result<
     out.print_json_or_text(&HistoryJson::new(&info, &history), &text)
 }
 
-/// The history for people: where the job comes from, whether it is overdue, a table of its runs and gaps, and its latest failure.
+/// The history for people: where the job comes from, whether it is overdue, a table of its runs and gaps, and its
+/// latest failure.
 fn history_text(info: &JobInfo, history: &History) -> String {
     let mut paragraphs = Vec::new();
-    // The source is the job's line in a crontab, such as `crontab:4: manage.py clearsessions`.
     if let Some(source) = source_text(info) {
         paragraphs.push(printable(&source) + "\n");
     }
@@ -54,8 +53,8 @@ fn history_text(info: &JobInfo, history: &History) -> String {
 /// The runs and the gaps, the newest first.
 fn rows(history: &History) -> Vec<Vec<String>> {
     let mut rows: Vec<_> = history.runs.iter().map(run_row).collect();
-    // A gap belongs below all runs that are newer. We insert the oldest gap first, so that no other gap stands above the position yet.
-    // Then the number of newer runs is the index.
+    // A gap belongs below all runs that are newer. We insert the oldest gap first, so that no other gap stands above
+    // the position yet. Then the number of newer runs is the index.
     for gap in history.gaps.iter().rev() {
         let index = newer_runs(gap, &history.runs);
         rows.insert(index, gap_row(gap));
@@ -96,6 +95,7 @@ fn failure_text(run: &RunInfo) -> String {
         ("cause", run.cause().map(str::to_owned)),
     ]);
     let mut text = format!("The latest failure:\n{fields}");
+
     if let Some(output) = &run.output {
         text += "\nThe end of its output:\n";
         for line in output.lines() {

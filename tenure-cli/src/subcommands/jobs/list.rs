@@ -1,7 +1,4 @@
 //! `tenure jobs` and `tenure jobs --check`.
-//!
-//! A slot is a time at which a job is due. A job's source is its line in a crontab, if it has one. A job is blocked if its last run had
-//! a wrong clock and has recorded a slot in the future.
 
 use std::io::{Write, stdout};
 use std::time::SystemTime;
@@ -26,11 +23,11 @@ pub(super) async fn list(client: &Client, out: Output) -> Result<()> {
         out.say("no job has run: see --every and --cron in `tenure run --help`");
         return Ok(());
     }
+
     let mut header = vec!["NAME", "SCHEDULE", "LAST RUN", "MACHINE", "TOOK", "LAST SUCCESS", "NEXT SLOT", "RESULT"];
     let mut rows: Vec<_> = jobs.iter().map(row).collect();
     if jobs.iter().any(|job| job.source.is_some()) {
-        // We add a column COMMAND for the sources, before RESULT. RESULT may have a long error message. If a column followed it, every
-        // row would be padded to the width of that message.
+        // RESULT stays last. It may have a long error message, to whose width every row would otherwise be padded.
         let column = header.len() - 1;
         header.insert(column, "COMMAND");
         for (row, job) in rows.iter_mut().zip(&jobs) {
@@ -138,12 +135,12 @@ fn relative_time(job: &JobInfo, time: SystemTime) -> String {
     }
 }
 
-/// Describes the result of a run, as in `failed (attempt 2 of 3): exit code 1` or `running, after a failure: exit code 1`.
+/// Describes the result of a run, as in `failed (attempt 2 of 3): exit code 1` or
+/// `running, after a failure: exit code 1`.
 fn outcome_text(job: &JobInfo, run: &RunInfo) -> String {
     let attempt = if run.triggered {
         " (triggered)".to_owned()
     } else if run.attempts > 1 {
-        // `run.attempt` is the number of this attempt, and `run.attempts` is the most that a slot may get.
         format!(" (attempt {} of {})", run.attempt, run.attempts)
     } else {
         String::new()

@@ -76,23 +76,25 @@ enum Action {
     },
 }
 
-/// Runs `--check` or the given action, or else lists the jobs. Returns the exit code.
 pub(crate) async fn jobs(store: &StoreChoice, options: &Jobs, out: Output) -> Result<u8> {
     if options.check && options.action.is_some() {
         return Err(Failure::usage("--check looks at all jobs: give it without a subcommand"));
     }
-    // We usually say which store we use. --check keeps silent about it, because cron mails all output. But if the user has chosen no
-    // store, the check probably looks at the wrong jobs, so even --check then names the store.
+
+    // --check does not name the store, because cron mails all output. But if the user has chosen no store, the check
+    // probably looks at the wrong jobs, so it does then.
     let has_user_chosen_store = !store.is_default();
     let is_silent = options.check && has_user_chosen_store;
     if !is_silent {
         out.say(&format!("using {}", store.name()));
     }
+
     if options.check {
         // This fails if a SQLite file is missing. A missing file must not look like a healthy store without jobs.
         let client = store.open_to_monitor().await?;
         return list::check(&client, out).await;
     }
+
     let client = open_without_creating(store, out).await?;
     match &options.action {
         None => list::list(&client, out).await?,
@@ -117,8 +119,8 @@ async fn no_such_job(client: &Client, name: &str) -> Failure {
 
 /// Whether a user who has typed `given` may mean the job `job_name`.
 ///
-/// People do not remember all of a name such as `shop/backup.sh-5c1f09ab`. So `given` may be a part of the name, or a misspelling of
-/// the name or of one of its words.
+/// People do not remember all of a name such as `shop/backup.sh-5c1f09ab`. So `given` may be a part of the name, or a
+/// misspelling of the name or of one of its words.
 fn may_mean(given: &str, job_name: &str) -> bool {
     let given = given.to_lowercase();
     let job_name = job_name.to_lowercase();

@@ -1,12 +1,12 @@
-//! `tenure lead`: runs a program on one machine, with standbys. The campaign is the library's, and the supervisor is that of `run`.
+//! `tenure lead`: runs a program on one machine, with standbys. The campaign is the library's, and the supervisor is
+//! that of `run`.
 //!
 //! ```text
 //!   ┌─▶ wait for the lock ──▶ run CMD until it ends or must stop ──▶ release the lock ──▶ pause ─┐
 //!   └────────────────────────────────────────────────────────────────────────────────────────────┘
 //! ```
 //!
-//! The holder of the lock is the leader. To *campaign* is to wait for the lock, and a *term* is one period in which we hold it and run
-//! the program. A *standby* is a candidate that waits. An *orphan* is a process of the program whose parent has ended.
+//! To *campaign* is to wait for the lock, and a *standby* is a candidate that waits.
 
 mod args;
 mod report;
@@ -35,23 +35,24 @@ use crate::shared::view::lock::describe_holder;
 
 /// A candidate that has waited for this long says who leads.
 const STANDBY: Duration = Duration::from_secs(1);
-/// The terminal sends Ctrl-C to us and to the program. On a busy machine we can learn of the program's end first, so we wait this
-/// long for the signal.
+/// The terminal sends Ctrl-C to us and to the program. On a busy machine we can learn of the program's end first, so we
+/// wait this long for the signal.
 const LATE_CTRL_C: Duration = Duration::from_millis(500);
 
 /// Campaigns and runs the program, until a signal ends us.
 pub(crate) async fn lead(store: &StoreChoice, options: &Lead, out: Output) -> Result<End> {
     let supervision = options.supervision()?;
-    // Our working directory may be a symbolic link such as `current`, which a deployment moves. Each term then starts the program in
-    // the link's latest target. We do not follow the link if the store has nodes with relative paths. Each target folder would have
-    // its own files for those nodes, and so its own locks.
+    // A deployment may move a symlink such as `current`, and each term starts the program in its latest target. We do
+    // not follow it if the store has nodes with relative paths, because each target would have its own locks.
     folder::follow_link_if_safe_for(store);
     // The URL must still name the same store when that link has moved.
     let store = &store.with_absolute_paths(folder::followed_path());
+
     // From now on, orphans become our children, so that we can end them after each term.
     orphans::adopt();
     let mut signals =
         Signals::listen_for_daemon().map_err(|error| Failure::system("cannot listen for signals", error))?;
+
     let (writer, writer_thread) = start_writer().map_err(|error| Failure::system("cannot start a thread", error))?;
     let reporter = Reporter::named(&options.name, options.quiet, options.verbose, out).with_writer(&writer);
     // `reporter` prints the events that we share with `tenure run`, and `report` those about our terms.
@@ -59,6 +60,7 @@ pub(crate) async fn lead(store: &StoreChoice, options: &Lead, out: Output) -> Re
     if let Some(message) = folder::warning(store) {
         report.say(&Change::FolderKept { message });
     }
+
     let end = campaign_and_withdraw(store, &supervision, report, &mut signals).await;
     // The thread prints its last lines and ends when `writer` is dropped.
     drop(writer);
@@ -74,14 +76,15 @@ async fn campaign_and_withdraw(
     signals: &mut Signals,
 ) -> Result<End, Stop> {
     let Report { reporter, options } = report;
-    // The first `?` returns after a signal, and the second after an error of the store.
     let client = unless_told_to_end(signals, open(store, options, reporter)).await??;
     let end = lead_repeatedly(&client, store, supervision, report, signals).await;
+
     // `lead_repeatedly` only returns `Ok` if a signal has come while we led.
     let has_just_led = end.is_ok();
-    // The release of that term may have failed. `withdraw` then needs time to repeat it, so that no standby has to wait for the ttl.
+    // The release of that term may have failed. `withdraw` then needs time to repeat it, so that no standby has to wait
+    // for the ttl.
     let extra_time = if has_just_led { acquire::RELEASE_LIMIT } else { Duration::ZERO };
-    // We close the client and leave the lock's queue, so that the lock is not granted to a process that is gone.
+    // We leave the lock's queue, so that the lock is not granted to a process that is gone.
     acquire::withdraw(&client, options.ttl, extra_time, reporter, signals).await;
     end
 }
@@ -96,7 +99,8 @@ async fn open(store: &StoreChoice, options: &Lead, reporter: Reporter<'_>) -> Re
     if let Some(purpose) = identity::purpose(options.purpose.as_deref()) {
         builder = builder.purpose(purpose);
     }
-    // This fails if we run inside another `tenure` that holds the same lock, because we could never lead then.
+
+    // We could never lead inside another `tenure` that holds the same lock.
     fail_if_outer_tenure_holds(&first_client, &options.name).await?;
     Ok(builder.build()?)
 }
@@ -116,6 +120,7 @@ async fn lead_repeatedly(
     }
     let program = &supervision.command[0];
     let mut campaign = Campaign::new(&election, &identity::details(program))?;
+
     // Only `report_standby` needs `pause` and `last_fence`. The sleep between two terms is inside `Campaign::win`.
     let mut pause = Duration::ZERO;
     let mut last_fence = None;
@@ -124,23 +129,21 @@ async fn lead_repeatedly(
             tokio::select! {
                 biased;
                 guard = campaign.win() => guard,
-                // These two arms only print, and never end.
                 never = report_outages(client.events(), reporter) => match never {},
                 never = report_standby(client, pause, last_fence, report) => match never {},
             }
         };
-        // The first `?` returns after a signal, and the second after an error of the campaign.
         let guard = unless_told_to_end(signals, win_and_report).await??;
         last_fence = Some(guard.fence());
         report.say(&Change::Leading { fence: guard.fence().get() });
 
         let ending = run_command(client, &guard, store, supervision, reporter, signals, Setup::default()).await;
-        // The orphans get TERM, and then KILL after a grace period. They must be gone before the lock expires, so that period is at most
-        // half of the lock's remaining time.
+        // The orphans must be gone before the lock expires.
         let grace_of_orphans = supervision.grace.min(guard.remaining() / 2);
         orphans::stop(grace_of_orphans).await;
-        // The program may have exited because of a Ctrl-C that has not reached us yet. We must not start it again then. So we wait
-        // briefly for that signal, which sets `signals.signal_to_end`.
+
+        // The program may have exited because of a Ctrl-C that has not reached us yet. We must not start it again then.
+        // So we wait briefly for that signal, which sets `signals.signal_to_end`.
         if matches!(ending, Ok(Ending::Exited(_))) && has_terminal() {
             clock::timeout(LATE_CTRL_C, signals.wait_until_told_to_end()).await;
         }
@@ -151,10 +154,9 @@ async fn lead_repeatedly(
             release(client, guard, KnownLoss::ReportIfVerbose, supervision, reporter).await;
             return Ok(ending?.end());
         }
+
         let term_end = term_end(&ending);
-        // The campaign counts the failed terms in a row, and chooses a longer pause after each.
         pause = campaign.end_term(term_end, guard.held_for());
-        // In the report, a term has failed unless the program has exited with 0. That includes a term that has lost its lock.
         let failed = term_end != TermEnd::Returned;
         report.say(&Change::TermEnded { failed, cause, pause_ms: Some(ms(pause)) });
         unless_told_to_end(signals, release(client, guard, KnownLoss::ReportIfVerbose, supervision, reporter)).await?;
@@ -181,8 +183,8 @@ fn term_end(ending: &Result<Ending>) -> TermEnd {
     }
 }
 
-/// Prints a single message that says who leads, as soon as we have campaigned for a second and the store lists another holder. It
-/// never returns.
+/// Prints a single message that says who leads, as soon as we have campaigned for a second and the store lists another
+/// holder. It never returns.
 ///
 /// The campaign only begins after `pause`. `last_fence` is the fence of our last term, or `None` before the first one.
 async fn report_standby(client: &Client, pause: Duration, last_fence: Option<Fence>, report: Report<'_>) -> Infallible {
@@ -191,7 +193,6 @@ async fn report_standby(client: &Client, pause: Duration, last_fence: Option<Fen
     clock::sleep(pause).await;
     loop {
         clock::sleep(STANDBY).await;
-        // If the store fails, we find no holder, and try again.
         let holders = client.info(&report.options.name).await.map(|info| info.holders).unwrap_or_default();
         let held_by: Vec<_> = holders.iter().filter(|holder| !is_our_last_term(holder)).map(describe_holder).collect();
         if !held_by.is_empty() {

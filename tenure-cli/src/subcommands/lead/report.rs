@@ -1,4 +1,4 @@
-//! The lines that `tenure lead` prints about its terms, besides those of the supervisor. A *term* is one period in which we lead.
+//! The lines that `tenure lead` prints about its terms, besides those of the supervisor.
 
 use std::time::Duration;
 
@@ -18,7 +18,8 @@ pub(super) enum Change {
     StandingBy { held_by: Vec<String> },
     /// A term begins.
     Leading { fence: u64 },
-    /// The program has ended or was stopped, and we campaign again after the pause. Without a pause, a signal has told us to exit.
+    /// The program has ended or was stopped, and we campaign again after the pause. Without a pause, a signal has told
+    /// us to exit.
     TermEnded { failed: bool, cause: String, pause_ms: Option<u64> },
 }
 
@@ -29,13 +30,15 @@ pub(super) struct Report<'a> {
 }
 
 impl Report<'_> {
-    /// Prints the change to stderr, as text or as JSON. With `--quiet`, it only prints the end of a term that has failed.
+    /// Prints the change to stderr, as text or as JSON. With `--quiet`, it only prints the end of a term that has
+    /// failed.
     pub(super) fn say(self, change: &Change) {
         let name = &self.options.name;
         let is_error = matches!(change, Change::TermEnded { failed: true, .. });
         if self.options.quiet && !is_error {
             return;
         }
+
         let text = match change {
             Change::FolderKept { message } => message.clone(),
             Change::StandingBy { held_by } => format!("standing by: {name} is led by {}", holders_text(held_by)),
@@ -49,9 +52,10 @@ impl Report<'_> {
                 format!("no longer leading {name}: {cause}; campaigning again in {pause}")
             }
         };
+
         let mut event = serde_json::json!(change);
         event["name"] = serde_json::json!(name);
-        // `writer` passes the line to a thread that prints it. A `Reporter` need not have a writer, but that of `tenure lead` always does.
+        // The reporter of `tenure lead` always has a writer.
         if let Some(writer) = self.reporter.writer {
             let _ = writer.send(self.reporter.out.line(&event, &text));
         }

@@ -18,12 +18,14 @@ pub(crate) struct Ls;
 
 /// Prints all locks as a table or as a JSON array.
 ///
-/// It turns each lock into text as soon as it is read, to save memory. It prints at the end, so that an error leaves no partial list.
+/// It turns each lock into text as soon as it is read, to save memory. It prints at the end, so that an error leaves no
+/// partial list.
 pub(crate) async fn ls(store: &StoreChoice, out: Output) -> Result<u8> {
     let store_name = store.name();
     out.say(&format!("using {store_name}"));
     let client = open_without_creating(store, out).await?;
     let mut locks = pin!(client.list_matching(|_name| true));
+
     if out.json {
         let mut array = String::from("[");
         let mut separator = "";
@@ -36,11 +38,11 @@ pub(crate) async fn ls(store: &StoreChoice, out: Output) -> Result<u8> {
         print(&array)?;
         return Ok(0);
     }
+
     let rows: Vec<_> = locks.map_ok(|lock| row(&lock)).try_collect().await?;
     if rows.is_empty() {
         out.say("no lock is held or waited for");
     } else {
-        // The table says so if the locks may come from a replica that lags behind.
         let may_be_stale = client.store().capabilities().stale_reads;
         print(&list_of_rows(&rows, may_be_stale))?;
     }

@@ -33,7 +33,6 @@ struct Differences {
     after: Vec<Difference>,
 }
 
-/// Prints the SQL for `--print`. Otherwise it calls `choose_store`, migrates that store, and says what has changed.
 pub(crate) async fn migrate(
     choose_store: impl FnOnce() -> Result<StoreChoice>,
     options: &Migrate,
@@ -43,24 +42,25 @@ pub(crate) async fn migrate(
         print(Postgres::MIGRATION)?;
         return Ok(0);
     }
+
     let store = choose_store()?;
     let (table_name, differences) = match sqlite_options(store.url()) {
-        // The store is a SQLite file that exists. Its table for locks has the name "record".
         Ok(file) if file.path.exists() => ("record", repair_file(&store, &file.path).await?),
         // `create_tables` fails unless the store is Postgres.
         _ => ("tenure_lock", create_tables(&store, options).await?),
     };
+
     if !differences.after.is_empty() {
         fail_unless_only_slow(&store, &differences.after, out)?;
         return Ok(0);
     }
     if !differences.before.is_empty() {
-        // The message does not claim that we have repaired the tables. Somebody may have been restoring the database from a backup
-        // meanwhile, and that restore may have removed some of the differences.
+        // The message does not claim that we have repaired the tables. Somebody may have been restoring the database
+        // from a backup meanwhile, and that restore may have removed some of the differences.
         out.say(&format!("these differences are gone: {}", schema::text(&differences.before)));
     } else if store.is_default() {
-        // No store was chosen, so we have only looked at the user's default SQLite file. We fail, because a script that has forgotten
-        // its --store would otherwise believe that its database was migrated.
+        // No store was chosen, so we have only looked at the user's default SQLite file. We fail, because a script that
+        // has forgotten its --store would otherwise believe that its database was migrated.
         return Err(Failure::usage(NO_TABLES));
     }
     out.say(&format!("the table {table_name} is up to date in {}", store.name()));
@@ -78,17 +78,17 @@ fn fail_unless_only_slow(store: &StoreChoice, differences: &[Difference], out: O
     Err(Failure::from(Error::new(ErrorKind::Corrupt, message)))
 }
 
-/// Repairs the tables of a SQLite file.
 async fn repair_file(store: &StoreChoice, path: &Path) -> Result<Differences> {
-    // Somebody may have removed the file's write-ahead log while other processes use it. Merely reading the tables would then begin a
-    // second log, in which the locks of those processes look free. So we first open the file as a store, which refuses such a file.
+    // Somebody may have removed the file's write-ahead log while other processes use it. Merely reading the tables
+    // would then begin a second log, in which the locks of those processes look free. So we first open the file as a
+    // store, which refuses such a file.
     if let Err(error) = store.open_existing().await {
-        // We go on only if wrong tables may be the cause of this error.
         let may_be_repairable = schema::sqlite::may_explain(&error);
         if !may_be_repairable {
             return Err(Failure::from(error));
         }
     }
+
     let before = schema::sqlite::differences(path)?;
     schema::sqlite::repair(path)?;
     let after = schema::sqlite::differences(path)?;
@@ -99,11 +99,11 @@ async fn repair_file(store: &StoreChoice, path: &Path) -> Result<Differences> {
     Ok(Differences { before, after })
 }
 
-/// Creates the tables for locks in a Postgres database.
 async fn create_tables(store: &StoreChoice, options: &Migrate) -> Result<Differences> {
     if !store.url().to_ascii_lowercase().starts_with("postgres") {
         return Err(Failure::usage(NO_TABLES));
     }
+
     let server = PostgresServer::new(store.url())?;
     let before = match schema::postgres::differences(&server).await {
         Ok(differences) => differences,
@@ -111,18 +111,21 @@ async fn create_tables(store: &StoreChoice, options: &Migrate) -> Result<Differe
         // We only need the list for our message, so the migration goes on although the list cannot be read.
         Err(_) => Vec::new(),
     };
+
     if options.repair {
         Postgres::repair(store.url()).await?;
     } else {
         Postgres::migrate(store.url()).await?;
     }
-    // A user who does not own the tables cannot update them. For such a user, the migration succeeds as long as locks work, even with the
-    // tables of an earlier version. So we check the version ourselves.
+
+    // A user who does not own the tables cannot update them. For such a user, the migration succeeds as long as locks
+    // work, even with the tables of an earlier version. So we check the version ourselves.
     let table = server.lock_tables().await?.chosen;
     if !table.is_current {
         let what = "has the functions of an earlier version, and this user cannot replace them. Migrate as the user who owns the tables";
         return Err(Failure::from(Error::new(ErrorKind::Denied, format!("{} {what}", store.name()))));
     }
+
     let after = schema::postgres::differences(&server).await?;
     Ok(Differences { before, after })
 }

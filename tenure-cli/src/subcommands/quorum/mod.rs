@@ -1,7 +1,4 @@
 //! `tenure quorum`: shows and changes the members of a quorum or a ring.
-//!
-//! Both are stores of several servers, which are called nodes. In a quorum, a majority of the nodes must vote for each grant. In a
-//! ring, each node has a part of the locks. The members are the nodes in the list that the nodes themselves store.
 
 use clap::Subcommand;
 use serde::Serialize;
@@ -50,11 +47,11 @@ pub(crate) async fn quorum(store: &StoreChoice, action: &Action, out: Output) ->
     if !store.is_quorum_or_ring() {
         return Err(Failure::usage("only a redlock: or ring: store has members: give its URL with --store"));
     }
+
     // The type `Quorum` serves for a ring too.
     let quorum = op_timeout::retry_if_slow(|| Quorum::connect(store.url())).await?;
     let report = |step: ChangeStep| out.report(&step, &step_text(&step));
     match action {
-        // The status is printed below, after every action.
         Action::Status => {}
         Action::Init => quorum.init().await?,
         Action::SetOptions => quorum.set_options(report).await?,
@@ -66,6 +63,7 @@ pub(crate) async fn quorum(store: &StoreChoice, action: &Action, out: Output) ->
             }
         }
     }
+
     print_status(&quorum, out).await?;
     Ok(0)
 }
@@ -100,7 +98,8 @@ fn new_members(stored: Members, action: &Action, url: &str) -> Result<Option<Vec
     Ok(Some(members))
 }
 
-/// The name that a node has among the members. A host without a port gets the port of Redis, as it does in the store's `url`.
+/// The name that a node has among the members. A host without a port gets the port of Redis, as it does in the store's
+/// `url`.
 fn member_name(node: &str, url: &str) -> Result<String> {
     if node.contains('@') || node.to_ascii_lowercase().contains("password=") {
         return Err(Failure::usage(
@@ -108,8 +107,9 @@ fn member_name(node: &str, url: &str) -> Result<String> {
              redlock://user:password@host,host, whose login is for all nodes",
         ));
     }
-    // A store's URL lists either hosts, as in `redlock://r1,r2`, or URLs, as in `redlock:?node=redis://r1`. The text before the
-    // slashes is `redlock` in the first form, and `redlock:?node=redis` in the second.
+
+    // A store's URL lists either hosts, as in `redlock://r1,r2`, or URLs, as in `redlock:?node=redis://r1`. The text
+    // before the slashes is `redlock` in the first form, and `redlock:?node=redis` in the second.
     let url_lists_hosts = url.split_once("://").is_some_and(|(before_slashes, _)| !before_slashes.contains('?'));
     let has_port = node.rsplit(':').next().is_some_and(|port| port.parse::<u16>().is_ok());
     if url_lists_hosts && !has_port { Ok(format!("{node}:6379")) } else { Ok(node.to_owned()) }
@@ -134,10 +134,12 @@ async fn print_status(quorum: &Quorum, out: Output) -> Result<()> {
         members: Members,
         nodes: Vec<NodeStatus>,
     }
-    // The stored members may differ from the nodes in the URL. `members` reads them, and `quorum` remembers them. So we call it
-    // before `status`, which asks the remembered nodes.
+
+    // The stored members may differ from the nodes in the URL. `status` asks those that `members` has read, so
+    // `members` comes first.
     let members = quorum.members().await?;
     let nodes = quorum.status().await;
+
     let row = |node: &NodeStatus| {
         let state = match &node.error {
             Some(error) => format!("down: {error}"),
@@ -147,6 +149,7 @@ async fn print_status(quorum: &Quorum, out: Output) -> Result<()> {
         vec![node.name.clone(), state]
     };
     let text = table(&["MEMBER", "STATE"], &nodes.iter().map(row).collect::<Vec<_>>());
+
     if nodes.iter().any(|node| node.error.is_none() && !node.votes) {
         out.say(
             "a node that is new or lost its data has no vote for a while (60s by default), because it may have forgotten a \
@@ -160,10 +163,10 @@ async fn print_status(quorum: &Quorum, out: Output) -> Result<()> {
             "a change from {old} to {new} is in progress or was interrupted. `tenure quorum finish` or `undo` ends it"
         ));
     }
+
     out.print_json_or_text(&Status { members, nodes }, &text)
 }
 
-/// The message for a step that a change of the members or of the options has reached.
 fn step_text(step: &ChangeStep) -> String {
     match step {
         ChangeStep::Joint { wait_ms } => {

@@ -1,7 +1,7 @@
 //! `tenure release`: ends a lease.
 //!
-//! A lease holds a lock between processes, and its ticket is the secret text that resumes it. A released lease and a lost one are
-//! both gone from the store. So each release also stores a receipt, which tells a repeated `tenure release` that nothing was lost.
+//! A released lease and a lost one are both gone from the store. So each release also stores a receipt, which tells a
+//! repeated `tenure release` that nothing was lost.
 
 use std::path::PathBuf;
 
@@ -29,8 +29,9 @@ pub(crate) struct Release {
 /// Releases the lease of the ticket. It succeeds if the lease was released before, and fails if the lease was lost.
 pub(crate) async fn release(store: &StoreChoice, options: &Release, out: Output) -> Result<u8> {
     let ticket = ticket::read(options.ticket_file.as_deref())?;
-    // `run_with_retries` calls `try_once` again during a short outage. A try may release the lease and then lose the store's answer. So
-    // `was_held` tells all later tries that one of our tries has found the lease.
+
+    // A try may release the lease and then lose the store's answer. So `was_held` tells all later tries that one of
+    // them has found the lease.
     let mut was_held = false;
     let try_once = async |client: &Client| match release_if_held(client, &ticket, &mut was_held).await {
         Ok(()) => Ok(Ending::Released),
@@ -38,6 +39,7 @@ pub(crate) async fn release(store: &StoreChoice, options: &Release, out: Output)
         Err(error) => Err(error),
     };
     let ending = run_with_retries(store, try_once).await?;
+
     if ending == Ending::Lost {
         let why = "it expired, somebody broke it, or it is in another store. Others may have held it meanwhile";
         return Err(Failure::new(LOST, format!("lost the lock {:?} before it was released: {why}", ticket.name())));
@@ -50,7 +52,6 @@ pub(crate) async fn release(store: &StoreChoice, options: &Release, out: Output)
     Ok(0)
 }
 
-/// How a lease has ended.
 #[derive(PartialEq)]
 enum Ending {
     /// This or an earlier `tenure release` has released it.
@@ -62,23 +63,25 @@ enum Ending {
 async fn release_if_held(client: &Client, ticket: &Ticket, was_held: &mut bool) -> tenure::Result<()> {
     let mut lease = client.resume(ticket.clone()).await?;
     *was_held = true;
-    // A receipt shows a second `tenure release` that the lease was not lost. We store it first, so that nobody finds the lease gone
-    // and no receipt. If that fails, we release anyway, and a second release then reports a loss.
+    // The receipt comes first, so that nobody finds the lease gone and no receipt. If it fails, we release anyway, and
+    // a second release then reports a loss.
     let _ = receipt::leave(client, ticket).await;
     lease.release().await
 }
 
-/// Clears what is left of a lease that is gone, and finds out why it is gone. `was_held` says whether an earlier try has found it.
+/// Clears what is left of a lease that is gone, and finds out why it is gone. `was_held` says whether an earlier try
+/// has found it.
 async fn ending_of_missing_lease(client: &Client, ticket: &Ticket, was_held: bool) -> tenure::Result<Ending> {
-    // If the store is a quorum of several servers, a minority of them may still have the lease. They cannot grant the lock to the
-    // next holder until we release the lease there too.
+    // If the store is a quorum of several servers, a minority of them may still have the lease. They cannot grant the
+    // lock to the next holder until we release the lease there too.
     let key = Key::new(ticket.name())?;
     let release_the_rest = Op::Release(record::Release::new(ticket.id()));
     let time_limit = op_timeout::given_or(op_timeout::DEFAULT);
-    // We ignore the result. If this release fails, the lease still expires on those servers.
+    // If this release fails, the lease still expires on those servers.
     clock::timeout(time_limit, client.store().apply(&key, &release_the_rest)).await;
 
-    // If one of our tries has found the lease, we assume that it has also released the lease, and that only the answer was lost.
+    // If one of our tries has found the lease, we assume that it has also released the lease, and that only the answer
+    // was lost.
     if was_held {
         return Ok(Ending::Released);
     }

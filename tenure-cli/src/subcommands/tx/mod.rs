@@ -1,6 +1,4 @@
 //! `tenure tx`: shows the transactions and sagas in a journal, and settles those that were left undone.
-//!
-//! The journal is a database with one entry for each transaction or saga. A participant is a system that a transaction changes.
 
 mod orphan;
 mod participants;
@@ -111,9 +109,9 @@ pub(crate) async fn tx(options: &Tx, out: Output) -> Result<u8> {
             let entries = if *all { journal.list().await? } else { journal.peek_unsettled().await? };
             let mut found = summaries(&entries);
             if !all {
-                // A summary is open if something is left to do.
                 found.retain(|summary| summary.open);
             }
+
             if found.is_empty() && !out.json {
                 out.say(&format!("nothing is undone in {}", journal.location()));
             } else {
@@ -123,7 +121,6 @@ pub(crate) async fn tx(options: &Tx, out: Output) -> Result<u8> {
         Action::Show { id } => {
             let journal = open_chosen_journal(url, out).await?;
             let entry = journal.load(id).await?;
-            // There is no summary if the entry is missing, or is neither a transaction nor a saga.
             let Some(summary) = entry.as_ref().and_then(Summary::of_entry) else {
                 return Err(no_record(&*journal, id));
             };
@@ -144,7 +141,6 @@ pub(crate) async fn tx(options: &Tx, out: Output) -> Result<u8> {
             let coordinator = Coordinator::new(open_chosen_journal(url, out).await?).await?;
             coordinator.remove(transaction).await?;
         }
-        // With --force, we delete the entry from the journal itself, whatever its state is.
         Action::Forget { id, force: true } => {
             let journal = open_chosen_journal(url, out).await?;
             let entry = journal.load(id).await?;
@@ -160,6 +156,7 @@ pub(crate) async fn tx(options: &Tx, out: Output) -> Result<u8> {
                 let message = "the record was not deleted, because a coordinator has just changed it. Look at it again";
                 return Err(Failure::new(exit::STORE, message));
             }
+
             if let Some(TransactionRecord { branch, decision, .. }) = unfinished {
                 out.say(&format!(
                     "work that {id} has staged blocks the transactions of the lock {} until you run {}",
@@ -197,8 +194,8 @@ async fn open_chosen_journal(given: Option<&str>, out: Output) -> Result<Arc<dyn
     if url.is_empty() {
         return Err(Failure::usage("no journal is given: use --journal URL or TENURE_JOURNAL; see `tenure tx --help`"));
     }
+
     if url.to_ascii_lowercase().starts_with("sqlite:") {
-        // We append the option `create=false`. The URL may have other options already.
         let separator = if url.contains('?') { '&' } else { '?' };
         url += &format!("{separator}create=false");
     }

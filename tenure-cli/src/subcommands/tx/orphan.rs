@@ -13,8 +13,8 @@ use tenure_transactions::participant::Ack;
 use super::participants::Connected;
 use crate::shared::exit::{Failure, Result, STORE};
 
-/// What `forget --force` leaves of an unfinished record, so that `recover` still finds its participants and schemas.
-/// Coordinators of all versions skip an entry of this kind.
+/// `forget --force` leaves this in place of an unfinished record, so that `recover` still finds its participants and
+/// schemas. Coordinators of all versions skip an entry of this kind.
 #[derive(Serialize, Deserialize)]
 struct Note {
     kind: String,
@@ -33,6 +33,7 @@ pub(super) async fn leave_note(journal: &dyn Journal, mut record: TransactionRec
     record.heuristics.clear();
     let id = note_id(record.branch.id);
     let note = serde_json::to_vec(&Note { kind: "forgotten".to_owned(), forgotten: record }).expect("it was JSON");
+
     // The note of an earlier attempt may lack the decision. After a conflict, a concurrent attempt has written one.
     let earlier = journal.load(&id).await?.map(|entry| entry.version);
     journal.write(&id, earlier, &note, Keep::For(NOTE_RETENTION)).await?;
@@ -100,6 +101,7 @@ pub(super) async fn settle(
             None => without_share.push(participant.name()),
         }
     }
+
     let Some(branch) = branch else {
         let message = format!(
             "found no work of {id}, which may be settled already or in another schema: name each of its participants \
@@ -144,6 +146,7 @@ pub(super) async fn settle(
             journal.forget(&note.id, note.version).await?;
         }
     }
+
     Ok(match decision {
         Decision::Commit => TransactionOutcome::Committed { id, pending, heuristics },
         Decision::RollBack => {

@@ -22,7 +22,7 @@ pub(super) struct Connected {
     pub(super) unreachable: BTreeSet<String>,
 }
 
-/// What is known about the participants of one name.
+/// The known facts about the participants of one name.
 #[derive(Default)]
 struct Known {
     /// Each recorded location, with all its hosts if it has several.
@@ -35,16 +35,16 @@ struct Known {
 
 pub(super) fn name_and_url<'a>(text: &'a str, option: &str) -> Result<(&'a str, &'a str)> {
     match text.split_once('=') {
-        // If the user has left the name out, the first `=` may be in the URL's options. We refuse that, because our messages would
-        // show the URL's password as a part of the name.
+        // If the user has left the name out, the first `=` may be in the URL's options. We refuse that, because our
+        // messages would show the URL's password as a part of the name.
         Some((name, url)) if !name.contains("://") => Ok((name, url)),
         _ => Err(Failure::usage(format!("{option} needs NAME=URL"))),
     }
 }
 
 impl Connected {
-    /// Connects to the participants of `records`, and to those `given` by --participant. `id` is the only transaction to
-    /// settle. It prints an error and leaves a participant out if that cannot be reached, or has several locations.
+    /// Connects to the participants of `records`, and to those `given` by --participant. `id` is the only transaction
+    /// to settle. It prints an error and leaves a participant out if that cannot be reached, or has several locations.
     pub(super) async fn to(
         coordinator: Coordinator,
         records: &[TransactionRecord],
@@ -82,7 +82,6 @@ impl Connected {
     async fn connect(&mut self, name: &str, url: &str, tenants: Tenants) -> tenure::Result<()> {
         let has_known_scheme = ["redis", "valkey", "postgres"].iter().any(|scheme| url.starts_with(scheme));
         match Layout::of(url) {
-            // The URL names a single Redis server.
             Ok(Layout::Server(_)) => self.add(RedisParticipant::connect(name, url).await?),
             Ok(Layout::Postgres(_)) => {
                 self.add(PostgresTenants::new(PostgresParticipant::connect(name, url).await?, tenants))
@@ -110,6 +109,7 @@ impl Known {
             // A standing variable, or a run over all records, would vouch for the transactions of other tenants too.
             return Tenants::OfUrl(id.filter(|_| self.is_given_by_option));
         }
+
         let paths = if self.search_paths.is_empty() { [None].into() } else { self.search_paths.clone() };
         Tenants::OfRecords { paths, ids: self.ids.iter().copied().chain(id).collect() }
     }
@@ -162,6 +162,7 @@ fn recorded_url(location: &str, hosts: &[(String, u16)]) -> String {
     else {
         return location.to_owned();
     };
+
     let hosts: Vec<_> =
         hosts.iter().map(|(name, port)| format!("{}:{port}", utf8_percent_encode(name, NON_ALPHANUMERIC))).collect();
     let hosts = if hosts.is_empty() { first_host.to_owned() } else { hosts.join(",") };

@@ -1,7 +1,8 @@
-//! `tenure tx recover`: finds the participants of the transactions that were left undone, and settles those transactions.
+//! `tenure tx recover`: finds the participants of the transactions that were left undone, and settles those
+//! transactions.
 //!
-//! A participant is a system that a transaction changes. The journal has a record of each transaction, with the names and URLs of its
-//! participants. To settle a transaction, the coordinator rolls it back if nothing was decided, and tells the participants the decision.
+//! To settle a transaction, the coordinator rolls it back if nothing was decided, and tells the participants the
+//! decision.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,7 +33,8 @@ pub(super) struct Recovery<'a> {
     pub(super) moved: &'a [String],
 }
 
-/// Settles the transactions, prints the results, and returns the exit code. That is [`STORE`] if something is still unsettled.
+/// Settles the transactions, prints the results, and returns the exit code. That is [`STORE`] if something is still
+/// unsettled.
 pub(super) async fn recover(journal: Arc<dyn Journal>, options: Recovery<'_>, out: Output) -> Result<u8> {
     let coordinator = Coordinator::new(journal.clone()).await?;
     let entries = read_entries(&*journal, &options).await?;
@@ -42,8 +44,9 @@ pub(super) async fn recover(journal: Arc<dyn Journal>, options: Recovery<'_>, ou
     let records: Vec<_> = readable.chain(notes.iter().cloned()).collect();
 
     let mut connected = Connected::to(coordinator, &records, options.id, options.participants, out).await?;
-    // If a record has another URL for a participant, it may mean another service's participant of the same name. So the coordinator
-    // does not send that record's decision, unless --moved says that the participant has moved from that URL.
+    // If a record has another URL for a participant, it may mean another service's participant of the same name. So the
+    // coordinator does not send that record's decision, unless --moved says that the participant has moved from that
+    // URL.
     for text in options.moved {
         let (name, former_url) = name_and_url(text, "--moved")?;
         connected.coordinator = connected.coordinator.moved(name, former_url);
@@ -68,6 +71,7 @@ pub(super) async fn recover(journal: Arc<dyn Journal>, options: Recovery<'_>, ou
     for message in &problems {
         out.error(message);
     }
+
     if !recovered.is_complete() || !problems.is_empty() || connected.has_failed {
         return Ok(STORE);
     }
@@ -172,6 +176,7 @@ fn report(recovered: &Recovered, notes: &[TransactionRecord], out: Output) -> Re
     if !settled.is_empty() || out.json {
         out.print_json_or_text(&settled, &summary_table(&settled))?;
     }
+
     for outcome in &recovered.outcomes {
         match outcome {
             TransactionOutcome::Committed { id, pending, .. } | TransactionOutcome::RolledBack { id, pending, .. } => {
@@ -183,7 +188,7 @@ fn report(recovered: &Recovered, notes: &[TransactionRecord], out: Output) -> Re
             TransactionOutcome::Unknown { .. } => {}
         }
     }
-    // An orphan is work that a participant has prepared for a transaction of which this journal has no record.
+
     for (name, branch) in &recovered.orphans {
         let decided = notes.iter().find(|note| note.branch.id == branch.id).and_then(|note| note.decision);
         let message = format!(
@@ -195,6 +200,7 @@ fn report(recovered: &Recovered, notes: &[TransactionRecord], out: Output) -> Re
         );
         out.error(&message);
     }
+
     let unreachable_participants = &recovered.away;
     for (name, error) in unreachable_participants {
         out.error(&format!("cannot ask {name}: {error}"));

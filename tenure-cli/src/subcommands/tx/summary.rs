@@ -1,7 +1,4 @@
 //! A transaction or a saga as it is shown: in a table, in full, and as JSON.
-//!
-//! A participant is a system that a transaction changes. A heuristic, as in XA, is the action of a participant that has committed or
-//! rolled back by itself, against the decision.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
@@ -56,7 +53,6 @@ pub(super) fn summaries(entries: &[Entry]) -> Vec<Summary> {
 impl Summary {
     /// Reads an entry of the journal. Returns `None` if the entry is neither a transaction nor a saga.
     pub(super) fn of_entry(entry: &Entry) -> Option<Self> {
-        // Each `read` returns `Ok(None)` if the entry is not of its kind, and an error if it cannot decode the entry.
         match (TransactionRecord::read(entry), SagaStatus::read(entry)) {
             (Ok(Some(record)), _) => Some(Self::of_record(record)),
             (_, Ok(Some(saga))) => Some(Self::of_saga(&entry.id, &saga)),
@@ -131,8 +127,7 @@ impl Summary {
         summary
     }
 
-    /// Adds the `pending` participants, which do not know the decision yet, and the `heuristics`. If there are any, it marks the summary
-    /// as open.
+    /// The `pending` participants do not know the decision yet.
     fn set_unfinished(&mut self, pending: &[(String, tenure::Error)], heuristics: &BTreeMap<String, HeuristicAction>) {
         for (name, error) in pending {
             self.parts.push(Part {
@@ -154,6 +149,7 @@ impl Summary {
             None => part.name.clone(),
         };
         let parts: Vec<String> = self.parts.iter().map(part_text).collect();
+
         let mut state = self.state.clone();
         if !self.heuristics.is_empty() {
             state += ", heuristic";
@@ -172,8 +168,8 @@ impl Summary {
             ("fence", self.fence.map(|fence| fence.to_string())),
             ("since", self.since.clone()),
         ]);
+
         for Part { name, location, state, error } in &self.parts {
-            // A part shows those of its three optional fields that it has.
             let known: Vec<&str> = [location, state, error].into_iter().filter_map(Option::as_deref).collect();
             shown += &fields([("part", Some(format!("{name}: {}", known.join(", "))))]);
         }

@@ -46,9 +46,12 @@ pub(crate) async fn watch(store: &StoreChoice, options: &Watch, out: Output) -> 
     if interval.is_zero() {
         return Err(Failure::usage("--interval must not be zero: give 500ms or so"));
     }
-    // This only checks the store, so that a wrong URL ends the command. If a SQLite file does not exist yet, this call returns a client
-    // of an empty store in memory, which would never show a lock. So we drop that client, and the loop opens one once the store exists.
+
+    // This only checks the store, so that a wrong URL ends the command. If a SQLite file does not exist yet, this call
+    // returns a client of an empty store in memory, which would never show a lock. So we drop that client, and the loop
+    // opens one once the store exists.
     open_without_creating(store, out).await?;
+
     let redraws_screen = !out.json && stdout().is_terminal();
     let mut client = None;
     let mut previous_entries = Entries::new();
@@ -89,7 +92,7 @@ async fn open_and_read(
     if client.is_none() {
         *client = store.open_existing().await?;
     }
-    // There is still no client if the store is a SQLite file that does not exist yet. Such a store has no locks.
+    // A SQLite file that does not exist yet has no locks.
     let Some(client) = client else { return Ok(Vec::new()) };
     match name {
         Some(name) => Ok(vec![client.info(name).await?]),
@@ -103,6 +106,7 @@ fn draw(locks: &[LockInfo], name: Option<&str>) -> Result<()> {
         (Some(_), [lock]) => details(lock),
         _ => list(locks),
     };
+
     // More lines than the terminal has would scroll it. The last row stays free for the cursor.
     let max_lines = match terminal_height() {
         Some(height) => height - 1,
@@ -165,6 +169,7 @@ fn print_changes(before: &Entries, now: &Entries, out: Output) -> Result<()> {
             entry.print(&key.lock, change, clock::wall(), out)?;
         }
     }
+
     for (key, entry) in now {
         let earlier_state = before.get(key).map(|earlier| earlier.state);
         if earlier_state != Some(entry.state) {
@@ -179,7 +184,8 @@ fn print_changes(before: &Entries, now: &Entries, out: Output) -> Result<()> {
 }
 
 impl Entry {
-    /// Prints one line that says what has happened to this holder or waiter of the lock `name`. `change` is a word such as "holds".
+    /// Prints one line that says what has happened to this holder or waiter of the lock `name`. `change` is a word such
+    /// as "holds".
     fn print(&self, name: &str, change: &str, at: SystemTime, out: Output) -> Result<()> {
         #[derive(Serialize)]
         struct Change<'a> {
@@ -189,6 +195,7 @@ impl Entry {
             #[serde(flatten)]
             holder: HolderJson<'a>,
         }
+
         let at = &timestamp(at);
         let fence = self.holder.fence.map(|fence| format!(", fence {fence}")).unwrap_or_default();
         let text = printable(&format!("{at} {name} {change}: {}{fence}", describe_holder(&self.holder)));
