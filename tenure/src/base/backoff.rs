@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::base::env::Env;
 
-/// Delays that double with each failure in a row. The default goes from 10 ms to 1 s.
+/// Exponential backoff: the delay doubles with each failure in a row. The default goes from 10 ms to 1 s.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Backoff {
     first: Duration,
@@ -39,7 +39,8 @@ impl Backoff {
         delay.min(self.longest)
     }
 
-    /// Like [`next_delay`](Self::next_delay), with a random factor, so that clients which failed together do not come back together.
+    /// Like [`next_delay`](Self::next_delay), with a random factor, so that clients which failed together do not come
+    /// back together.
     pub fn next_jittered_delay(&mut self, env: &Env) -> Duration {
         env.jitter(self.next_delay())
     }

@@ -32,6 +32,7 @@ pub fn parse(text: &str) -> Result<Duration, &'static str> {
     if has_thousands_comma(text) {
         return Err("the comma is ambiguous: leave it out, as in 1800s, or write a point, as in 1.8s");
     }
+
     let span: Span = text.parse().map_err(|_| ADVICE)?;
     let signed = span.to_duration(SpanRelativeTo::days_are_24_hours()).map_err(|_| ADVICE)?;
     // The conversion fails for a negative duration.
@@ -67,6 +68,7 @@ pub(crate) fn text(duration: Duration) -> String {
     if duration.is_zero() {
         return "0s".to_owned();
     }
+
     let nanos = duration.as_nanos();
     for (name, unit) in UNITS {
         if nanos.is_multiple_of(unit.as_nanos()) {
@@ -74,7 +76,6 @@ pub(crate) fn text(duration: Duration) -> String {
             return format!("{count}{name}");
         }
     }
-    // The duration is no whole number of milliseconds.
     format!("{duration:?}")
 }
 

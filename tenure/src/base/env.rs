@@ -1,7 +1,8 @@
 //! The only clock, sleep, spawn and randomness in this crate; `clippy.toml` disallows the rest.
 //!
-//! Deadlines are measured by a clock of `system/` that goes on while the machine is suspended. So a hold that expired during a
-//! suspend is over at the first look after it. On Linux and macOS, [`std::time::Instant`] stands still meanwhile.
+//! Deadlines are measured by a clock of `system/` that goes on while the machine is suspended. So a hold that expired
+//! during a suspend is over at the first look after it. On Linux and macOS, [`std::time::Instant`] stands still
+//! meanwhile.
 
 #![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports some of this"))]
 #![allow(clippy::disallowed_methods, reason = "this is where they are allowed")]
@@ -104,7 +105,8 @@ impl Env {
         Self(Kind::Simulated(Arc::new(simulated)))
     }
 
-    /// For tests: sets the simulated wall clock ahead by that many microseconds, or back. Deadlines do not depend on it.
+    /// For tests: sets the simulated wall clock ahead by that many microseconds, or back. Deadlines do not depend on
+    /// it.
     #[cfg(feature = "internals")]
     pub fn skew(&self, micros: i64) {
         if let Kind::Simulated(simulated) = &self.0 {
@@ -112,8 +114,8 @@ impl Env {
         }
     }
 
-    /// For tests: sets all simulated clocks ahead by that many microseconds, or back, as on a machine whose clocks run at
-    /// another rate.
+    /// For tests: sets all simulated clocks ahead by that many microseconds, or back, as on a machine whose clocks run
+    /// at another rate.
     #[cfg(feature = "internals")]
     pub fn shift(&self, micros: i64) {
         if let Kind::Simulated(simulated) = &self.0 {
@@ -156,12 +158,10 @@ impl Env {
             if left.is_zero() {
                 return;
             }
-            // A timer stands still while the machine is suspended. So a long sleep is cut into parts, and reads the clock after each.
             tokio::time::sleep(left.min(self.longest_sleep())).await;
         }
     }
 
-    /// The longest single sleep.
     fn longest_sleep(&self) -> Duration {
         match &self.0 {
             Kind::System => LONGEST_SLEEP,
@@ -184,8 +184,8 @@ impl Env {
         std::thread::sleep(duration);
     }
 
-    /// Names the clock of [`now`](Self::now): processes with the same name read the same clock. Empty if the system has no name for
-    /// it.
+    /// Names the clock of [`now`](Self::now): processes with the same name read the same clock. Empty if the system has
+    /// no name for it.
     ///
     /// # Errors
     ///
@@ -204,7 +204,8 @@ impl Env {
         tokio::time::timeout(duration, future).map(Result::ok)
     }
 
-    /// The name of [`random_bits`](Self::random_bits) in the tests of released versions, which `cargo xtask compat api` compiles.
+    /// The name of [`random_bits`](Self::random_bits) in the tests of released versions, which `cargo xtask compat api`
+    /// compiles.
     #[cfg(feature = "internals")]
     pub fn bits(&self) -> u128 {
         self.random_bits()
@@ -230,19 +231,19 @@ impl Env {
     }
 }
 
-/// Fills `bytes` from the random generator of this thread. It seeds the generator at the thread's first call, and after each fork.
+/// Fills `bytes` from the random generator of this thread.
 fn fill_randomly(bytes: &mut [u8]) {
     thread_local! {
         /// The process in which this thread has last seeded its generator.
         static SEEDED_IN: RefCell<Option<Process>> = const { RefCell::new(None) };
     }
+
     let mut random = rand::rng();
-    // The child of a fork needs a new seed. Otherwise it would draw the same request ids as its parent, and the store would grant
-    // a lock to both.
+    // The child of a fork needs a new seed. Otherwise it would draw the same request ids as its parent, and the store
+    // would grant a lock to both.
     SEEDED_IN.with_borrow_mut(|seeded_in| {
         let needs_seed = match seeded_in {
-            // This is the thread's first call. But the rest of the program uses the same generator, and may have seeded it in a parent
-            // process before a fork.
+            // The rest of the program uses the same generator, and may have seeded it before a fork.
             None => true,
             Some(process) => process.has_forked(),
         };
@@ -252,14 +253,15 @@ fn fill_randomly(bytes: &mut [u8]) {
             *seeded_in = Some(this_process);
         }
     });
+
     random.fill_bytes(bytes);
 }
 
 /// Simulations begin on the first of January 2025.
 const SIMULATED_EPOCH: Micros = 1_735_689_600_000_000;
 
-/// Spawns a task on the runtime of the caller, or on the one of [`block_on`]. `None` if there is neither. Work that a hold
-/// depends on needs an `Executor` instead. The task logs to the caller's subscriber.
+/// Spawns a task on the runtime of the caller, or on the one of [`block_on`]. `None` if there is neither. Work that a
+/// hold depends on needs an `Executor` instead. The task logs to the caller's subscriber.
 pub fn spawn(future: impl Future<Output = ()> + Send + 'static) -> Option<JoinHandle<()>> {
     Some(runtime()?.spawn(Trace::with_current_subscriber(future)))
 }
@@ -278,8 +280,8 @@ pub(crate) fn runtime_id() -> Option<tokio::runtime::Id> {
     Handle::try_current().ok().map(|runtime| runtime.id())
 }
 
-/// Polls `future` once in the caller, and spawns it if it has not ended by then. So a request is sent before this returns, and no
-/// thread has to wake up for it.
+/// Polls `future` once in the caller, and spawns it if it has not ended by then. So a request is sent before this
+/// returns, and no thread has to wake up for it.
 pub(crate) fn poll_once_and_spawn(future: impl Future<Output = ()> + Send + 'static) {
     let mut future = Box::pin(future);
     // The first poll needs no waker, because the runtime polls each new task.
@@ -295,17 +297,17 @@ pub(crate) fn can_spawn_on(executor: Executor) -> bool {
     if cfg!(loom) {
         return false;
     }
+
     match Handle::try_current() {
         Ok(_) => true,
         // A thread that is ending cannot enter a runtime.
         Err(error) if error.is_thread_local_destroyed() => false,
-        // The caller has no runtime. So it can only spawn on `Executor::OwnThread`, which has a runtime of its own.
         Err(_) => executor == Executor::OwnThread,
     }
 }
 
-/// The runtime of [`block_on`]. It is never dropped, because a guard may live until the process ends. The program can spawn tasks
-/// on it, so it is not the one of tenure's own thread.
+/// The runtime of [`block_on`]. It is never dropped, because a guard may live until the process ends. The program can
+/// spawn tasks on it, so it is not the one of tenure's own thread.
 static BLOCK_ON_RUNTIME: PerProcess<OnceLock<Runtime>> = PerProcess::new();
 
 /// Waits for a future on the calling thread: this is how a program without async uses this crate.
@@ -339,8 +341,9 @@ fn block_on_runtime() -> &'static Runtime {
     BLOCK_ON_RUNTIME.get().get_or_init(start)
 }
 
-/// Builds a runtime that keeps no idle thread, because an idle thread can make the child of a fork hang. With tokio's feature
-/// `parking_lot`, an idle thread waits in a global list. The child reuses that thread's memory for a new thread, which damages the list.
+/// Builds a runtime that keeps no idle thread, because an idle thread can make the child of a fork hang. With tokio's
+/// feature `parking_lot`, an idle thread waits in a global list. The child reuses that thread's memory for a new
+/// thread, which damages the list.
 fn build_runtime(builder: &mut Builder, thread_name: &str) -> std::io::Result<Runtime> {
     builder.thread_name(thread_name).thread_keep_alive(Duration::ZERO).enable_all().build()
 }

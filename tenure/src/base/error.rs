@@ -3,11 +3,12 @@
 use std::fmt;
 use std::sync::Arc;
 
-/// What a program needs to know about an error.
+/// The kind of an error, by which a program decides what to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ErrorKind {
-    /// The lock was busy until the timeout, or until the retries were used up. Or the timeout was too short for an answer of the store.
+    /// The lock was busy until the timeout, or until the retries were used up. Or the timeout was too short for an
+    /// answer of the store.
     Timeout,
     /// The lock is no longer held: it expired, somebody broke it, or the store lost its data.
     Lost,
@@ -15,8 +16,8 @@ pub enum ErrorKind {
     Deadlock,
     /// The owner has as many requests for the lock as [`reentrant`](crate::LockBuilder::reentrant) allows.
     ReentryLimit,
-    /// The lock is in use as another kind: for example as a semaphore, or as one with another number of permits. Or a saga was
-    /// begun with another definition, or the clocks of a job's machine and its store are too far apart.
+    /// The lock is in use as another kind: for example as a semaphore, or as one with another number of permits. Or a
+    /// saga was begun with another definition, or the clocks of a job's machine and its store are too far apart.
     Mismatch,
     /// Invalid option, name or URL.
     Invalid,
@@ -63,7 +64,7 @@ pub enum Cause {
     BadFile,
     /// The server refuses the user or the password.
     WrongLogin,
-    /// The user lacks a right.
+    /// The user lacks a permission.
     NoRight,
     /// The server's version is too old.
     TooOld,
@@ -74,10 +75,9 @@ pub enum Cause {
 }
 
 impl Cause {
-    /// Chooses one cause for an error that sums up the errors of several servers. It prefers a cause for which another attempt may
-    /// help. Without any error, the cause is `Other`.
+    /// Chooses one cause for an error that sums up the errors of several servers. It prefers a cause for which another
+    /// attempt may help. Without any error, the cause is `Other`.
     pub(crate) fn most_hopeful_of<'a>(errors: impl IntoIterator<Item = &'a Error>) -> Self {
-        // The cause with the lowest rank is chosen.
         let rank = |cause: &Self| match cause {
             Self::HungUp => 0,
             Self::Silent => 1,
@@ -89,7 +89,6 @@ impl Cause {
     }
 }
 
-/// An error of kind [`ErrorKind::Invalid`].
 pub(crate) fn invalid(message: impl Into<String>) -> Error {
     Error::new(ErrorKind::Invalid, message)
 }
@@ -105,7 +104,8 @@ struct Inner {
     /// The node of a quorum or a ring that has failed. Its name is shown before the message.
     node: Option<Arc<str>>,
     message: String,
-    /// A sentence that says that the store may have acted. It is shown after the message, as long as the error is ambiguous.
+    /// A sentence that says that the store may have acted. It is shown after the message, as long as the error is
+    /// ambiguous.
     ambiguity_hint: &'static str,
     source: Option<Arc<dyn std::error::Error + Send + Sync>>,
 }
@@ -145,7 +145,6 @@ impl Error {
         }))
     }
 
-    /// The same error with that cause.
     pub(crate) fn with_cause(mut self, cause: Cause) -> Self {
         Arc::make_mut(&mut self.0).cause = cause;
         self
@@ -155,7 +154,6 @@ impl Error {
         self.0.cause
     }
 
-    /// The same error with that kind. It keeps its message, its cause and its source.
     pub(crate) fn with_kind(mut self, kind: ErrorKind) -> Self {
         Arc::make_mut(&mut self.0).kind = kind;
         self
@@ -168,7 +166,6 @@ impl Error {
         self
     }
 
-    /// The same error with the name of the node that has failed.
     pub(crate) fn at_node(mut self, name: &Arc<str>) -> Self {
         Arc::make_mut(&mut self.0).node = Some(name.clone());
         self
@@ -178,7 +175,8 @@ impl Error {
         self.0.node.as_deref()
     }
 
-    /// The message without the name of the node. If the error is ambiguous, it ends with the hint that the store may have acted.
+    /// The message without the name of the node. If the error is ambiguous, it ends with the hint that the store may
+    /// have acted.
     pub(crate) fn message_without_node(&self) -> String {
         let hint = if self.is_ambiguous() { self.0.ambiguity_hint } else { "" };
         format!("{}{hint}", self.0.message)
@@ -188,7 +186,8 @@ impl Error {
         self.cause() == Cause::HungUp
     }
 
-    /// Whether a login, a right or a certificate has failed. While somebody replaces them, that may last only a moment.
+    /// Whether a login, a permission or a certificate has failed. While somebody replaces them, that may last only a
+    /// moment.
     pub(crate) fn is_denial(&self) -> bool {
         self.kind() == ErrorKind::Denied || matches!(self.cause(), Cause::NotTrusted | Cause::BadFile)
     }
@@ -198,7 +197,8 @@ impl Error {
         self.0.kind
     }
 
-    /// Whether the outcome is unknown: no reply came, and the store may have carried out the operation or may yet do so.
+    /// Whether the outcome is unknown: no reply came, and the store may have carried out the operation or may yet do
+    /// so.
     pub fn is_ambiguous(&self) -> bool {
         self.kind() == ErrorKind::NoReply
     }
@@ -240,8 +240,8 @@ impl fmt::Debug for Error {
     }
 }
 
-/// Lets work that returns an [`std::io::Result`] run under [`LockBuilder::run`](crate::LockBuilder::run). The kind is `TimedOut` for
-/// a timeout and `Other` for the rest, and [`std::io::Error::downcast`] returns the original error.
+/// Lets work that returns an [`std::io::Result`] run under [`LockBuilder::run`](crate::LockBuilder::run). The kind is
+/// `TimedOut` for a timeout and `Other` for the rest, and [`std::io::Error::downcast`] returns the original error.
 impl From<Error> for std::io::Error {
     fn from(error: Error) -> Self {
         if error.is_timeout() { Self::new(std::io::ErrorKind::TimedOut, error) } else { Self::other(error) }

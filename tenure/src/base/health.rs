@@ -1,25 +1,27 @@
-//! The measured health of a node: how long its answers take, how often it fails, and what that means for time limits and renewals.
+//! The measured health of a node: how long its answers take, how often it fails, and what that means for time limits
+//! and renewals.
 //!
-//! A *node* is one server of a store. A *quorum* is a store of several nodes, its *members*, of which a majority decides.
+//! A *node* is one server of a store. The nodes of a store that has several are its *members*.
 //!
 //! A time limit only [grows](Health::grown_limit) after a slow answer, which a dead node never gives.
 //!
-//! Every operation of the client is a sample, at most one for each round trip. So requests that fail together count as one
-//! failure. Round trips and failures are smoothed as in RFC 6298, section 2:
+//! Every operation of the client is a sample, at most one for each round trip. So requests that fail together count as
+//! one failure. Round trips and failures are smoothed as in RFC 6298, section 2:
 //!
 //! ```text
-//!   SRTT     ← SRTT + (R − SRTT)/8           R: a round trip. A request without a reply counts as one that took as long as
-//!   RTTVAR   ← RTTVAR + (|R − SRTT| − RTTVAR)/4          was waited for it, if that is longer than SRTT
+//!   SRTT     ← SRTT + (R − SRTT)/8           R: a round trip. A request without a reply counts as one that took
+//!   RTTVAR   ← RTTVAR + (|R − SRTT| − RTTVAR)/4   as long as its wait, if that is longer than SRTT
 //!   failures ← failures + (f − failures)/8   f: 1 for a failure, 0 for an answer
 //!
 //!   attempt  = SRTT + max(4·RTTVAR, 2 ms)    what one renewal may take
 //!   interval = min(ttl/3, life − 5·attempt) · (1 − failures), and at least ttl/10
 //! ```
 //!
-//! `life` is the ttl less the [margin](super::margin). A failed renewal is tried again. Each attempt may take `attempt`, and at
-//! first a third of the time that is left; the delay between two attempts is at most a quarter of that time. So three attempts with
-//! their delays take at most 14/3 of `attempt`, for which the formula has 5. If `attempt` is longer than a sixth of the ttl, three
-//! attempts do not fit. But the late answer to an attempt counts too.
+//! `life` is the ttl less the [margin](super::margin). A failed renewal is tried again. Each attempt may take
+//! `attempt`, and at first a third of the time that is left; the delay between two attempts is at most a quarter of
+//! that time. So three attempts with their delays take at most 14/3 of `attempt`, for which the formula has 5. If
+//! `attempt` is longer than a sixth of the ttl, three attempts do not fit. But the late answer to an attempt counts
+//! too.
 
 use std::time::Duration;
 
@@ -39,8 +41,8 @@ pub struct NodeHealth {
     pub node: String,
     /// False after three requests in a row failed, until one is answered.
     pub up: bool,
-    /// The smoothed round trip. A long wait for an answer that did not come counts as a round trip too. Zero before the first
-    /// measurement.
+    /// The smoothed round trip. A long wait for an answer that did not come counts as a round trip too. Zero before the
+    /// first measurement.
     pub latency: Duration,
     /// The smoothed deviation of the round trip.
     pub deviation: Duration,
@@ -110,7 +112,6 @@ pub(crate) enum NodeChange {
 pub(crate) enum FailureKind {
     /// The client got no reply, so the time that it has waited says something about the node's speed.
     NoReply,
-    /// The request was refused.
     Refused,
 }
 
@@ -120,10 +121,10 @@ impl FailureKind {
     }
 }
 
-/// What the measurements mean for renewals.
+/// The measurements that decide when to renew, and with which time limit.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Estimate {
-    /// What one renewal may take.
+    /// How long one renewal may take.
     pub(crate) time_for_attempt: Duration,
     /// The share of requests that fail.
     pub(crate) failure_rate: f64,
@@ -138,32 +139,35 @@ const SHORTEST_SILENCE: Duration = Duration::from_millis(100);
 const LONGEST_SILENCE: Duration = Duration::from_secs(1);
 
 impl Health {
-    /// For a node of a quorum. Its limit grows further and shrinks more slowly, because a quorum cannot use a late answer, and quick
-    /// reads must not hide slow writes.
+    /// For a node of a quorum. Its limit grows further and shrinks more slowly, because a quorum cannot use a late
+    /// answer, and quick reads must not hide slow writes.
     pub(crate) fn for_quorum_member() -> Self {
         Self { is_quorum_member: true, ..Self::default() }
     }
 
     /// Updates the time of the slowest recent answer with a new answer.
     ///
-    /// The stored time fades: it halves for each half-life that has passed since it was stored. The longer of the faded time and
-    /// `answer_time` is stored in its place.
+    /// The stored time fades: it halves for each half-life that has passed since it was stored. The longer of the faded
+    /// time and `answer_time` is stored in its place.
     pub(crate) fn record_answer_time(&self, answer_time: Duration, now: Moment) {
         // The divisor below has to fit into a `u32`.
         const MOST_HALVINGS: u64 = 31;
+
         let mut samples = self.samples.lock();
         let half_lives_passed = (now - samples.slowest_at).as_secs() / self.half_life_in_seconds(samples.slowest);
         if answer_time < samples.slowest && half_lives_passed == 0 {
-            // Nothing changes. `slowest_at` must stay too, because otherwise frequent answers would keep the time from ever fading.
+            // `slowest_at` must stay, or frequent answers would keep the time from ever fading.
             return;
         }
+
         let halvings = half_lives_passed.min(MOST_HALVINGS) as u32;
         let faded = samples.slowest / 2_u32.pow(halvings);
         samples.slowest = answer_time.max(faded).min(LONGEST_ANSWER);
         samples.slowest_at = now;
     }
 
-    /// After how many seconds the time of the slowest answer halves. That takes longer for a [member](Self::for_quorum_member) of a quorum.
+    /// After how many seconds the time of the slowest answer halves. That takes longer for a
+    /// [member](Self::for_quorum_member) of a quorum.
     fn half_life_in_seconds(&self, slowest: Duration) -> u64 {
         if self.is_quorum_member { (4 * slowest).as_secs().max(1) } else { 1 }
     }
@@ -178,8 +182,8 @@ impl Health {
     pub(crate) fn grown_limit(&self, usual: Duration, now: Moment) -> Duration {
         let slowest = self.slowest_recent_answer(now);
         let is_slow_member = self.is_quorum_member && slowest > usual / 2;
-        // A slow member of a quorum gets a wide margin, because a quorum cannot use a late answer. All other nodes get a small margin,
-        // so that a hold still has the time for another attempt if the connection dies next.
+        // A slow member of a quorum gets a wide margin, because a quorum cannot use a late answer. All other nodes get
+        // a small margin, so that a hold still has the time for another attempt if the connection dies next.
         let wanted = if is_slow_member { 4 * slowest } else { slowest * 3 / 2 };
         wanted.min(LONGEST_ANSWER).max(usual)
     }
@@ -190,33 +194,36 @@ impl Health {
         Duration::from_secs_f64(answer.smoothed)
     }
 
-    /// Records an answer to a request that was sent at `sent`. Returns [`NodeChange::Up`] if the node was down until now.
+    /// Records an answer to a request that was sent at `sent`. Returns [`NodeChange::Up`] if the node was down until
+    /// now.
     pub(crate) fn record_answer(&self, sent: Moment, now: Moment) -> Option<NodeChange> {
         // Requests that were under way together are one sample. But after a failure, each answer counts.
         if self.was_sent_before_last_sample(sent) && !self.has_just_failed.load(Relaxed) {
             return None;
         }
+
         let mut samples = self.samples.lock();
         self.sampled_at.store(now.0, Relaxed);
         self.has_just_failed.store(false, Relaxed);
         samples.add_answer(now - sent, now)
     }
 
-    /// Records the failure of a request that was sent at `sent`. Returns [`NodeChange::Down`] if that makes the node count as down.
+    /// Records the failure of a request that was sent at `sent`. Returns [`NodeChange::Down`] if that makes the node
+    /// count as down.
     pub(crate) fn record_failure(&self, sent: Moment, now: Moment, kind: FailureKind) -> Option<NodeChange> {
         let mut samples = self.samples.lock();
-        // Requests that were under way together are one sample, so only the first of them to fail counts. The mutex is locked before
-        // this check, because many requests may fail at the same moment.
+        // Requests that were in flight together are one sample. This is checked under the mutex, because many may fail
+        // at the same moment.
         if self.was_sent_before_last_sample(sent) {
             return None;
         }
+
         self.sampled_at.store(now.0, Relaxed);
         self.has_just_failed.store(true, Relaxed);
+
         if kind == FailureKind::NoReply {
             let waited = now - sent;
             if samples.is_too_short_to_count(waited) {
-                // The node had too little time to answer, so we count no failure. But we add up such waits. Once their sum is large,
-                // `is_too_short_to_count` returns false, and the next short wait counts as a failure.
                 samples.short_waits += waited;
                 return None;
             }
@@ -249,7 +256,6 @@ impl Health {
         self.samples.lock().answers_only.map(RoundTrip::longest_usual)
     }
 
-    /// The measurements that decide when and how long to renew.
     pub(crate) fn estimate(&self) -> Estimate {
         let samples = self.samples.lock();
         let allowed_silence = match samples.answers_only {
@@ -259,7 +265,8 @@ impl Health {
         Estimate { time_for_attempt: samples.time_for_attempt(), failure_rate: samples.failure_rate, allowed_silence }
     }
 
-    /// The measurements for the user. The caller gives the number of the holds that depend on the node, and their first deadline.
+    /// The measurements for the user. The caller gives the number of the holds that depend on the node, and their first
+    /// deadline.
     pub(crate) fn snapshot(&self, node: String, holds: usize, soonest_deadline: Option<Duration>) -> NodeHealth {
         let samples = self.samples.lock();
         let round_trip = samples.round_trip.unwrap_or_default();
@@ -303,16 +310,19 @@ impl Samples {
         self.round_trip.map_or(Duration::ZERO, RoundTrip::longest_usual)
     }
 
-    /// Adds the time of an answer, and ends a series of failures. Returns [`NodeChange::Up`] if the node was down until now.
+    /// Adds the time of an answer, and ends a series of failures. Returns [`NodeChange::Up`] if the node was down until
+    /// now.
     fn add_answer(&mut self, took: Duration, now: Moment) -> Option<NodeChange> {
         RoundTrip::add_sample(&mut self.round_trip, took);
         RoundTrip::add_sample(&mut self.answers_only, took);
         self.failure_rate -= self.failure_rate / FAILURE_SMOOTHING;
+
         if self.failures > 0 {
             self.recovered_at = Some(now);
         }
         self.failures = 0;
         self.short_waits = Duration::ZERO;
+
         if self.is_down {
             self.is_down = false;
             return Some(NodeChange::Up);
@@ -320,8 +330,8 @@ impl Samples {
         None
     }
 
-    /// Whether a wait that ended without a reply was too short to count as a failure. A short wait shows nothing about a node that
-    /// answers other requests. But many short waits without any answer do.
+    /// Whether a wait that ended without a reply was too short to count as a failure. A short wait shows nothing about
+    /// a node that answers other requests. But many short waits without any answer do.
     fn is_too_short_to_count(&self, waited: Duration) -> bool {
         let usual_time = self.time_for_attempt();
         let is_short = waited < usual_time;
@@ -359,7 +369,8 @@ impl Estimate {
         without_failures.mul_f64(success_rate).max(ttl / 10)
     }
 
-    /// The time limit of an attempt to renew a hold. The hold has the time `left`, and its last `failures` attempts have failed.
+    /// The time limit of an attempt to renew a hold. The hold has the time `left`, and its last `failures` attempts
+    /// have failed.
     pub(crate) fn attempt_limit(self, left: Duration, failures: u8, op_timeout: Duration) -> Duration {
         let wanted = (left / 3).max(self.time_for_attempt);
         // The first two attempts leave time for another one, if the time is enough for two.

@@ -24,7 +24,6 @@ impl Key {
             0 => Err(Error::new(ErrorKind::Invalid, "the lock's name is empty: give it 1 to 256 bytes")),
             1..=Self::MAX => Ok(Self(name)),
             length => {
-                // The message quotes only the start of the name, so that it stays short.
                 let start: String = name.chars().take(24).collect();
                 let message = format!("the lock's name \"{start}…\" has {length} bytes: give it at most {}", Self::MAX);
                 Err(Error::new(ErrorKind::Invalid, message))

@@ -8,8 +8,8 @@ use std::fmt;
 pub enum Loss {
     /// No renewal succeeded in time. The store will grant the lock to others a little later.
     Expired,
-    /// The store no longer has it for us: somebody broke the lock, it expired there, or the store lost its data. Others may
-    /// hold the lock already.
+    /// The store no longer has it for us: somebody broke the lock, it expired there, or the store lost its data. Others
+    /// may hold the lock already.
     Gone,
     /// It was held for as long as [`max_hold`](crate::LockBuilder::max_hold) allows. It is released in the background.
     MaxHold,

@@ -1,4 +1,5 @@
-//! Errors, names, clocks and other side effects, synchronisation, the health of a node and the timer for its answers, and the differences between systems.
+//! Errors, names, clocks and other side effects, synchronisation, the health of a node and the timer for its answers,
+//! and the differences between systems.
 //!
 //! This layer uses no other.
 

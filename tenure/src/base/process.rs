@@ -11,7 +11,6 @@ use super::system::ForkDetector;
 pub(crate) struct Process(ForkDetector);
 
 impl Process {
-    /// The process of the caller.
     pub(crate) fn current() -> Self {
         Self::default()
     }
@@ -70,7 +69,6 @@ impl<T: Default> PerProcess<T> {
         let create =
             || Box::new(Generation { process: Process::current(), value: T::default(), of_child: Self::new() });
         let generation = self.0.get_or_init(create);
-        // After a fork, this generation is that of an ancestor, so the search goes on with the next one.
         if generation.process.has_forked() { generation.of_child.get() } else { &generation.value }
     }
 }

@@ -1,5 +1,5 @@
-//! The timer for one answer of a node. It tells a slow node from a dead one: both miss a time limit, but only a slow one answers
-//! afterwards.
+//! The timer for one answer of a node. It tells a slow node from a dead one: both miss a time limit, but only a slow
+//! one answers afterwards.
 //!
 //! An attempt of a client, a question to a node of a quorum and an attempt to connect all use this timer.
 //! `docs/design/time-limits.md` lists their limits.
@@ -17,12 +17,13 @@ use crate::base::sync::Mutex;
 
 /// If a timer fires this late, the process was frozen, for example by a suspend or by `SIGSTOP`.
 const LATENESS_OF_FREEZE: Duration = Duration::from_millis(100);
-/// After a freeze, timers fire before sockets are read. An answer that has arrived meanwhile gets this time, also for further round trips.
+/// After a freeze, timers fire before sockets are read. An answer that has arrived meanwhile gets this time, also for
+/// further round trips.
 const EXTRA_TIME_AFTER_FREEZE: Duration = Duration::from_millis(250);
 
 tokio::task_local! {
-    /// Tells a store whether its caller limits the time of the present operation. No argument can say that, because the user may
-    /// have put a wrapper between the client and the store.
+    /// Tells a store whether its caller limits the time of the present operation. No argument can say that, because the
+    /// user may have put a wrapper between the client and the store.
     static CALLER_HAS_TIMER: bool;
 }
 
@@ -37,7 +38,8 @@ pub(crate) fn under_timer_of_caller<F: Future>(work: F) -> impl Future<Output = 
     CALLER_HAS_TIMER.scope(true, work)
 }
 
-/// Leaves the time limits of `work` to the store. A listing needs that, because only the store sees each of its many answers.
+/// Leaves the time limits of `work` to the store. A listing needs that, because only the store sees each of its many
+/// answers.
 pub(crate) fn under_limits_of_store<F: Future>(work: F) -> impl Future<Output = F::Output> {
     CALLER_HAS_TIMER.scope(false, work)
 }
@@ -51,14 +53,15 @@ pub(crate) fn under_same_timer<F: Future>(work: F) -> impl Future<Output = F::Ou
 pub(crate) enum Timed<T> {
     /// The operation has ended before its limit, with a success or an error.
     InTime(Result<T>),
-    /// The limit has passed. The operation goes on while this future is polled, and ends when it is dropped.
+    /// The limit has passed, and an answer that still comes is *late*. The operation goes on while this future is
+    /// polled, and ends when it is dropped.
     Overdue(BoxFuture<'static, Result<T>>),
 }
 
 /// Waits for `answer`, and records in `health` how long the answer takes, even if it is late.
 ///
-/// `compute_due_at` returns the moment at which the answer is due. At that moment, `compute_due_at` is called again. If it then returns
-/// a later moment, the wait continues.
+/// `compute_due_at` returns the moment at which the answer is due. At that moment, `compute_due_at` is called again. If
+/// it then returns a later moment, the wait continues.
 pub(crate) fn wait<'a, T: Send + 'static>(
     env: &'a Env,
     health: Option<&'a Arc<Health>>,
@@ -68,6 +71,7 @@ pub(crate) fn wait<'a, T: Send + 'static>(
     let answer = under_timer_of_caller(answer);
     // The operation is boxed outside of the async block, so that the caller's future stays small.
     let mut answer: BoxFuture<'static, Result<T>> = Box::pin(answer);
+
     async move {
         let sent = env.now();
         let mut now = sent;
@@ -75,23 +79,25 @@ pub(crate) fn wait<'a, T: Send + 'static>(
         loop {
             let mut answered = env.timeout(due_at - now, &mut answer).await;
             now = env.now();
-            // If we only wake up long after the limit, this process was frozen meanwhile.
+
             let was_frozen = now >= due_at + LATENESS_OF_FREEZE;
             if answered.is_none() && was_frozen {
                 // The answer may have arrived during the freeze, and just not be read yet.
                 answered = env.timeout(EXTRA_TIME_AFTER_FREEZE, &mut answer).await;
                 now = env.now();
             }
-            // The wait counts only up to the limit. Any time beyond it passed in this process, and says nothing about the node.
+
+            // The wait counts only up to the limit. Any time beyond it passed in this process, and says nothing about
+            // the node.
             let waited = now.min(due_at) - sent;
             if let Some(result) = answered {
                 record_answer_time(health, &result, waited, now);
                 return Timed::InTime(result);
             }
+
             // The limit may have grown during the wait.
             due_at = compute_due_at();
             if due_at <= now {
-                // This only creates the future. The caller decides whether to wait for the late answer.
                 let late = await_late_answer(env.clone(), health.cloned(), waited, now, answer);
                 return Timed::Overdue(Box::pin(late));
             }
@@ -99,7 +105,8 @@ pub(crate) fn wait<'a, T: Send + 'static>(
     }
 }
 
-/// Goes on waiting for an answer that became overdue at `overdue_at`, after a wait of `waited`. It records the whole time in `health`.
+/// Goes on waiting for an answer that became overdue at `overdue_at`, after a wait of `waited`. It records the whole
+/// time in `health`.
 async fn await_late_answer<T>(
     env: Env,
     health: Option<Arc<Health>>,
@@ -124,14 +131,14 @@ fn record_answer_time<T>(health: Option<&Arc<Health>>, result: &Result<T>, took:
     }
 }
 
-/// Waits for an overdue answer that nobody needs any more, so that the next limit can allow for a slow node. One answer at a time is
-/// enough for that.
+/// Waits for an overdue answer that nobody needs any more, so that the next limit can allow for a slow node. One answer
+/// at a time is enough for that.
 #[derive(Debug, Default)]
 pub(crate) struct LateAnswerWaiter(Mutex<Option<JoinHandle<()>>>);
 
 impl LateAnswerWaiter {
-    /// Spawns a task that waits for `answer`, for [`LONGEST_ANSWER`] at most. If the task for an earlier answer is still running, it
-    /// drops `answer` instead.
+    /// Spawns a task that waits for `answer`, for [`LONGEST_ANSWER`] at most. If the task for an earlier answer is
+    /// still running, it drops `answer` instead.
     pub(crate) fn wait_in_background(&self, env: &Env, executor: Executor, answer: impl Future + Send + 'static) {
         let mut task = self.0.lock();
         let is_idle = task.as_ref().is_none_or(JoinHandle::is_finished);
@@ -157,8 +164,8 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    /// Waits with a limit of 2 s for an answer that `takes` so long, while the process is `frozen` for a time. Returns the slowest
-    /// answer that the node's health then knows.
+    /// Waits with a limit of 2 s for an answer that `takes` so long, while the process is `frozen` for a time. Returns
+    /// the slowest answer that the node's health then knows.
     async fn slowest_after(takes: Duration, frozen: Duration) -> Duration {
         let env = Env::steady(1);
         let health = Arc::new(Health::default());

@@ -1,8 +1,8 @@
 //! Lets the end of the process wait a moment for the releases of dropped guards. tenure's thread runs until then.
 //!
-//! The other threads of the user's program also run until then. But the program may exit in order to stop their work, which must not
-//! go on without its lock. So an exiting process never waits beyond the deadline of a hold (a granted lock), it does not wait once it
-//! has lost a hold, and it gets no further lock.
+//! The program's other threads also run until then. But the program may exit in order to stop their work, which must
+//! not go on without its lock. So an exiting process never waits beyond the deadline of a hold, it does not wait once
+//! it has lost a hold, and it gets no further lock.
 
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicUsize};
@@ -28,7 +28,8 @@ struct Exit {
     unfinished_releases: AtomicUsize,
     /// We cannot know whether the program has stopped the work of a lost hold, so this is never reset.
     has_lost_a_hold: AtomicBool,
-    /// One for each [`ExitLimit`]. This is the mutex of the standard library, because the exit does not wait if it is poisoned.
+    /// One for each [`ExitLimit`]. This is the mutex of the standard library, because the exit does not wait if it is
+    /// poisoned.
     deadlines: Mutex<Slab<Moment>>,
 }
 
@@ -44,6 +45,7 @@ impl DelaysExit {
         if !was_registered {
             shutdown_hooks::add_shutdown_hook(wait_at_exit);
         }
+
         let exit = EXIT.get();
         exit.unfinished_releases.fetch_add(1, Relaxed);
         Self(exit)
@@ -56,10 +58,11 @@ impl Drop for DelaysExit {
     }
 }
 
-/// The deadline of a hold, beyond which a process that exits does not wait. The default value sets no limit and notes no loss.
+/// The deadline of a hold, beyond which a process that exits does not wait. The default value sets no limit and notes
+/// no loss.
 ///
-/// [Remove the deadline](Self::remove_deadline) when the hold has ended well. Otherwise a drop near its deadline or after it counts as
-/// a loss, because the program may be about to exit for that reason.
+/// [Remove the deadline](Self::remove_deadline) when the hold has ended well. Otherwise a drop near its deadline or
+/// after it counts as a loss, because the program may be about to exit for that reason.
 #[derive(Debug, Default)]
 pub(crate) struct ExitLimit(Option<Entry>);
 
@@ -76,6 +79,7 @@ impl ExitLimit {
         if env.is_simulated() {
             return Self::default();
         }
+
         let exit = EXIT.get();
         let key = exit.deadlines().insert(deadline);
         Self(Some(Entry { exit, key }))
@@ -99,7 +103,8 @@ impl ExitLimit {
         }
     }
 
-    /// `None` for the default value, and in the child of a fork. The entry is the parent's there, and its mutex may be locked for ever.
+    /// `None` for the default value, and in the child of a fork. The entry is the parent's there, and its mutex may be
+    /// locked for ever.
     fn entry(&self) -> Option<&Entry> {
         self.0.as_ref().filter(|entry| !entry.exit.process.has_forked())
     }
@@ -110,8 +115,7 @@ impl Drop for ExitLimit {
         let Some(entry) = self.entry() else { return };
         let mut deadlines = entry.exit.deadlines();
         let deadline = deadlines.remove(entry.key);
-        // If the hold has ended well, `remove_deadline` has set its deadline to `NEVER`. Any other hold counts as lost if its deadline
-        // has passed, or would pass while an exiting process waits.
+
         let counts_as_lost = deadline <= Env::system().now() + LONGEST_WAIT;
         if counts_as_lost {
             // The mutex is still locked, so that `may_wait_until` sees either the deadline or the loss.
@@ -122,25 +126,26 @@ impl Drop for ExitLimit {
 
 /// Returns `granted`, which holds a lock that was just granted.
 ///
-/// If the process has begun to exit, this drops `granted` instead, and waits for the end of the process. It waits because an immediate
-/// error could make a thread of the program panic, and so change the exit code.
+/// If the process has begun to exit, this drops `granted` instead, and waits for the end of the process. It waits
+/// because an immediate error could make a thread of the program panic, and so change the exit code.
 ///
 /// # Errors
 ///
-/// [`ErrorKind::Closed`] if the process is still there after that wait. The wait has a limit, because an exit hook of the program may be
-/// waiting for the caller, and the process would then never end.
+/// [`ErrorKind::Closed`] if the process is still there after that wait. The wait has a limit, because an exit hook of
+/// the program may be waiting for the caller, and the process would then never end.
 pub(crate) async fn keep_unless_process_exits<T>(granted: T) -> Result<T> {
     if !EXIT.get().has_begun.load(SeqCst) {
         return Ok(granted);
     }
     drop(granted);
-    // `wait_at_exit` delays the exit by `LONGEST_WAIT` at most. We sleep twice as long, so the process normally ends during the sleep.
-    // The sleep runs on tenure's own thread, so that it does not depend on the timers of the caller's runtime.
+
+    // The process normally ends during this sleep. On tenure's thread, it does not depend on the timers of the caller's
+    // runtime.
     let sleep_future = Executor::OwnThread.run(async {
         Env::system().sleep(2 * LONGEST_WAIT).await;
         Ok(())
     });
-    // The sleep begins here. The box keeps this rare case from making the future of each acquisition larger.
+    // The box keeps this rare case from making the future of each acquisition larger.
     Box::pin(sleep_future).await?;
     Err(Error::new(ErrorKind::Closed, "this process is exiting, so it gets no further lock"))
 }
@@ -154,26 +159,28 @@ impl Exit {
     fn may_wait_until(&self, time: Moment) -> bool {
         let are_deadlines_later = match self.deadlines.try_lock() {
             Ok(deadlines) => deadlines.iter().all(|(_, deadline)| *deadline > time),
-            // The mutex is locked, so we skip this check, and the caller asks again after its next pause. Waiting for the mutex could
-            // hang: a signal handler may have called `exit` on the very thread that has locked it.
+            // Waiting could hang: a signal handler may have called `exit` on the very thread that has the mutex. The
+            // caller asks again after its next pause.
             Err(TryLockError::WouldBlock) => true,
             // After a panic the deadlines may be wrong, so the exit does not wait.
             Err(TryLockError::Poisoned(_)) => false,
         };
-        // We must read the loss after the deadlines. The drop of an `ExitLimit` removes its deadline and notes its loss while it has the
-        // mutex. So if we found that deadline removed, the loss is noted already, and we see it here.
+
+        // The loss must be read after the deadlines. A dropped `ExitLimit` notes its loss under the mutex, so if its
+        // deadline was gone, we see the loss here.
         are_deadlines_later && !self.has_lost_a_hold.load(SeqCst)
     }
 }
 
-/// The hook that runs when the process exits. It waits until no [`DelaysExit`] is left, for as long as the limits allow.
+/// The hook that runs when the process exits. It waits until no [`DelaysExit`] is left, for as long as the limits
+/// allow.
 ///
 /// The thread-local values of the exiting thread are gone by now, so this uses nothing of tokio.
 extern "C" fn wait_at_exit() {
     const PAUSE: Duration = Duration::from_millis(1);
     let exit = EXIT.get();
-    // From now on, `keep_unless_process_exits` hands out no further lock.
     exit.has_begun.store(true, SeqCst);
+
     let give_up_at = Env::system().now() + LONGEST_WAIT;
     while exit.unfinished_releases.load(Relaxed) > 0 {
         let pause_ends_at = Env::system().now() + PAUSE;

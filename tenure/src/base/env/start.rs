@@ -1,6 +1,6 @@
 //! Work that begins in its caller, and then needs no further poll of the caller.
 //!
-//! *Tenure's thread* is the background thread that runs the connections and the renewals. A *step* is one poll of a piece of work.
+//! A *step* is one poll of a piece of work.
 
 use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::pin::Pin;
@@ -36,15 +36,14 @@ impl<T> Future for Started<T> {
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<T>> {
         let finished = match &mut *self {
             Self::InRuntime(receiver) => ready!(receiver.poll_unpin(context)).ok(),
-            // `cooperative` makes the caller yield from time to time. Otherwise a caller whose operations all end at once, for example
-            // with an error, would never let other tasks run.
+            // Without `cooperative`, a caller whose operations all end at once would never let other tasks run.
             Self::OnThread(task) => ready!(cooperative(task).poll_unpin(context)),
         };
         let Some(result_or_panic) = finished else {
-            // The task was dropped before the work had ended.
             let message = "the runtime of a task of tenure has ended. Try again";
             return Poll::Ready(Err(Error::new(ErrorKind::NoReply, message)));
         };
+
         match result_or_panic {
             Ok(result) => Poll::Ready(result),
             Err(panic) => resume_unwind(panic),
@@ -52,7 +51,8 @@ impl<T> Future for Started<T> {
     }
 }
 
-/// Splits `work` into two futures. The first one does the work, and the caller has to spawn it. The second one waits for the result.
+/// Splits `work` into two futures. The first one does the work, and the caller has to spawn it. The second one waits
+/// for the result.
 pub(crate) fn split_into_task_and_result<T>(
     work: impl Future<Output = Result<T>>,
 ) -> (impl Future<Output = ()>, Started<T>) {
@@ -60,7 +60,6 @@ pub(crate) fn split_into_task_and_result<T>(
     let task = async move {
         tokio::select! {
             biased;
-            // The caller has dropped the future for the result, which cancels the work.
             () = sender.closed() => {}
             result_or_panic = AssertUnwindSafe(work).catch_unwind() => {
                 let _ = sender.send(result_or_panic);
@@ -70,19 +69,20 @@ pub(crate) fn split_into_task_and_result<T>(
     (task, Started::InRuntime(receiver))
 }
 
-/// With more operations under way than this, tenure's thread is awake anyway. An operation then costs less if that thread takes all
-/// its steps, also the first one.
+/// With more operations under way than this, tenure's thread is awake anyway. An operation then costs less if that
+/// thread takes all its steps, also the first one.
 const FEW_OPERATIONS: usize = 8;
-/// After so many steps at most, the thread lets the connections and the renewal task run, because a step on a lock with many waiters
-/// can take a millisecond.
+/// After so many steps at most, the thread lets the connections and the renewal task run, because a step on a lock with
+/// many waiters can take a millisecond.
 const STEPS_IN_A_ROW: usize = 32;
 
 /// Starts `work`, and returns a future for its result. The work stays in the caller's span.
 ///
-/// The work runs in `thread_runtime`, which is the runtime of tenure's thread. With `None`, the work runs in the caller's runtime.
+/// The work runs in `thread_runtime`, which is the runtime of tenure's thread. With `None`, the work runs in the
+/// caller's runtime.
 ///
-/// The caller takes the first step itself, unless tenure's thread is busy. So a request is sent before this returns, and the thread
-/// only wakes up for the reply.
+/// The caller takes the first step itself, unless tenure's thread is busy. So a request is sent before this returns,
+/// and the thread only wakes up for the reply.
 pub(crate) fn start_on<T: Send + 'static>(
     thread_runtime: Option<Handle>,
     work: impl Future<Output = Result<T>> + Send + 'static,
@@ -92,31 +92,29 @@ pub(crate) fn start_on<T: Send + 'static>(
         super::poll_once_and_spawn(task);
         return result;
     };
+
     let queue = new_queue_sender(&runtime);
     let work = AssertUnwindSafe(Trace::with_current_span(work)).catch_unwind();
-    // `queue` is a sender. It moves into `queue_step` below, and lives as long as this operation. So each operation that is under way
-    // has one sender, and the number of senders shows how busy the thread is.
+    // Each operation in flight keeps one sender, in its `queue_step`.
     let is_thread_busy = queue.strong_count() > FEW_OPERATIONS;
-    // `async_task` calls this whenever the work is woken. Tenure's thread then takes the step from the queue.
     let queue_step = move |step| {
         let _ = queue.send(step);
     };
-    // Each tokio task has a budget of polls, and has to yield when that is used up. Our work is no tokio task, so it would have to yield
-    // whenever the task that polls it has no budget left. `unconstrained` turns the budget off for the work.
+
+    // The work is no tokio task, and must not yield because the task that polls it has used up its budget.
     let (first_step, task) = async_task::spawn(unconstrained(work), queue_step);
     if is_thread_busy {
-        // This calls `queue_step`, so tenure's thread takes the first step too.
         first_step.schedule();
     } else {
-        // The caller takes the first step now. The timers that the step creates must still belong to the thread's runtime.
+        // The timers that the step creates must belong to the thread's runtime.
         let _entered = runtime.enter();
         first_step.run();
     }
-    // A fallible task returns `None` instead of panicking if its work was dropped.
     Started::OnThread(task.fallible())
 }
 
-/// A new sender for the queue of the steps that tenure's thread is to take. The first call spawns the task that takes them.
+/// A new sender for the queue of the steps that tenure's thread is to take. The first call spawns the task that takes
+/// them.
 fn new_queue_sender(runtime: &Handle) -> UnboundedSender<Runnable> {
     static QUEUE: PerProcess<OnceLock<UnboundedSender<Runnable>>> = PerProcess::new();
     let start = || {
@@ -133,9 +131,9 @@ async fn take_steps(mut queue: UnboundedReceiver<Runnable>) {
     loop {
         let received = queue.recv_many(&mut steps, STEPS_IN_A_ROW).await;
         if received == 0 {
-            // The queue is closed.
             return;
         }
+
         for step in steps.drain(..) {
             step.run();
         }

@@ -1,8 +1,8 @@
 //! tenure's own thread. It runs the renewals and the connections of all clients of a process.
 //!
-//! *The program* is the user's code, which calls this crate. It may block its runtimes, let them rest, or end them, and this thread
-//! goes on. Nothing on this thread may block, so [`run_user_callback`], [`run_blocking_work`] and [`log`] move the program's callbacks,
-//! the use of files and the log to other threads.
+//! *The program* is the user's code, which calls this crate. It may block its runtimes, let them rest, or end them, and
+//! this thread goes on. Nothing on this thread may block, so [`run_user_callback`], [`run_blocking_work`] and [`log`]
+//! move the program's callbacks, the use of files and the log to other threads.
 //!
 //! The thread starts with the first connection. It sleeps while nothing is due, and does not keep the process from
 //! ending.
@@ -28,8 +28,8 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::process::PerProcess;
 use crate::base::sync::Mutex;
 
-/// How many host names may be looked up at once. Each blocks a thread. Files have a limit of their own, so that files that hang do
-/// not keep names from being looked up.
+/// How many host names may be looked up at once. Each blocks a thread. Files have a limit of their own, so that files
+/// that hang do not keep names from being looked up.
 const MOST_LOOKUP_THREADS: usize = 32;
 /// How many files may be used at once. Each blocks a thread.
 const MOST_FILE_THREADS: usize = 128;
@@ -41,7 +41,6 @@ const MOST_QUEUED_LINES: usize = 4_096;
 const BLOCKING_THREAD_NAME: &str = "tenure-lookup";
 
 thread_local! {
-    /// Whether the present thread is tenure's own.
     static IS_OWN_THREAD: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -50,7 +49,8 @@ thread_local! {
 pub(crate) enum Executor {
     /// On tenure's own thread.
     OwnThread,
-    /// In the runtime of the caller. The program's own connections and stores may need that runtime, or its paused clock.
+    /// In the runtime of the caller. The program's own connections and stores may need that runtime, or its paused
+    /// clock.
     Caller,
 }
 
@@ -68,17 +68,18 @@ impl Executor {
         Some(self.runtime()?.spawn(Trace::with_current_subscriber(future)))
     }
 
-    /// Awaits `future`, and enters the runtime of this executor for each poll. So the timers of `future` belong to that runtime.
+    /// Awaits `future`, and enters the runtime of this executor for each poll. So the timers of `future` belong to that
+    /// runtime.
     ///
-    /// Use it for a future that the caller begins, and that a task of this executor may have to finish. When that task takes over, the
-    /// caller's runtime may be blocked or have ended, and timers of that runtime would not fire.
+    /// Use it for a future that the caller begins, and that a task of this executor may have to finish. When that task
+    /// takes over, the caller's runtime may be blocked or have ended, and timers of that runtime would not fire.
     pub(crate) async fn with_own_timers<F: Future>(self, future: F) -> F::Output {
         let is_in_executor_already = self == Self::Caller || IS_OWN_THREAD.get();
         // If tenure's thread cannot start, the future stays in the caller's runtime.
         let runtime_to_enter = if is_in_executor_already { None } else { own_runtime().ok() };
+
         let mut future = pin!(future);
         poll_fn(|context| {
-            // The runtime stays entered until the end of this poll.
             let _entered = runtime_to_enter.map(Handle::enter);
             future.as_mut().poll(context)
         })
@@ -87,8 +88,8 @@ impl Executor {
 
     /// Runs `work` on this executor, and returns its result.
     ///
-    /// With [`Executor::OwnThread`], the first poll moves the work to tenure's thread, where it goes on without further polls. The
-    /// sockets and timers that the work creates then belong to that thread.
+    /// With [`Executor::OwnThread`], the first poll moves the work to tenure's thread, where it goes on without further
+    /// polls. The sockets and timers that the work creates then belong to that thread.
     ///
     /// # Cancel safety
     ///
@@ -101,15 +102,15 @@ impl Executor {
         if self == Self::Caller || IS_OWN_THREAD.get() {
             return work.await;
         }
-        // `task` does the work and logs to the caller's subscriber. `result` is a future for the work's result.
+
         let (task, result) = split_into_task_and_result(Trace::with_current_subscriber(work));
         own_runtime()?.spawn(task);
         result.await
     }
 }
 
-/// Calls `work`, which may block, for example because it uses a file. If the caller is on tenure's thread, which must never block,
-/// the work runs on a new thread. Any other caller does the work itself.
+/// Calls `work`, which may block, for example because it uses a file. If the caller is on tenure's thread, which must
+/// never block, the work runs on a new thread. Any other caller does the work itself.
 #[allow(dead_code, reason = "only stores with files or servers use it")]
 pub(crate) async fn run_blocking_work<T: Send + 'static>(
     work: impl FnOnce() -> Result<T> + Send + 'static,
@@ -118,6 +119,7 @@ pub(crate) async fn run_blocking_work<T: Send + 'static>(
     if !IS_OWN_THREAD.get() {
         return work();
     }
+
     let thread_limit = THREAD_LIMIT.get().get_or_init(|| Semaphore::new(MOST_FILE_THREADS));
     match call_on_new_thread(thread_limit, work).await {
         Ok(result) => result,
@@ -133,8 +135,8 @@ pub(crate) async fn look_up<T: Send + 'static>(work: impl FnOnce() -> T + Send +
     call_on_new_thread(thread_limit, work).await
 }
 
-/// Calls `work` on a new thread, as soon as `thread_limit` has a permit for one. A panic of `work` is passed on to the caller. Unlike
-/// tokio's `spawn_blocking`, this does not panic if the thread cannot start.
+/// Calls `work` on a new thread, as soon as `thread_limit` has a permit for one. A panic of `work` is passed on to the
+/// caller. Unlike tokio's `spawn_blocking`, this does not panic if the thread cannot start.
 async fn call_on_new_thread<T: Send + 'static>(
     thread_limit: &'static Semaphore,
     work: impl FnOnce() -> T + Send + 'static,
@@ -145,6 +147,7 @@ async fn call_on_new_thread<T: Send + 'static>(
         let _ = sender.send(value_or_panic);
     };
     spawn_thread_with_permit(thread_limit, BLOCKING_THREAD_NAME, run).await?;
+
     let value_or_panic = receiver.await.map_err(io::Error::other)?;
     match value_or_panic {
         Ok(value) => Ok(value),
@@ -179,8 +182,8 @@ pub(crate) fn debug_assert_may_block() {
 
 /// Runs `work`, which is a callback of the user, such as a password provider.
 ///
-/// A callback may block. So if the caller is on tenure's thread, the callback gets a thread of its own, and its panic becomes an error.
-/// The tasks that it spawns there run in the runtime of [`block_on`](super::block_on).
+/// A callback may block. So if the caller is on tenure's thread, the callback gets a thread of its own, and its panic
+/// becomes an error. The tasks that it spawns there run in the runtime of [`block_on`](super::block_on).
 pub(crate) async fn run_user_callback<T: Send + 'static>(
     work: impl Future<Output = Result<T>> + Send + 'static,
 ) -> Result<T> {
@@ -188,10 +191,11 @@ pub(crate) async fn run_user_callback<T: Send + 'static>(
     if !IS_OWN_THREAD.get() {
         return work.await;
     }
-    // `task` does the work and logs to the caller's subscriber. `result` is a future for the work's result, and panics if the work does.
+
     let (task, result) = split_into_task_and_result(Trace::with_current_subscriber(work));
     let thread_limit = THREAD_LIMIT.get().get_or_init(|| Semaphore::new(MOST_CALLBACK_THREADS));
     spawn_thread_with_permit(thread_limit, "tenure-call", || super::block_on(task)).await.map_err(no_thread_error)?;
+
     match AssertUnwindSafe(result).catch_unwind().await {
         Ok(result) => result,
         Err(_panic) => Err(Error::new(ErrorKind::NoReply, "a function that tenure has called has panicked. Try again")),
@@ -212,11 +216,12 @@ fn own_runtime() -> Result<&'static Handle> {
     if let Some(runtime) = thread.runtime.get() {
         return Ok(runtime);
     }
+
     let _starting = thread.starting.lock();
-    // Another caller may have started the thread while we waited for the mutex.
     if let Some(runtime) = thread.runtime.get() {
         return Ok(runtime);
     }
+
     let runtime = start_own_thread().map_err(|error| {
         let message = format!("tenure's thread cannot start: {error}. Raise the limits on threads and open files");
         Error::with_source(ErrorKind::Unavailable, message, error)
@@ -227,14 +232,13 @@ fn own_runtime() -> Result<&'static Handle> {
 /// Starts the thread, and waits until it has built its runtime.
 fn start_own_thread() -> io::Result<Handle> {
     let (sender, receiver) = sync_channel(1);
-    // The new thread builds the runtime itself. If we built the runtime here and the thread failed to start, we would have to drop
-    // the runtime. Our caller may be async code, and tokio panics if async code drops a runtime.
+    // The new thread builds the runtime. Otherwise we would have to drop it here if the thread failed to start, which
+    // panics in async code.
     spawn_thread("tenure", move || {
         IS_OWN_THREAD.set(true);
         match build_own_runtime() {
             Ok(runtime) => {
                 let _ = sender.send(Ok(runtime.handle().clone()));
-                // This runs the spawned tasks until the process ends.
                 runtime.block_on(pending::<()>());
             }
             Err(error) => {
@@ -242,6 +246,7 @@ fn start_own_thread() -> io::Result<Handle> {
             }
         }
     })?;
+
     match receiver.recv() {
         Ok(built) => built,
         Err(thread_has_ended) => Err(io::Error::other(thread_has_ended)),
@@ -252,9 +257,10 @@ fn build_own_runtime() -> io::Result<Runtime> {
     let mut builder = Builder::new_current_thread();
     // Libraries look up host names on the runtime's blocking threads, so those threads get the limit for lookups.
     builder.max_blocking_threads(MOST_LOOKUP_THREADS);
-    // tokio has one queue for the tasks that this thread wakes, and another for those that other threads wake or spawn. By default, a
-    // busy thread gives the second queue only every 31st turn. If the program wakes the renewal task after it has dropped a
-    // thousand guards, that task would wait there for so long that holds expire. So the two queues take turns.
+    // tokio has one queue for the tasks that this thread wakes, and another for those that other threads wake or spawn.
+    // By default, a busy thread gives the second queue only every 31st turn. If the program wakes the renewal task
+    // after it has dropped a thousand guards, that task would wait there for so long that holds expire. So the two
+    // queues take turns.
     builder.global_queue_interval(2);
     super::build_runtime(&mut builder, BLOCKING_THREAD_NAME)
 }
@@ -267,18 +273,17 @@ static LOG_QUEUE: PerProcess<OnceLock<Option<SyncSender<Line>>>> = PerProcess::n
 
 /// Calls `write`, which writes one line of that level to the program's log.
 ///
-/// A log blocks if nobody reads it. So tenure's thread does not call `write` itself, but queues it for the thread that writes the log.
+/// A log blocks if nobody reads it. So tenure's thread does not call `write` itself, but queues it for the thread that
+/// writes the log.
 pub(crate) fn log(level: Level, write: impl FnOnce() + Send + 'static) {
-    // Any thread but tenure's own may block, so it writes the line itself. A line that is filtered out writes nothing, so it cannot block
-    // any thread.
+    // A line that is filtered out writes nothing, so it cannot block.
     if !IS_OWN_THREAD.get() || is_filtered_out(level) {
         write();
         return;
     }
-    // The thread for the log has to write the line within the caller's span, and to the caller's subscriber.
+
     let span = Trace::of_current_span();
     let Some(queue) = LOG_QUEUE.get().get_or_init(start_log_thread) else {
-        // The thread for the log could not start.
         write();
         return;
     };
@@ -286,14 +291,13 @@ pub(crate) fn log(level: Level, write: impl FnOnce() + Send + 'static) {
     let _ = queue.try_send(Box::new(move || span.in_scope(write)));
 }
 
-/// Whether this is a level for debugging that no subscriber wants. The more important levels never count as filtered out, because
-/// `tracing` may pass their lines on to the crate `log` even without a subscriber.
+/// Whether this is a level for debugging that no subscriber wants. The more important levels never count as filtered
+/// out, because `tracing` may pass their lines on to the crate `log` even without a subscriber.
 fn is_filtered_out(level: Level) -> bool {
     // In `tracing`, the more verbose level is the greater one.
     level > Level::INFO && level > LevelFilter::current()
 }
 
-/// Starts the thread that writes the log, and returns its queue.
 fn start_log_thread() -> Option<SyncSender<Line>> {
     let (queue, lines) = sync_channel::<Line>(MOST_QUEUED_LINES);
     let write_all = move || {
@@ -317,7 +321,8 @@ fn log_queue_if_started() -> Option<&'static SyncSender<Line>> {
 pub(crate) async fn until_logged() {
     let Some(queue) = log_queue_if_started() else { return };
     let (sender, receiver) = oneshot::channel();
-    // The thread reaches this entry after all earlier ones. If the queue is full, the entry is dropped, which also ends the wait.
+    // The thread reaches this entry after all earlier ones. If the queue is full, the entry is dropped, which also ends
+    // the wait.
     let report_written = move || {
         let _ = sender.send(());
     };
@@ -360,8 +365,8 @@ fn a_busy_thread_gives_every_second_turn_to_the_tasks_from_other_threads() {
 async fn files_that_hang_keep_no_name_from_being_looked_up() {
     let (start_sender, mut start_receiver) = tokio::sync::mpsc::unbounded_channel();
     let mut hang_senders = Vec::new();
-    // We start `MOST_LOOKUP_THREADS` file reads that hang. If reads and lookups shared that limit, no thread would be left for the
-    // lookup.
+    // We start `MOST_LOOKUP_THREADS` file reads that hang. If reads and lookups shared that limit, no thread would be
+    // left for the lookup.
     for _ in 0..MOST_LOOKUP_THREADS {
         // Nothing is sent on this channel. So the read hangs until the sender is dropped, at the end of the test.
         let (hang_sender, hang_receiver) = sync_channel::<()>(0);

@@ -1,10 +1,11 @@
 //! A span that outlives a call or crosses a thread, together with its subscriber.
 //!
-//! *The program* is the user's code, which calls this crate. It may have a subscriber for one thread or one future, as tests do.
-//! `tracing` sends events and new spans to the subscriber of the present thread, and also asks that one to close the parent of a span.
-//! A subscriber panics if it gets the id of another one's span. So nothing in tenure keeps a bare [`Span`].
+//! The program may have a subscriber for one thread or one future, as tests do. `tracing` sends events and new spans to
+//! the subscriber of the present thread, and also asks that one to close the parent of a span. A subscriber panics if
+//! it gets the id of another one's span. So nothing in tenure keeps a bare [`Span`].
 //!
-//! If the program only has a global subscriber, this file never calls `set_default`, because that would slow down the log on all threads.
+//! If the program only has a global subscriber, this file never calls `set_default`, because that would slow down the
+//! log on all threads.
 
 use std::io::Write;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -17,7 +18,8 @@ use tracing::span::Entered;
 use tracing::subscriber::NoSubscriber;
 use tracing::{Dispatch, Span};
 
-/// A subscriber and one of its spans, which may be disabled. It is empty if there is nothing to remember, and then changes nothing.
+/// A subscriber and one of its spans, which may be disabled. It is empty if there is nothing to remember, and then
+/// changes nothing.
 #[derive(Clone, Debug, Default)]
 pub struct Trace(Option<Arc<Inner>>);
 
@@ -29,14 +31,14 @@ struct Inner {
     is_global: bool,
 }
 
-/// Whether this thread has a subscriber. Ask before a macro of `tracing`: if a thread without one is the first to reach a macro,
-/// `tracing` may turn that macro off for all threads.
+/// Whether this thread has a subscriber. Ask before a macro of `tracing`: if a thread without one is the first to reach
+/// a macro, `tracing` may turn that macro off for all threads.
 pub(crate) fn has_subscriber() -> bool {
     !get_default(Dispatch::is::<NoSubscriber>)
 }
 
-/// Whether this is the program's global subscriber. `tracing` only says that in its `Debug` text. If that text changes, the global
-/// subscriber is treated like any other.
+/// Whether this is the program's global subscriber. `tracing` only says that in its `Debug` text. If that text changes,
+/// the global subscriber is treated like any other.
 fn is_global_subscriber(subscriber: &Dispatch) -> bool {
     const GLOBAL: &[u8] = b"Dispatch::Global";
     let mut start_of_text = [0; GLOBAL.len()];
@@ -46,14 +48,14 @@ fn is_global_subscriber(subscriber: &Dispatch) -> bool {
 }
 
 impl Trace {
-    /// Remembers the subscriber of this thread, and the span that `make_span` returns. Without a subscriber, the trace is empty, and
-    /// `make_span` is not called.
+    /// Remembers the subscriber of this thread, and the span that `make_span` returns. Without a subscriber, the trace
+    /// is empty, and `make_span` is not called.
     pub fn begin(make_span: impl FnOnce() -> Span) -> Self {
         if !has_subscriber() {
             return Self::default();
         }
+
         let span = make_span();
-        // `get_default` lends the subscriber of this thread to the closure.
         let (subscriber, is_global) = get_default(|current| (current.downgrade(), is_global_subscriber(current)));
         // Each thread finds the global subscriber by itself, so there is nothing to remember without a span.
         if is_global && span.is_disabled() {
@@ -77,8 +79,8 @@ impl Trace {
         Traced { future: Some(task), trace: Self::of_current_subscriber(), kind: FutureKind::TaskOfTenure }
     }
 
-    /// Like [`with_current_subscriber`](Self::with_current_subscriber), for work that its caller awaits. The work also stays within the
-    /// caller's span.
+    /// Like [`with_current_subscriber`](Self::with_current_subscriber), for work that its caller awaits. The work also
+    /// stays within the caller's span.
     pub(crate) fn with_current_span<F: Future>(task: F) -> impl Future<Output = F::Output> {
         Traced { future: Some(task), trace: Self::of_current_span(), kind: FutureKind::TaskOfTenure }
     }
@@ -109,8 +111,8 @@ impl Trace {
         }
     }
 
-    /// Whether the subscriber of `other` is the one of our span. Subscribers cannot be compared. So this enters our span, and asks
-    /// the other subscriber for the current one. Only our own subscriber answers with our span.
+    /// Whether the subscriber of `other` is the one of our span. Subscribers cannot be compared. So this enters our
+    /// span, and asks the other subscriber for the current one. Only our own subscriber answers with our span.
     fn is_span_known_to(&self, other: &Self) -> bool {
         let Some(ours) = &self.0 else { return false };
         self.in_span(|| {
@@ -125,14 +127,16 @@ impl Trace {
         self.in_span(work)
     }
 
-    /// Calls `work` within the span. The work may be the program's, so its events still go to the subscriber of this thread.
+    /// Calls `work` within the span. The work may be the program's, so its events still go to the subscriber of this
+    /// thread.
     pub(crate) fn in_span<T>(&self, work: impl FnOnce() -> T) -> T {
         let Some(span) = self.span() else { return work() };
         let _in_span = InSpan { trace: self, entered: Some(span.enter()) };
         work()
     }
 
-    /// Polls and drops `future` within the span. The events of `future` still go to the subscriber of the thread that polls it.
+    /// Polls and drops `future` within the span. The events of `future` still go to the subscriber of the thread that
+    /// polls it.
     pub fn instrument<F: Future>(self, future: F) -> impl Future<Output = F::Output> {
         // The future only gets the span, so a trace without one is of no use to it.
         let trace = if self.span().is_some() { self } else { Self::default() };
@@ -145,8 +149,8 @@ impl Trace {
 }
 
 impl Inner {
-    /// Makes our subscriber the default of this thread, until the guard is dropped. `None` if the subscriber is gone, or if it is the
-    /// default already.
+    /// Makes our subscriber the default of this thread, until the guard is dropped. `None` if the subscriber is gone,
+    /// or if it is the default already.
     fn make_default(&self) -> Option<DefaultGuard> {
         let subscriber = self.subscriber.upgrade()?;
         let is_default_already = self.is_global && get_default(is_global_subscriber);
@@ -159,7 +163,7 @@ impl Inner {
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        // The assignment below drops the span, which closes it. The span's own subscriber has to be the thread's default meanwhile.
+        // The span's own subscriber has to be the thread's default while the span closes.
         let _default = if self.span.id().is_some() { self.make_default() } else { None };
         self.span = Span::none();
     }
@@ -202,8 +206,8 @@ pin_project_lite::pin_project! {
             let trace: &Trace = this.trace;
             let drop_future = || this.future.set(None);
             let dropped = catch_unwind(AssertUnwindSafe(|| within_trace(trace, kind, drop_future)));
-            // A panic in the drop of the program's future is passed on. A panic in the drop of one of tenure's tasks is discarded.
-            // Such a task may be run by the crate `async_task`, which aborts the process if the drop of a task panics.
+
+            // Our own tasks may be run by `async_task`, which aborts the process if the drop of a task panics.
             if let Err(panic) = dropped && kind == FutureKind::OfProgram {
                 resume_unwind(panic);
             }

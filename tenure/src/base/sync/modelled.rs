@@ -1,8 +1,9 @@
 //! Mutexes, atomics and notifications for code that loom checks. With `--cfg loom` they are those of
-//! [loom](https://docs.rs/loom), which runs a test once for each order in which its threads may run and see each other's writes.
+//! [loom](https://docs.rs/loom), which runs a test once for each order in which its threads may run and see each
+//! other's writes.
 //!
-//! `cargo xtask ci loom` runs these tests on the real code. Channels of tokio are one step to loom. An `Arc` is always the one of
-//! the standard library, because nothing here depends on its count.
+//! `cargo xtask ci loom` runs these tests on the real code. Channels of tokio are one step to loom. An `Arc` is always
+//! the one of the standard library, because nothing here depends on its count.
 
 #[cfg(loom)]
 pub(crate) use loom::sync::{MutexGuard, atomic};
@@ -66,7 +67,8 @@ impl Notify {
     }
 
     pub(crate) fn notified(&self) -> tokio::sync::futures::Notified<'_> {
-        // Adding zero changes nothing, but it lets loom order this call with those of `notify_one` and `notify_waiters`.
+        // Adding zero changes nothing, but it lets loom order this call with those of `notify_one` and
+        // `notify_waiters`.
         self.order.fetch_add(0, atomic::Ordering::SeqCst);
         self.inner.notified()
     }

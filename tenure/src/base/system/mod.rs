@@ -1,5 +1,5 @@
-//! All that differs between Linux, macOS and Windows: clocks, names, files and sockets. `unix.rs` and `windows.rs` have the same
-//! items. Only the SQLite store, which needs Unix, has system calls of its own.
+//! All that differs between Linux, macOS and Windows: clocks, names, files and sockets. `unix.rs` and `windows.rs` have
+//! the same items. Only the SQLite store, which needs Unix, has system calls of its own.
 //!
 //! The clocks are private to `base`, because other code must read them through `env.rs`.
 
@@ -32,8 +32,8 @@ pub(crate) fn user_name() -> Option<String> {
 
 /// Turns on TCP keepalive, so that the system finds out if the other end of a connection is gone.
 ///
-/// On Linux, the system also ends the connection if sent data is not acknowledged within `ack_timeout`, but it waits for at least 10 s.
-/// Errors are ignored, because the connection also works without these settings.
+/// On Linux, the system also ends the connection if sent data is not acknowledged within `ack_timeout`, but it waits
+/// for at least 10 s. Errors are ignored, because the connection also works without these settings.
 #[cfg(any(feature = "redis", feature = "etcd"))]
 #[cfg_attr(not(target_os = "linux"), expect(unused_variables, reason = "only Linux uses `ack_timeout`"))]
 pub(crate) fn keep_alive(stream: &tokio::net::TcpStream, ack_timeout: std::time::Duration) {
@@ -46,9 +46,9 @@ pub(crate) fn keep_alive(stream: &tokio::net::TcpStream, ack_timeout: std::time:
     let socket = socket2::SockRef::from(stream);
     #[cfg(target_os = "linux")]
     let _ = socket.set_tcp_user_timeout(Some(ack_timeout.max(SHORTEST_ACK_TIMEOUT)));
+
     // Without probes, a connection that only receives notifications would not notice a dead server.
     let probes = socket2::TcpKeepalive::new().with_time(IDLE_TIME_BEFORE_PROBES);
-    // Where the system allows it, an unanswered probe is repeated each second.
     #[cfg(any(target_os = "linux", target_os = "macos", windows))]
     let probes = probes.with_interval(Duration::from_secs(1));
     let _ = socket.set_tcp_keepalive(&probes);

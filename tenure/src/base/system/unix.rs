@@ -13,8 +13,8 @@ pub(crate) const LOCALTIME: Option<&str> = Some("/etc/localtime");
 
 #[cfg(target_os = "linux")]
 const BOOT_CLOCK: ClockId = ClockId::Boottime;
-/// Apple's manual page clock_gettime(3) says that this clock "will continue to increment while the system is asleep". The clock of
-/// `Instant` is `CLOCK_UPTIME_RAW`, which does not.
+/// Apple's manual page clock_gettime(3) says that this clock "will continue to increment while the system is asleep".
+/// The clock of `Instant` is `CLOCK_UPTIME_RAW`, which does not.
 #[cfg(not(target_os = "linux"))]
 const BOOT_CLOCK: ClockId = ClockId::Monotonic;
 
@@ -25,16 +25,17 @@ pub(in crate::base) fn now() -> u64 {
     time.tv_sec as u64 * 1_000_000 + time.tv_nsec as u64 / 1_000
 }
 
-/// Names the clock of [`now`], so that two processes can tell whether they read the same clock. On Linux, the name is made of the id
-/// of this boot and the time namespace. On other systems it is empty.
+/// Names the clock of [`now`], so that two processes can tell whether they read the same clock. On Linux, the name is
+/// made of the id of this boot and the time namespace. On other systems it is empty.
 #[cfg(feature = "sqlite")]
 pub(in crate::base) fn clock_name() -> io::Result<String> {
     if cfg!(not(target_os = "linux")) {
         return Ok(String::new());
     }
+
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
-    // The clock of a time namespace may differ from the machine's. A kernel without time namespaces has no such link, and this part of
-    // the name is then empty.
+    // The clock of a time namespace may differ from the machine's. A kernel without time namespaces has no such
+    // symlink.
     let namespace = std::fs::read_link("/proc/self/ns/time").unwrap_or_default();
     Ok(format!("{} {}", boot.trim(), namespace.display()))
 }

@@ -15,8 +15,9 @@ pub(crate) const LOCALTIME: Option<&str> = None;
 
 /// Microseconds on a clock that never goes back, and goes on during a suspend.
 ///
-/// `Instant` reads `QueryPerformanceCounter`. Microsoft's article "Acquiring high-resolution time stamps" says that this counter
-/// includes "the time when the machine was in a sleep state such as standby, hibernate, or connected standby".
+/// `Instant` reads `QueryPerformanceCounter`. Microsoft's article "Acquiring high-resolution time stamps" says that
+/// this counter includes "the time when the machine was in a sleep state such as standby, hibernate, or connected
+/// standby".
 pub(in crate::base) fn now() -> u64 {
     /// The clock does not begin at zero, because callers use zero for "long ago".
     const DAY: u64 = 86_400_000_000;
@@ -69,7 +70,8 @@ pub(crate) mod libpq {
     pub(crate) const PASSWORDS: &str = "pgpass.conf";
     /// Certificates and keys are in [`home`] itself.
     pub(crate) const TLS_FOLDER: &str = "";
-    /// The folder with the services of all users depends on where Postgres was installed, so only `PGSYSCONFDIR` can name it.
+    /// The folder with the services of all users depends on where Postgres was installed, so only `PGSYSCONFDIR` can
+    /// name it.
     pub(crate) const SYSTEM_FOLDER: Option<&str> = None;
 
     /// The folder with the user's files.
