@@ -1,12 +1,10 @@
-//! What a client asks of a lock, and what the store answers.
+//! The operations that a client sends for a lock, and the store's answers.
 //!
 //! There are three operations. Each is idempotent by its request id: when a reply was lost, the client sends the same
 //! operation again and learns the present state.
-//!
-//! A request that has to wait names its *inbox*: the address at which its process receives notifications.
 
-// Types that may grow are `non_exhaustive`, except for the tests of this project, which list all fields. The other types
-// were released without that attribute, and programs may rely on that.
+// Types that may grow are `non_exhaustive`, except for the tests of this project, which list all fields. The other
+// types were released without that attribute, and programs may rely on that.
 
 use std::fmt;
 use std::sync::Arc;
@@ -20,8 +18,8 @@ use crate::base::error::{Result, invalid};
 
 /// The id of one request for a lock: 128 random bits, new for each.
 ///
-/// It belongs to the request and not to the lock object, so a handle that outlived its hold cannot touch the next holder.
-/// Anybody who knows the id can release the lock. It is shown as 32 hex digits.
+/// It belongs to the request and not to the lock object, so a handle that outlived its hold cannot touch the next
+/// holder. Anybody who knows the id can release the lock. It is shown as 32 hex digits.
 ///
 /// The first four bytes may differ at the nodes of a quorum, where they count the attempts at the same request.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
@@ -133,8 +131,8 @@ impl Permits {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) where this could never be granted: no permits, or more than the
-    /// limit.
+    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) where this could never be granted: no permits, or more than
+    /// the limit.
     pub fn new(permits: u32, limit: u32) -> Result<Self> {
         if permits == 0 || permits > limit {
             return Err(invalid(format!(
@@ -192,7 +190,8 @@ pub struct Acquire {
     pub permits: Permits,
     /// How long the hold lasts without renewal.
     pub ttl: Duration,
-    /// How long a waiter stays queued without refreshing its entry. Zero: do not queue, and give up an entry in the queue.
+    /// How long a waiter stays queued without refreshing its entry. Zero: do not queue, and give up an entry in the
+    /// queue.
     pub queue_ttl: Duration,
     /// The owner. `None` is a new owner each time.
     pub owner: Option<Owner>,
@@ -202,13 +201,14 @@ pub struct Acquire {
     pub retention: Duration,
     /// A description of the holder, which others may read. The store does not look into it.
     pub meta: Bytes,
-    /// The lowest fence for this grant. A request that already holds the lock takes this fence where it is later than the
-    /// last one. Zero: the store chooses.
+    /// The lowest fence for this grant. A request that already holds the lock takes this fence where it is later than
+    /// the last one. Zero: the store chooses.
     pub fence: u64,
 }
 
 impl Acquire {
-    /// A request without an owner that does not queue, and leaves the fence to the store. Set the fields to change that.
+    /// A request without an owner that does not queue, and leaves the fence to the store. Set the fields to change
+    /// that.
     pub fn new(id: RequestId, permits: Permits, ttl: Duration) -> Self {
         Self {
             id,
@@ -232,8 +232,8 @@ pub struct Renew {
     pub id: RequestId,
     /// How long the hold is to last from now. A renewal never shortens it.
     pub ttl: Duration,
-    /// The latest fence that the client has for this hold; zero where it has none. A process that passes a lock on locally
-    /// gives out fences that the store does not know yet.
+    /// The latest fence that the client has for this hold; zero where it has none. A process that passes a lock on
+    /// locally gives out fences that the store does not know yet.
     pub fence: u64,
 }
 
@@ -250,7 +250,8 @@ impl Renew {
 pub struct Release {
     /// The request.
     pub id: RequestId,
-    /// How long the request is refused from now on. It keeps out an `Acquire` that is still on its way. Zero where none is.
+    /// How long the request is refused from now on. It keeps out an `Acquire` that is still on its way. Zero where none
+    /// is.
     pub tombstone: Duration,
     /// As [`Renew::fence`]; zero also where the store gave it out itself.
     pub fence: u64,
@@ -337,8 +338,8 @@ pub enum Refusal {
 /// a lock knows where to notify the next one. An empty inbox means that the process cannot be reached.
 pub type Inbox = Arc<str>;
 
-/// A notification about a request, for the process that made it. Notifications are best effort: they may be lost, late or
-/// spurious.
+/// A notification about a request, for the process that made it. Notifications are best effort: they may be lost, late
+/// or spurious.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Notification {
     /// The request.
@@ -354,8 +355,9 @@ pub struct Notification {
 pub enum NotificationKind {
     /// The request was granted under this fence.
     ///
-    /// The grant lasts until the waiter's entry in the queue would have expired. The client asks again, which confirms the
-    /// grant and gives it its whole ttl. Clients of earlier versions rely on the message alone, so never send a false one.
+    /// The grant lasts until the waiter's entry in the queue would have expired. The client asks again, which confirms
+    /// the grant and gives it its whole ttl. Clients of earlier versions rely on the message alone, so never send a
+    /// false one.
     Granted(u64),
     /// Somebody else asks for the lock that the request holds.
     Wanted,
@@ -366,11 +368,13 @@ pub enum NotificationKind {
 impl Notification {
     /// The notification from the text that its `Display` gives; `None` for any other text. It has arrived at `inbox`.
     pub fn parse(text: &str, inbox: Inbox) -> Option<Self> {
-        // The text is `granted <id> <fence>`, `wanted <id>` or `broken <id> <who broke the lock>`. The last part may have spaces.
+        // The text is `granted <id> <fence>`, `wanted <id>` or `broken <id> <who broke the lock>`. The last part may
+        // have spaces.
         let mut words = text.splitn(3, ' ');
         let first_word = words.next()?;
         let id = RequestId::parse(words.next()?)?;
         let rest = words.next().unwrap_or_default();
+
         let kind = match first_word {
             "granted" => NotificationKind::Granted(rest.parse().ok()?),
             "wanted" => NotificationKind::Wanted,

@@ -13,18 +13,18 @@
 //! 2. *Grant* the lock to waiters at the head of the queue for as long as the head fits.
 //! 3. *Answer* the operation itself, and repeat step 2, because the operation may have made room.
 //!
-//! After step 2 the head of the queue does not fit. So a new request can only be granted where the queue is empty. There is
-//! one exception: an owner that already holds the lock does not queue behind others, because they may be waiting for it.
-//! When its further request does not fit yet (a reader that wants to write), it waits at the front of the queue.
+//! After step 2 the head of the queue does not fit. So a new request can only be granted where the queue is empty.
+//! There is one exception: an owner that already holds the lock does not queue behind others, because they may be
+//! waiting for it. When its further request does not fit yet (a reader that wants to write), it waits at the front of
+//! the queue.
 //!
 //! Holds of one owner do not exclude each other. Together they take as many permits as the largest of them.
 //!
-//! Each grant gets a *fence*: the time of the grant in microseconds, or one more than the last fence if that is later. So fences
-//! rise also when the clock is set back.
+//! Each grant gets a *fence*: the time of the grant in microseconds, or one more than the last fence if that is later.
+//! So fences rise also when the clock is set back.
 //!
-//! A *tombstone* is the id of a released request, which the store refuses for a while. A client *passes a lock on locally* when
-//! it gives its hold to the next task of its process without asking the store. It then adds one to the fence itself. A *quorum*
-//! is a store of several nodes, each with its own record. Its nodes have no common clock, so its clients propose the fences.
+//! Two kinds of clients choose fences. One that passes a lock on locally adds one to the fence itself. The client of a
+//! quorum proposes the fences, because the nodes have no common clock.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -112,44 +112,45 @@ impl Record {
     /// How many holders and waiters a lock can have together. Further requests are refused.
     pub const MAX_REQUESTS: usize = 10_000;
 
-    /// Carries out `op` at the time `now`. `inbox` is where the calling process receives notifications. Returns the answer
-    /// and the notifications to send.
+    /// Carries out `op` at the time `now`. `inbox` is where the calling process receives notifications. Returns the
+    /// answer and the notifications to send.
     ///
     /// The record is changed in place. If it is equal afterwards, the store need not write it.
     pub fn apply(&mut self, op: &Op, now: Micros, inbox: &Inbox) -> (Reply, Vec<Notification>) {
         let was_in_use = self.remove_expired(now);
         let mut notifications = self.grant_waiters(now);
+
         let outcome = match op {
             Op::Acquire(op) => self.acquire(op, now, inbox),
             Op::Renew(op) => self.renew(op, now),
             Op::Release(op) => self.release(op, now),
         };
+
         // The operation may have made room for others.
         notifications.extend(self.grant_waiters(now));
         // The caller learns of its own grant from the reply, so it needs no notification.
         notifications.retain(|notification| notification.id != op.id());
-        // The holder's process has to learn that somebody else asks for the lock.
         if let Outcome::Busy { .. } = outcome {
             notifications.extend(self.wanted_notification());
         }
+
         self.set_expiry(now, was_in_use);
         (Reply { outcome, now }, notifications)
     }
 
-    /// Sets the time at which the store may delete the record. `was_in_use` says that the lock had holders or waiters before
-    /// this operation.
+    /// Sets the time at which the store may delete the record. `was_in_use` says that the lock had holders or waiters
+    /// before this operation.
     fn set_expiry(&mut self, now: Micros, was_in_use: bool) {
-        // If the lock is or was in use, its record stays until nothing needs it any more, and then for the `retention`.
         if was_in_use || !self.is_empty() {
             let in_use_until = self.entries().map(|entry| entry.until).max().unwrap_or(now);
-            // A fence is a time, and a new record takes its fences from the clock. So this record has to stay until the clock is past
-            // the last fence.
+            // A new record takes its fences from the clock, so this one has to stay until the clock is past the last
+            // fence.
             let clock_passes_fence_at = self.fence + 1;
             // But a fence from a client with a wrong clock must not keep the record for years.
             let keep_for_fence_until = clock_passes_fence_at.min(in_use_until + MAX_FENCE_RETENTION);
             self.expires = in_use_until.max(keep_for_fence_until) + self.retention;
         }
-        // Each record also stays until its tombstones have expired.
+
         for tombstone in &self.tombstones {
             self.expires = self.expires.max(tombstone.until);
         }
@@ -184,14 +185,16 @@ impl Record {
         rmp_serde::from_slice(encoded).ok()
     }
 
-    // -- 1. remove what has expired ------------------------------------------------------------------------------------
+    // -- 1. remove what has expired
+    // ------------------------------------------------------------------------------------
 
-    /// Removes the entries and tombstones that have expired, or resets the whole record if that has expired. Returns whether the
-    /// lock was in use: the record had not expired, and had holders or waiters before the removal.
+    /// Removes the entries and tombstones that have expired, or resets the whole record if that has expired. Returns
+    /// whether the lock was in use: the record had not expired, and had holders or waiters before the removal.
     fn remove_expired(&mut self, now: Micros) -> bool {
         if self.expires <= now {
             *self = Self::default();
         }
+
         let was_in_use = !self.is_empty();
         self.holders.retain(|entry| entry.until > now);
         self.queue.retain(|entry| entry.until > now);
@@ -199,7 +202,8 @@ impl Record {
         was_in_use
     }
 
-    // -- 2. grant the lock to waiters that fit -------------------------------------------------------------------------
+    // -- 2. grant the lock to waiters that fit
+    // -------------------------------------------------------------------------
 
     /// Grants the lock to the first waiter for as long as that waiter fits. Returns a notification for each grant.
     fn grant_waiters(&mut self, now: Micros) -> Vec<Notification> {
@@ -208,7 +212,6 @@ impl Record {
             let head = self.queue.remove(0);
             let id = head.id;
             let inbox = head.inbox.clone();
-            // The fence is at least the time of the grant. `add_holder` raises it above the last fence if needed.
             let least_fence = now;
             let fence = self.add_holder(Entry { since: now, ..head }, least_fence);
             notifications.push(Notification { id, inbox, kind: NotificationKind::Granted(fence) });
@@ -216,8 +219,8 @@ impl Record {
         notifications
     }
 
-    /// The notification that tells an exclusive holder that somebody else asks for the lock. Without it, the holder's process
-    /// may go on passing the lock on locally. `None` if no holder has all permits.
+    /// The notification that tells an exclusive holder that somebody else asks for the lock. Without it, the holder's
+    /// process may go on passing the lock on locally. `None` if no holder has all permits.
     fn wanted_notification(&self) -> Option<Notification> {
         let holder = self.holders.first().filter(|holder| holder.permits == self.limit)?;
         Some(Notification { id: holder.id, inbox: holder.inbox.clone(), kind: NotificationKind::Wanted })
@@ -228,8 +231,8 @@ impl Record {
         self.taken_by_others(owner) + u64::from(permits) <= u64::from(self.limit)
     }
 
-    /// How many permits the holders take, apart from those of `owner`. The holds of one owner take as many permits as the
-    /// largest of these holds.
+    /// How many permits the holders take, apart from those of `owner`. The holds of one owner take as many permits as
+    /// the largest of these holds.
     fn taken_by_others(&self, owner: Option<&Owner>) -> u64 {
         let mut taken_without_owner = 0;
         let mut largest_by_owner: BTreeMap<&Owner, u64> = BTreeMap::new();
@@ -254,10 +257,10 @@ impl Record {
             // The owner gains no permits by this hold, so the hold shares the owner's latest fence.
             self.holds_of(owner).map(|hold| hold.fence).max().unwrap_or_default()
         } else {
-            // A new fence is higher than all earlier ones.
             self.fence = (self.fence + 1).max(least_fence);
             self.fence
         };
+
         self.holders.push(Entry { fence, ..entry });
         fence
     }
@@ -270,26 +273,30 @@ impl Record {
         self.holds_of(owner).next().is_some()
     }
 
-    // -- 3. answer the operation ---------------------------------------------------------------------------------------
+    // -- 3. answer the operation
+    // ---------------------------------------------------------------------------------------
 
     /// Refuses the request, extends the hold that it has already, grants it, or answers that the lock is busy.
     fn acquire(&mut self, op: &Acquire, now: Micros, inbox: &Inbox) -> Outcome {
         if self.tombstones.iter().any(|tombstone| tombstone.id == op.id) {
             return Outcome::Refused(Refusal::AlreadyReleased);
         }
-        // The request holds the lock already: the client repeats it, or confirms a grant.
+
+        // The client repeats a granted request, or confirms a grant.
         if self.holders.iter().any(|entry| entry.id == op.id) {
             self.retention = micros(op.retention);
-            // The client of a quorum may propose a later fence than this node has granted, so that all nodes have the same one.
+            // The client of a quorum may propose a later fence than this node has granted, so that all nodes have the
+            // same one.
             if op.fence > self.fence {
                 self.adopt_fence(op.id, op.fence, NO_FENCE_LIMIT);
             }
             return self.extend(op.id, op.ttl, now);
         }
-        // All holders and waiters of a lock have to agree on its number of permits.
+
         if !self.is_empty() && self.limit != op.permits.limit() {
             return Outcome::Refused(Refusal::LimitMismatch { limit: self.limit });
         }
+
         let owner = op.owner.as_ref();
         let queue_index = self.queue.iter().position(|entry| entry.id == op.id);
         let is_new = queue_index.is_none();
@@ -308,6 +315,7 @@ impl Record {
         if self.is_empty() {
             self.limit = op.permits.limit();
         }
+
         // An owner that holds the lock does not queue behind others, because they may be waiting for that owner.
         let is_next = is_reentry || self.queue.is_empty();
         if is_next && self.fits(owner, op.permits.count()) {
@@ -315,17 +323,20 @@ impl Record {
             if let Some(index) = queue_index {
                 self.queue.remove(index);
             }
+
             let until = now + micros(op.ttl);
             // The client of a quorum proposes a fence. Other clients send zero, and get the store's time.
             let least_fence = if op.fence > 0 { op.fence } else { now };
             let fence = self.add_holder(new_entry(op, now, until, inbox), least_fence);
             return Outcome::Held { fence, until, waiting: self.queue.len() as u32 };
         }
+
         self.answer_busy(op, now, inbox, queue_index, is_reentry)
     }
 
-    /// Answers a request that cannot be granted now. It queues the request, or refreshes the entry that the request has at
-    /// `queue_index`. A `queue_ttl` of zero means that the request does not want to wait, so its entry is only removed.
+    /// Answers a request that cannot be granted now. It queues the request, or refreshes the entry that the request has
+    /// at `queue_index`. A `queue_ttl` of zero means that the request does not want to wait, so its entry is only
+    /// removed.
     fn answer_busy(
         &mut self,
         op: &Acquire,
@@ -334,31 +345,31 @@ impl Record {
         queue_index: Option<usize>,
         is_reentry: bool,
     ) -> Outcome {
-        // If the request is queued already, we take its entry out. If it goes on waiting, it gets a refreshed entry below.
         let mut old_entry = None;
         if let Some(index) = queue_index {
             old_entry = Some(self.queue.remove(index));
         }
-        // A re-entry only gets here if its owner wants more permits than it holds. Such a request waits at the head of the queue. If
-        // another holder waits there already, each would wait for the other. So we refuse this request.
+
+        // This re-entry wants more permits than its owner holds, and would wait at the head of the queue. If another
+        // holder waits there already, each would wait for the other.
         if is_reentry && self.is_first_waiter_another_holder(op.owner.as_ref()) {
             return Outcome::Refused(Refusal::Deadlock);
         }
-        // A request that is no re-entry keeps its position, or begins at the back.
+
         let position = if is_reentry { 0 } else { queue_index.unwrap_or(self.queue.len()) };
         let wants_to_wait = !op.queue_ttl.is_zero();
         if wants_to_wait {
             self.retention = micros(op.retention);
             let until = now + micros(op.queue_ttl);
             let mut entry = new_entry(op, now, until, inbox);
-            // A refreshed entry keeps the time at which it was queued, and is never shortened.
             if let Some(old_entry) = old_entry {
                 entry.since = old_entry.since;
                 entry.until = old_entry.until.max(until);
             }
             self.queue.insert(position, entry);
         }
-        // Unless another operation comes, the answer stays the same until something expires. So the client should ask again then.
+
+        // Unless another operation comes, the answer stays the same until something expires.
         let next_expiry = self.next_expiry().unwrap_or(now);
         Outcome::Busy { ahead: position as u32, retry_in: Duration::from_micros(next_expiry - now) }
     }
@@ -383,6 +394,7 @@ impl Record {
         if self.holders.iter().any(|entry| entry.id == op.id) {
             return self.extend(op.id, op.ttl, now);
         }
+
         let waits = self.queue.iter().any(|entry| entry.id == op.id);
         Outcome::NotHeld { was: if waits { Role::Waiter } else { Role::None } }
     }
@@ -390,6 +402,7 @@ impl Record {
     fn release(&mut self, op: &Release, now: Micros) -> Outcome {
         // The client may have raised the fence by passing the lock on locally. The next grant has to get a higher one.
         self.adopt_fence(op.id, op.fence, self.local_fence_limit(now));
+
         let holders_before = self.holders.len();
         let waiters_before = self.queue.len();
         self.holders.retain(|entry| entry.id != op.id);
@@ -401,7 +414,7 @@ impl Record {
         } else {
             Role::None
         };
-        // `op.tombstone` says for how long the id is refused, because an `Acquire` with this id may still be on its way.
+
         if !op.tombstone.is_zero() {
             self.set_tombstone(op.id, now + micros(op.tombstone));
         }
@@ -419,8 +432,8 @@ impl Record {
 
     /// Gives a holder the fence that its client names, if that is later than its own and not later than `fence_limit`.
     ///
-    /// A process that passes a lock on locally gives out fences itself, and the store learns of them here. In a quorum, the
-    /// majority may have granted a later fence than this node.
+    /// A process that passes a lock on locally gives out fences itself, and the store learns of them here. In a quorum,
+    /// the majority may have granted a later fence than this node.
     fn adopt_fence(&mut self, id: RequestId, fence: u64, fence_limit: u64) {
         let Some(holder) = self.holders.iter_mut().find(|entry| entry.id == id) else { return };
         if holder.fence < fence && fence <= fence_limit {
