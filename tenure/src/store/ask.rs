@@ -1,7 +1,4 @@
 //! The operations whose callers only want an answer in time. Each is one [attempt](super::attempt).
-//!
-//! An attempt sends its operation and waits for the answer within a time limit. If the server hangs up, the attempt sends the operation
-//! a second time. It runs on the store's *executor*, which is tenure's own thread or the caller's runtime.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +16,8 @@ use crate::store::shared::{Snapshot, Store};
 /// A listing may take this many times as long as one answer.
 const LISTING_LIMIT_FACTOR: u32 = 10;
 
-/// Carries out one attempt on the executor. It may call `send` several times. If no answer comes within `limit`, the result is an error.
+/// Carries out one attempt on the executor. It may call `send` several times. If no answer comes within `limit`, the
+/// result is an error.
 pub(crate) async fn one_attempt<T, F>(
     store: &Arc<ClientStore>,
     purpose: Purpose,
@@ -31,16 +29,14 @@ where
     T: Send + 'static,
     F: Future<Output = Result<T>> + Send + 'static,
 {
-    // This fails in the child of a fork, which must not use the connections of its parent.
     store.process.check_not_forked()?;
+
     let task_store = store.clone();
     let key = key.cloned();
     let work = async move {
         let plan = Plan { purpose, key: key.as_ref(), operations: 1, limit };
-        // `carry_out` also serves batches, so it passes the size of the batch to this closure. Our batch always has one operation.
         let send_batch = |_batch_size| send(task_store.inner.clone());
         let ending = attempt::carry_out(&task_store, plan, send_batch).await;
-        // An overdue answer becomes an error. `task_store` may still wait for that answer in the background, to measure its time.
         ending.into_timely_result(&task_store)
     };
     store.start(work).await
@@ -55,7 +51,7 @@ pub(crate) fn apply<'a>(
     limit: Duration,
 ) -> impl Future<Output = Result<Answer<Reply>>> + 'a {
     let owned_key = key.clone();
-    // Each future that `send` returns needs its own key and operation, because a late answer may be awaited after this call has ended.
+    // A late answer may be awaited after this call has ended, so each future owns its key and operation.
     let send = move |inner: Arc<dyn Store>| {
         let key = owned_key.clone();
         let op = op.clone();
@@ -67,11 +63,10 @@ pub(crate) fn apply<'a>(
 /// Releases a hold. The reply says whether the store still had it.
 pub(crate) async fn release(store: &Arc<ClientStore>, key: &Key, op: Op, limit: Duration) -> Result<Reply> {
     let Answer { value: reply, first_send_error } = apply(store, Purpose::Release, key, op, limit).await?;
-    // `NotHeld` is the request's state after the release, and `was` is its role before the release.
     let has_ended_hold = reply.outcome == Outcome::NotHeld { was: Role::Holder };
     match first_send_error {
-        // The first release got no reply, so it was sent again, and the second one found no hold. We cannot tell whether the first
-        // release has ended the hold, or the store had lost it. So the caller gets the first error, which says that this is unknown.
+        // The release was sent twice, and the second one found no hold. We cannot tell whether the first one has ended
+        // the hold, or the store had lost it.
         Some(first_error) if !has_ended_hold => Err(first_error),
         _ => Ok(reply),
     }
@@ -92,7 +87,7 @@ pub(crate) fn for_job_with_timeout<'a, T: Send + 'static>(
     read_or_write(store, Purpose::Job, key, limit, operation)
 }
 
-/// Carries out an operation that does no harm if the store gets it twice.
+/// Carries out an idempotent operation.
 pub(crate) fn read_or_write<'a, T: Send + 'static>(
     store: &'a Arc<ClientStore>,
     purpose: Purpose,
@@ -100,7 +95,7 @@ pub(crate) fn read_or_write<'a, T: Send + 'static>(
     limit: Duration,
     operation: impl for<'b> Fn(&'b dyn Store, &'b Key) -> BoxFuture<'b, Result<T>> + Send + Sync + 'static,
 ) -> BoxFuture<'a, Result<T>> {
-    // A late answer may be awaited after this call has ended. So each future that `send` returns must own the key and the operation.
+    // A late answer may be awaited after this call has ended, so each future owns its key and operation.
     let key_and_operation = Arc::new((key.clone(), operation));
     let send = move |inner: Arc<dyn Store>| {
         let key_and_operation = key_and_operation.clone();
@@ -109,6 +104,7 @@ pub(crate) fn read_or_write<'a, T: Send + 'static>(
             operation(&*inner, key).await
         }
     };
+
     Box::pin(async move {
         let answer = one_attempt(store, purpose, Some(key), limit, send).await?;
         Ok(answer.value)
@@ -125,10 +121,8 @@ where
     T: Send + 'static,
     F: Future<Output = Result<T>> + Send + 'static,
 {
-    // A listing takes many round trips, and our time limit only covers the whole of it. `under_limits_of_store` tells the `inner` store
-    // to apply its own time limit to each round trip.
+    // Our limit covers only the whole listing, so the store has to limit each round trip.
     let send = move |inner| under_limits_of_store(list_from(inner));
-    // A listing is not about one lock.
     let no_key = None;
     let answer = one_attempt(store, Purpose::Listing, no_key, LISTING_LIMIT_FACTOR * limit, send).await?;
     Ok(answer.value)

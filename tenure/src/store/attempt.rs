@@ -7,10 +7,6 @@
 //! ```
 //!
 //! Only [`carry_out`] does these steps. Its callers decide what to do next.
-//!
-//! A client limits how many operations it has under way at each *node*, which is one server of the store. An operation has *room*
-//! when it fits into that limit. Each kind of operation waits in a *lane* of its own. An error is *ambiguous* if the store may have
-//! carried out the operation although no reply came.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,20 +57,19 @@ impl Purpose {
         }
     }
 
-    /// Whether its time limit grows while the node is slow. The remaining purposes need no growth: they can use a late answer, or
-    /// have promised their caller a time.
+    /// Whether its time limit grows while the node is slow. The remaining purposes need no growth: they can use a late
+    /// answer, or have promised their caller a time.
     fn has_growing_limit(self) -> bool {
         matches!(self, Self::Lease | Self::Release | Self::Job | Self::Hint)
     }
 
-    /// Whether it counts for the node's health. A replica may answer a read, a listing takes many round trips, and the server of a
-    /// hint may be down while those of our locks are up.
+    /// Whether it counts for the node's health. A replica may answer a read, a listing takes many round trips, and the
+    /// server of a hint may be down while those of our locks are up.
     fn counts_for_health(self) -> bool {
         !matches!(self, Self::Read | Self::Listing | Self::Hint)
     }
 }
 
-/// An attempt that is to be carried out.
 #[derive(Clone, Copy)]
 pub(crate) struct Plan<'a> {
     pub(crate) purpose: Purpose,
@@ -101,17 +96,18 @@ pub(crate) type Late<T> = BoxFuture<'static, Result<Answer<T>>>;
 
 pub(crate) struct Answer<T> {
     pub(crate) value: T,
-    /// If the operation was sent more than once, this is the error of a send without an answer. It is only set if the store may
-    /// have carried out that other copy, or may still do so.
+    /// If the operation was sent more than once, this is the error of a send without an answer. It is only set if the
+    /// store may have carried out that other copy, or may still do so.
     pub(crate) first_send_error: Option<Error>,
 }
 
 /// Carries out an attempt: waits for room, sends the operations, waits for the answer, and records the node's health.
 ///
-/// `send` gets the number of operations for which there is room. It is called again if the server hangs up, or for a [`repeat`].
+/// `send` gets the number of operations for which there is room. It is called again if the server hangs up, or for a
+/// [`repeat`].
 ///
-/// Poll this on the store's executor, and never in a future of the user's program. The program may poll late, and that delay would
-/// count against the time limit.
+/// Poll this on the store's executor, and never in a future of the user's program. The program may poll late, and that
+/// delay would count against the time limit.
 pub(crate) async fn carry_out<T, F>(
     store: &Arc<ClientStore>,
     plan: Plan<'_>,
@@ -121,20 +117,20 @@ where
     T: Send + 'static,
     F: Future<Output = Result<T>> + Send + 'static,
 {
-    // The child of a fork must not use the connections of its parent.
     if let Err(fork_error) = store.process.check_not_forked() {
         return Ending::Failed(fork_error);
     }
+
     let Plan { purpose, key, operations, limit: usual_limit } = plan;
     let room = match (purpose.lane(), key) {
         (Some(lane), Some(key)) => Some(store.wait_for_room(lane, key, operations, usual_limit).await),
-        // An attempt without a lane or without a lock is sent at once, with all its operations.
         _ => None,
     };
     let operations_to_send = match &room {
         Some(room) => room.operations_to_send(operations),
         None => operations,
     };
+
     // The time limit counts from this moment, also if the operations have to be sent a second time.
     let sent_at = match &room {
         Some(room) => room.admitted_at,
@@ -151,7 +147,6 @@ where
         store.properties.load.repeat_after.filter(|after| *after < usual_limit && purpose != Purpose::Listing);
 
     let mut has_hung_up = false;
-    // This keeps the error of the first send, if the store may have carried out that operation.
     let mut first_send_error = None;
     let timed = loop {
         let due = || sent_at + current_limit();
@@ -182,8 +177,8 @@ where
         }
 
         match timed {
-            // After the first hang-up, the loop sends once more, because a new connection may work. The server may only have closed an
-            // idle connection, for example while this process was frozen.
+            // A new connection may work: the server may only have closed an idle one, for example while this process
+            // was frozen.
             Timed::InTime(Err(error)) if error.is_hang_up() && !has_hung_up => {
                 has_hung_up = true;
                 if error.is_ambiguous() {
@@ -202,7 +197,6 @@ where
         Timed::Overdue(pending_answer) => {
             let error = record_overdue(store, purpose, sent_at, current_limit());
             let store = store.clone();
-            // This future only runs if the caller polls it. It then waits for the late answer, and records that too.
             let late = Box::pin(async move {
                 let result = pending_answer.await;
                 record_result(&store, purpose, sent_at, result, first_send_error)
@@ -210,27 +204,26 @@ where
             Ending::Overdue { error, late }
         }
     };
+
     if let Some(room) = room {
         let is_answered = matches!(ending, Ending::Answered(_));
-        // We give our room back even if the answer is overdue. The *window* is how many operations may be under way at once. The room
-        // knows when we were admitted, so this call can widen the window after a quick answer, and narrow it after a slow one.
+        // An overdue operation gives its room back too.
         room.free_and_adapt_window(is_answered, store.properties.load, store.env.now());
     }
     ending
 }
 
 impl<T: Send + 'static> Ending<T> {
-    /// The result for a caller that has no use for a late answer. The client still learns from that answer how slow the node is.
+    /// The result for a caller that has no use for a late answer. The client still learns from that answer how slow the
+    /// node is.
     pub(crate) fn into_timely_result(self, store: &ClientStore) -> Result<Answer<T>> {
         match self {
             Self::Answered(answer) => Ok(answer),
             Self::Failed(error) => Err(error),
             Self::Overdue { error, late } => {
-                // Only some attempts count for the node's health. We no longer have the `Purpose` here, but the error tells us:
-                // `record_overdue` has made it ambiguous if the attempt counts, and only then.
+                // `record_overdue` makes the error ambiguous if and only if the attempt counts.
                 let counts_for_health = error.is_ambiguous();
                 if counts_for_health {
-                    // A background task waits for the late answer, so that the health records how long it took.
                     store.late_answer_waiter.wait_in_background(&store.env, store.executor(), late);
                 }
                 Err(error)
@@ -239,8 +232,8 @@ impl<T: Send + 'static> Ending<T> {
     }
 }
 
-/// Records in the node's health that a request got no answer before the lock's timeout ended the wait. The request was sent at
-/// `sent_at`, and its own time limit had not passed yet.
+/// Records in the node's health that a request got no answer before the lock's timeout ended the wait. The request was
+/// sent at `sent_at`, and its own time limit had not passed yet.
 ///
 /// Returns an error if the store is to blame: if it is down, or if a working store would have answered by now.
 pub(crate) fn record_unanswered_at_timeout(store: &ClientStore, sent_at: Moment) -> Option<Error> {
@@ -248,17 +241,15 @@ pub(crate) fn record_unanswered_at_timeout(store: &ClientStore, sent_at: Moment)
     const ROUND_TRIPS: u32 = 3;
     /// The round trip that is assumed before the first answer.
     const ASSUMED_ROUND_TRIP: Duration = Duration::from_millis(50);
+
     let waited = whole_millis(store.env.now() - sent_at);
     let usual_round_trip = store.health.longest_usual_answer().unwrap_or(ASSUMED_ROUND_TRIP);
     let has_waited_long = waited >= ROUND_TRIPS * usual_round_trip;
-    // We treat the request as overdue, as if its limit had been the time that we have waited.
     let error = record_overdue(store, Purpose::Request, sent_at, waited);
     if store.health.is_down() || has_waited_long { Some(error) } else { None }
 }
 
 /// Records in the node's health how it has answered, and returns the result for the caller.
-///
-/// `first_send_error` is only set if the operation was sent twice, and the store may have carried it out the first time.
 fn record_result<T>(
     store: &ClientStore,
     purpose: Purpose,
@@ -269,30 +260,33 @@ fn record_result<T>(
     if purpose.counts_for_health() {
         store.record_health(sent_at, result.as_ref().err());
     }
+
     match result {
         Ok(value) => Ok(Answer { value, first_send_error }),
-        // If both sends have failed, the caller gets the first error, which says that the store may have carried out the operation.
+        // The first error wins, because it says that the store may have carried out the operation.
         Err(error) => Err(first_send_error.unwrap_or(error)),
     }
 }
 
-/// Returns the error for an attempt that got no answer within `limit`. If the purpose counts for the node's health, this also records
-/// the failure there.
+/// Returns the error for an attempt that got no answer within `limit`. If the purpose counts for the node's health,
+/// this also records the failure there.
 fn record_overdue(store: &ClientStore, purpose: Purpose, sent_at: Moment, limit: Duration) -> Error {
     let limit = whole_millis(limit);
-    // If a write gets no answer, its outcome is unknown. `counts_for_health` is true for exactly those purposes that may write.
+    // If a write gets no answer, its outcome is unknown. `counts_for_health` is true for exactly those purposes that
+    // may write.
     let is_ambiguous = purpose.counts_for_health();
     let kind = if is_ambiguous { ErrorKind::NoReply } else { ErrorKind::Unavailable };
     let ambiguity_hint = if is_ambiguous { "; it may have done what was asked" } else { "" };
     let problem = format!("did not answer within {limit:?}{ambiguity_hint}");
+
     let slowest = store.health.slowest_recent_answer(store.env.now());
-    // If a recent answer has come, but took longer than this limit, a longer limit would help.
     let is_only_slow = slowest > limit && !store.health.is_down();
     let message = if is_only_slow {
         format!("the store is slow, and {problem}. Allow more than the {slowest:.1?} that it took lately")
     } else {
         format!("the store {problem}")
     };
+
     let error = Error::new(kind, message).with_cause(Cause::Silent);
     if purpose.counts_for_health() {
         store.record_health(sent_at, Some(&error));

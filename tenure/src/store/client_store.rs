@@ -1,7 +1,4 @@
 //! A store as one client uses it: its executor, its room for operations, and its measured health.
-//!
-//! A *node* is one server of a store. The *members* of a store are its nodes, if it has several. The client limits how many operations
-//! it has under way at each node, and an operation has *room* when it fits into that limit.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -55,13 +52,11 @@ pub(crate) struct WallClockReading {
 }
 
 impl ClientStore {
-    /// Wraps the store `inner` for a new client. This sends nothing.
     pub(crate) fn new(inner: Arc<dyn Store>, env: Env, telemetry: Arc<Telemetry>) -> Self {
         let kind = inner.capabilities().kind;
         Self {
             kind,
             properties: properties(&*inner),
-            // With this, the client notices a fork.
             process: Process::current(),
             inner,
             env,
@@ -91,11 +86,9 @@ impl ClientStore {
     ) -> Started<T> {
         let executor = self.executor();
         let thread_runtime = match executor {
-            // `runtime` starts tenure's own thread if necessary. It returns `None` if the thread cannot start.
             Executor::OwnThread => executor.runtime(),
             Executor::Caller => None,
         };
-        // With `None`, the work runs in the caller's runtime.
         env::start_on(thread_runtime, work)
     }
 
@@ -116,8 +109,8 @@ impl ClientStore {
         self.admission.pause_requests(node, self.env.now() + time);
     }
 
-    /// Sends several operations together, and returns a result for each. If the node has failed all of them, it returns one error
-    /// instead.
+    /// Sends several operations together, and returns a result for each. If the node has failed all of them, it returns
+    /// one error instead.
     pub(crate) fn apply_many(&self, ops: Vec<(Key, Op)>) -> impl Future<Output = Result<Vec<Result<Reply>>>> + use<> {
         let store = self.inner.clone();
         async move {
@@ -129,18 +122,19 @@ impl ClientStore {
         }
     }
 
-    /// Records in the node's health how an operation has ended that was sent at `sent`: with `error`, or with a success.
+    /// Records in the node's health how an operation has ended that was sent at `sent`: with `error`, or with a
+    /// success.
     ///
-    /// It updates the metrics of the nodes from time to time. It reports an event if the node has gone down or come up, or if the
-    /// store has other members than before.
+    /// It updates the metrics of the nodes from time to time. It reports an event if the node has gone down or come up,
+    /// or if the store has other members than before.
     pub(super) fn record_health(&self, sent: Moment, error: Option<&Error>) {
         let now = self.env.now();
-        // Some errors are only about the request, and the node itself works. Such an error counts as an answer, and not as a failure.
         let failure = error.filter(|error| is_failure_of_node(error));
         let change = match failure {
             None => self.health.record_answer(sent, now),
             Some(error) => self.health.record_failure(sent, now, FailureKind::of(error)),
         };
+
         #[cfg(feature = "metrics")]
         {
             let must_report_at_once = change.is_some();
@@ -165,9 +159,7 @@ impl ClientStore {
         vec![self.health.snapshot(self.kind.to_owned(), holds, soonest_deadline)]
     }
 
-    /// Reports that the node is down after that failure, or that it is up again.
     fn report_node_change(&self, change: NodeChange, failure: Option<&Error>) {
-        // The event is named after the kind of the store. A kind that is no valid name gets no event.
         let Ok(node) = Key::new(self.kind) else { return };
         let event = match (change, failure) {
             (NodeChange::Down, Some(error)) => EventKind::NodeDown { error: error.to_string() },
@@ -179,18 +171,17 @@ impl ClientStore {
     /// Reports a change of the store's members, which the store notices while it is used.
     fn report_members_if_changed(&self) {
         let capabilities = self.inner.capabilities();
-        // The field `members` is not a list or a count, but a version: it rises with each change of the members.
         let members_version = capabilities.members;
         // Usually nothing has changed, and this read saves the write below.
         if members_version <= self.reported_members_version.load(Relaxed) {
             return;
         }
-        // If several replies come at once, only the one that raises the stored number reports the change.
+        // If several replies come at once, only one of them reports the change.
         let reported_before = self.reported_members_version.fetch_max(members_version, Relaxed);
         if members_version <= reported_before {
             return;
         }
-        // The event is named after the kind of the store. A kind that is no valid name gets no event.
+
         let Ok(store_name) = Key::new(capabilities.kind) else { return };
         let member_names = self.inner.nodes().into_iter().map(|health| health.node).collect();
         self.telemetry.send_event(&store_name, &self.trace, EventKind::MembersChanged { members: member_names });

@@ -15,7 +15,8 @@
 //!   apply(key, op):  load the record ──▶ record.apply(op, now, inbox) ──▶ store it, in one atomic step
 //! ```
 //!
-//! `examples/own_store.rs` keeps its records in a file. The feature `conformance` has a test for each promise of a store.
+//! `examples/own_store.rs` keeps its records in a file. The feature `conformance` has a test for each promise of a
+//! store.
 
 // This layer uses `base/`, `record/` and `telemetry/`. This file only exports names, also the deprecated ones. It must
 // define nothing, because `deprecated/` would then import it in a circle.

@@ -1,6 +1,5 @@
-//! One note that many tasks of a client wait for. Only one of them reads the store, so the traffic does not grow with their number.
-//!
-//! A *note* is a small value in the store that never expires.
+//! One note that many tasks of a client wait for. Only one of them reads the store, so the traffic does not grow with
+//! their number.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -16,14 +15,15 @@ use crate::store::shared::Note;
 #[derive(Debug, Default)]
 pub(crate) struct NoteWatch {
     latest: watch::Sender<Option<Note>>,
-    /// The [`Moment`] of the next read. All tasks wait for it, and the first one that sets a later time reads the store. So a task
-    /// that nobody polls holds up no other task.
+    /// The [`Moment`] of the next read. All tasks wait for it, and the first one that sets a later time reads the
+    /// store. So a task that nobody polls holds up no other task.
     next_read: AtomicU64,
     is_shared_by_all: bool,
 }
 
 impl NoteWatch {
-    /// A watch that all clients of a store share. It learns of each write by [`set`](Self::set), and never reads the store.
+    /// A watch that all clients of a store share. It learns of each write by [`set`](Self::set), and never reads the
+    /// store.
     pub(crate) fn shared_by_all() -> Self {
         Self { is_shared_by_all: true, ..Self::default() }
     }
@@ -49,19 +49,19 @@ impl NoteWatch {
         F: Future<Output = Result<Option<Note>>>,
     {
         if self.is_shared_by_all {
-            // All clients share this watch, and each calls `set` when it writes the note. So there is nothing to read.
             return pending().await;
         }
+
         loop {
             let due_at = Moment(self.next_read.load(Relaxed));
             env.sleep_until(due_at).await;
+
             let next_at = env.now() + interval;
-            // All tasks wake up now. The one that moves `next_read` forward does this read, and the others sleep again.
             let has_claimed_read = self.next_read.compare_exchange(due_at.0, next_at.0, Relaxed, Relaxed).is_ok();
             if !has_claimed_read {
                 continue;
             }
-            // After an error, the note stays as it is until the next read.
+
             if let Ok(note) = read().await {
                 self.set(note);
             }

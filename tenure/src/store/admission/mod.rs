@@ -1,11 +1,10 @@
 //! Limits the operations that a client has under way, so that a large load makes it slower and nothing fails.
 //!
-//! An operation waits here before its time limit begins. It does so in a task of the store's executor, which also receives the
-//! reply. So the limit measures the store, however late the caller polls. `window.rs` makes all decisions.
+//! An operation waits here before its time limit begins. It does so in a task of the store's executor, which also
+//! receives the reply. So the limit measures the store, however late the caller polls. `window.rs` makes all decisions.
 //!
-//! The *window* is the number of operations that may be under way in one [`Lane`] at one node, which is one server of the store. Each
-//! operation takes one unit of *room* in it. A full window has *stalled* if no answer has come for a while. The client *pauses* the
-//! window of new requests while the node cannot keep up with the renewals.
+//! Each [`Lane`] has a [`Window`] at each node. The client *pauses* the window of new requests while the node cannot
+//! keep up with the renewals.
 
 mod window;
 
@@ -23,7 +22,7 @@ use crate::base::key::Key;
 use crate::base::sync::Mutex;
 use crate::store::shared::Load;
 
-/// Each lane has a limit of its own, so that a flood in one does not delay the others.
+/// A kind of operation. Each lane has a limit of its own, so that a flood in one does not delay the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Lane {
     Requests,
@@ -47,11 +46,12 @@ pub(super) struct Admission {
 pub(super) struct Gate {
     lane: Lane,
     node: usize,
-    /// If the store uses the user's connection, operations run in the user's runtimes. Each runtime then has its own gates, because
-    /// the operations of a blocked runtime would keep the room from all others.
+    /// If the store uses the user's connection, operations run in the user's runtimes. Each runtime then has its own
+    /// gates, because the operations of a blocked runtime would keep the room from all others.
     runtime: Option<runtime::Id>,
-    /// One permit for each further operation that fits into the window. An operation forgets its permit, and [`Admitted`] adds
-    /// permits when it is dropped. It may add more or fewer than it took, which changes the size of the window.
+    /// One permit for each further operation that fits into the window. An operation forgets its permit, and
+    /// [`Admitted`] adds permits when it is dropped. It may add more or fewer than it took, which changes the size of
+    /// the window.
     free_room: Semaphore,
     window: Mutex<Window>,
 }
@@ -61,7 +61,8 @@ pub(super) struct Admitted {
     gate: Arc<Gate>,
     /// How many permits the drop adds to the gate. It is zero if the operations are sent although the window is full.
     room: usize,
-    /// Their lock, if they were sent [beyond a stalled window](Blocked::GoBeyond). The window lists that lock until they end.
+    /// Their lock, if they were sent [beyond a stalled window](Blocked::GoBeyond). The window lists that lock until
+    /// they end.
     lock_beyond_window: Option<Key>,
     /// Their time limit.
     limit: Duration,
@@ -70,7 +71,8 @@ pub(super) struct Admitted {
 }
 
 impl Admission {
-    /// The gate of that lane and node for the caller's runtime. The first call creates it, with the largest size that `load` allows.
+    /// The gate of that lane and node for the caller's runtime. The first call creates it, with the largest size that
+    /// `load` allows.
     pub(super) fn gate(&self, lane: Lane, node: usize, load: Load) -> Arc<Gate> {
         let mut gates = self.gates.lock();
         let runtime = env::runtime_id();
@@ -78,11 +80,10 @@ impl Admission {
             return gate.clone();
         }
 
-        // Before a gate is added, the unused gates of other runtimes are removed, because those runtimes may have ended.
+        // Other runtimes may have ended.
         let is_in_use = |gate: &Arc<Gate>| Arc::strong_count(gate) > 1;
         gates.retain(|gate| gate.runtime == runtime || is_in_use(gate));
 
-        // The lane `Others` is that of the reads, for which the store has a separate limit.
         let largest_size = if lane == Lane::Others { load.reads } else { load.operations };
         let window = Window::new(largest_size);
         let free_room = Semaphore::new(window.size);
@@ -105,8 +106,8 @@ impl Gate {
         self.lane == lane && self.node == node
     }
 
-    /// Admits at least one operation, and at most `wanted`. It only waits for the room of the first one. `limit` is the time limit of
-    /// the operations. If the window stalls, they may be admitted without any room.
+    /// Admits at least one operation, and at most `wanted`. It only waits for the room of the first one. `limit` is the
+    /// time limit of the operations. If the window stalls, they may be admitted without any room.
     pub(super) async fn admit(
         self: Arc<Self>,
         key: &Key,
@@ -122,24 +123,23 @@ impl Gate {
             room = 1;
         }
         let had_room_at_once = room > 0;
-        // Even an operation that has its room must wait while the window is paused, and the caller may cancel that wait. So we build
-        // `admitted` before the wait, because its drop gives the room back.
+
+        // The caller may cancel the wait, also during a pause. So `admitted` is built first: its drop gives the room
+        // back.
         let mut admitted = Admitted { gate: self, room, lock_beyond_window: None, limit, admitted_at: env.now() };
         let must_wait = !had_room_at_once || admitted.is_window_paused();
         if must_wait {
             // The box keeps this rare wait from making the future of each operation larger.
             Box::pin(admitted.wait(key, env, health)).await;
         }
+
         if admitted.room > 0 && wanted > 1 {
-            // The first operation has its room. The further ones do not wait: `forget_permits` takes as much room as is free now, and
-            // returns how much that was.
             let further_room = admitted.gate.free_room.forget_permits(wanted - 1);
             admitted.room += further_room;
         }
-        // We have filled the window if it had room when we came, and has none now.
+
         let has_filled_window = had_room_at_once && admitted.gate.free_room.available_permits() == 0;
         if has_filled_window {
-            // The time until a stall counts from now, because the window has only just become full.
             admitted.gate.window.lock().filled_at = admitted.admitted_at;
         }
         admitted
@@ -166,22 +166,20 @@ impl Admitted {
                         self.room = 1;
                     }
                 }
-                // The window has stalled, and lets one operation of this lock pass without room.
                 Blocked::GoBeyond => {
-                    // `decide_when_full` has added the lock to the window's `locks_beyond`. We keep the key, so that our drop removes it.
                     self.lock_beyond_window = Some(key.clone());
                     self.admitted_at = env.now();
                     return;
                 }
-                // The store has answered nothing for a whole time limit. The operation is sent without room, so that it gets its error.
                 Blocked::SendUncounted => {
                     self.admitted_at = env.now();
                     return;
                 }
             }
         }
+
         self.admitted_at = env.now();
-        // This is a loop, because the pause may be made longer during the sleep.
+        // The pause may be extended during the sleep.
         while let Some(end_of_pause) = self.end_of_pause() {
             env.sleep_until(end_of_pause).await;
             self.admitted_at = env.now();
@@ -203,19 +201,18 @@ impl Admitted {
         if self.room == 0 { wanted } else { self.room }
     }
 
-    /// Frees the room of the operations, which have ended, and adapts the size of the window to the time that they took.
+    /// Frees the room of the operations, which have ended, and adapts the size of the window to the time that they
+    /// took.
     pub(super) fn free_and_adapt_window(mut self, is_answered: bool, load: Load, now: Moment) {
         let sample = Sample {
             room: self.room,
             took: now - self.admitted_at,
-            // A store may ask for quicker answers than the time limit does.
             limit: self.limit.min(load.answer_within),
             is_answered,
-            // Only a full window grows. It counts as full if its free room is less than the room that our operations took.
             was_full: self.gate.free_room.available_permits() < self.room,
         };
         let freed_room = self.gate.window.lock().adapt_size_and_free_room(sample, now);
-        // The drop of `self` adds this room to the gate. It is more than we took if the window has grown, and less if it has shrunk.
+        // The drop of `self` adds this room to the gate.
         self.room = freed_room;
     }
 }
@@ -223,7 +220,6 @@ impl Admitted {
 impl Drop for Admitted {
     fn drop(&mut self) {
         match &self.lock_beyond_window {
-            // The operations took no room. Removing their lock from the list lets its next operation pass a stalled window.
             Some(key) => self.gate.window.lock().locks_beyond.retain(|other| other != key),
             None => self.gate.free_room.add_permits(self.room),
         }

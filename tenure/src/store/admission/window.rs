@@ -1,16 +1,12 @@
 //! How many operations of one lane may be under way at one node. It has no mutex, and reads no clock.
-//!
-//! That number is the size of the *window*. A *lane* is one kind of operation, and a *node* is one server of the store. Each operation
-//! takes one unit of *room* in the window. A full window has *stalled* if no answer has come for a while. A few operations may then go
-//! *beyond* the window, which means that they are sent without room.
 
 use std::time::Duration;
 
 use crate::base::env::Moment;
 use crate::base::key::Key;
 
-/// The smallest size of a window, and its first size. So many operations must not time out even if the store serves one in each
-/// 40 ms.
+/// The smallest size of a window, and its first size. So many operations must not time out even if the store serves one
+/// in each 40 ms.
 const SMALLEST_SIZE: usize = 8;
 const FIRST_SIZE: usize = 32;
 /// How many locks may each have an operation beyond a stalled window.
@@ -20,13 +16,17 @@ const MOST_GROWTH: u128 = 7;
 /// A full window has stalled if no answer comes for so long, or for twice as long as the answers take.
 const SHORTEST_TIME_TO_STALL: Duration = Duration::from_millis(250);
 
+/// The concurrency limit of one lane at one node. Each operation in flight takes one unit of *room* in it.
+///
+/// A full window has *stalled* if no answer has come for a while. A few operations may then go *beyond* the window:
+/// they are sent without room.
 #[derive(Debug)]
 pub(super) struct Window {
     /// How many operations may be under way.
     pub(super) size: usize,
     largest_size: usize,
-    /// How long an answer of this lane takes without a load. The node's estimate cannot say that, because the operations of the lanes
-    /// take different numbers of round trips. It only decides the size, and no time limit.
+    /// How long an answer of this lane takes without a load. The node's estimate cannot say that, because the
+    /// operations of the lanes take different numbers of round trips. It only decides the size, and no time limit.
     fastest: Duration,
     /// Whether [`shrink`](Self::shrink) has rounded up the last time.
     rounds_up: bool,
@@ -69,11 +69,8 @@ impl Window {
         Self {
             size: FIRST_SIZE.min(largest_size),
             largest_size,
-            // Any first answer is faster than this.
             fastest: Duration::MAX,
-            // `shrink` rounds up and down in turns, so either value will do for a start.
             rounds_up: false,
-            // The default `Moment` is the earliest possible time. It says that none of these things has happened yet.
             filled_at: Moment::default(),
             answered_at: Moment::default(),
             paused_until: Moment::default(),
@@ -81,15 +78,16 @@ impl Window {
         }
     }
 
-    /// Adapts the size to operations that have ended. The window shrinks if they were slow, and grows if they were quick although it
-    /// was full. Returns how much room has become free.
+    /// Adapts the size to operations that have ended. The window shrinks if they were slow, and grows if they were
+    /// quick although it was full. Returns how much room has become free.
     pub(super) fn adapt_size_and_free_room(&mut self, sample: Sample, now: Moment) -> usize {
         let Sample { room, took, limit, is_answered, was_full } = sample;
-        // `note_answer` updates `fastest`, and ends a stall. An answer to operations that were sent without room must do neither.
+        // An answer to operations that were sent without room must neither update `fastest` nor end a stall.
         if is_answered && room > 0 {
             self.note_answer(took, now);
         }
-        // A distant store is slow without any load. So we subtract the time of the fastest answer. The rest is a wait in the store.
+
+        // A distant store is slow without any load, so only the time beyond the fastest answer counts.
         let waited_in_store = took.saturating_sub(self.fastest);
         // The window has to shrink well before the operations reach their time limit.
         let is_slow = waited_in_store > limit / 4 || took > limit / 2;
@@ -101,17 +99,17 @@ impl Window {
         } else if is_quick && was_full {
             self.grow(sample);
         }
-        // The operations free their own room. If the window has grown, more room becomes free, and if it has shrunk, less. The window
-        // shrinks by at most `room`, so the result is never negative.
+
+        // The window shrinks by at most `room`, so this cannot underflow.
         room + self.size - size_before
     }
 
-    /// Notes that the store has answered, and updates the time of the fastest answer.
     fn note_answer(&mut self, took: Duration, now: Moment) {
         self.answered_at = now;
         self.fastest = self.fastest.min(took);
-        // A small window puts little load on the store. If an answer is slow even then, the store may be farther away than it was. So
-        // each such answer raises `fastest` by a small part of the difference.
+
+        // A small window puts little load on the store. If an answer is slow even then, the store may be farther away
+        // than it was. So each such answer raises `fastest` by a small part of the difference.
         if self.size <= FIRST_SIZE {
             let excess = took - self.fastest;
             self.fastest += excess / FIRST_SIZE as u32;
@@ -128,8 +126,9 @@ impl Window {
         self.size = self.size.saturating_sub(lost_room).max(smallest_size);
     }
 
-    /// Grows the window after a quick answer. Each answered operation adds one unit of room for each such answer that would fit into the
-    /// [`quick_time`]. Even a store that serves one operation after the other would answer so many more in time.
+    /// Grows the window after a quick answer. Each answered operation adds one unit of room for each such answer that
+    /// would fit into the [`quick_time`]. Even a store that serves one operation after the other would answer so many
+    /// more in time.
     fn grow(&mut self, sample: Sample) {
         let micros_per_answer = sample.took.as_micros().max(1);
         let answers_that_fit = quick_time(sample.limit).as_micros() / micros_per_answer;
@@ -137,11 +136,13 @@ impl Window {
         self.size = (self.size + growth_per_operation * sample.room).min(self.largest_size);
     }
 
-    /// Decides the next step of an operation on the lock `key` that finds the window full. `limit` is the operation's time limit, and
-    /// `latency` is how long the node's answers take. If the operation may go beyond the window, this adds `key` to `locks_beyond`.
+    /// Decides the next step of an operation on the lock `key` that finds the window full. `limit` is the operation's
+    /// time limit, and `latency` is how long the node's answers take. If the operation may go beyond the window, this
+    /// adds `key` to `locks_beyond`.
     ///
-    /// A window can stall although the store works, because all its operations may be waiting for a few slow locks. That happens on
-    /// Postgres while a transaction keeps a row. So after a stall, each lock may send one operation beyond the window.
+    /// A window can stall although the store works, because all its operations may be waiting for a few slow locks.
+    /// That happens on Postgres while a transaction keeps a row. So after a stall, each lock may send one operation
+    /// beyond the window.
     pub(super) fn decide_when_full(
         &mut self,
         key: &Key,
@@ -152,8 +153,6 @@ impl Window {
     ) -> Blocked {
         // The store cannot answer while we send nothing, so its silence counts from the end of a pause.
         let silent_since = self.answered_at.max(self.paused_until);
-        // If the operation has waited for `limit`, and the store has been silent all that time, the operation stops waiting for room. It
-        // is then sent anyway, so that it gets its error.
         let give_up_at = silent_since.max(waiting_since) + limit;
         if now >= give_up_at {
             return Blocked::SendUncounted;
@@ -169,13 +168,13 @@ impl Window {
         }
 
         let until_next_check = if has_stalled {
-            // This lock has an operation beyond the window already, or too many other locks have one. We cannot know when such an
-            // operation will end, so we check at intervals.
+            // We cannot know when an operation beyond the window will end, so we check at intervals.
             time_to_stall
         } else {
             stalls_at - now
         };
-        // Each wait is at least as long as all earlier ones together, so that thousands of waiting operations cost little.
+        // Each wait is at least as long as all earlier ones together, so that thousands of waiting operations cost
+        // little.
         let waited_so_far = now - waiting_since;
         let next_wait = until_next_check.max(waited_so_far);
         let time_left = give_up_at - now;
@@ -189,8 +188,8 @@ impl Window {
     }
 }
 
-/// An answer is quick if it has waited in the store for less than this part of its time limit. The part is small, because each
-/// granted request later adds the load of its release.
+/// An answer is quick if it has waited in the store for less than this part of its time limit. The part is small,
+/// because each granted request later adds the load of its release.
 fn quick_time(limit: Duration) -> Duration {
     limit / 16
 }

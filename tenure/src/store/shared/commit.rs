@@ -109,7 +109,8 @@ pub(crate) fn collection_type_of(command: &str) -> Option<&'static str> {
     }
 }
 
-/// A store's decision on a transaction. After any other than `Committed`, nothing was written, and nothing ever will be.
+/// A store's decision on a transaction. After any other than `Committed`, nothing was written, and nothing ever will
+/// be.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// It was carried out, now or before.
@@ -174,15 +175,13 @@ impl Verdict {
                     format!("the store does not allow this user to run {command} on {:?}", KeyForMessage(key));
                 Some(NotCommitted { error_kind: ErrorKind::Denied, metric_label: "refused", message })
             }
-            // Somebody has called `resolve` first, which rolls back a transaction that is not decided yet.
             Self::Resolved => {
                 let message = "it was resolved before it was committed".to_owned();
                 Some(NotCommitted { error_kind: ErrorKind::RolledBack, metric_label: "resolved", message })
             }
-            // The store has refused this attempt, because the time for the commit was over. No earlier attempt has committed either:
-            // if one got no reply, the client's `verdict_if_known` turns `TooLate` into an error, and this function is not called.
+            // No earlier attempt has committed either: if one got no reply, `verdict_if_known` turns `TooLate` into an
+            // error before this is called.
             Self::TooLate => {
-                // The message means that the user has called `commit` too late. Nothing was written.
                 let message = "it was committed too late: see outcome_retention".to_owned();
                 Some(NotCommitted { error_kind: ErrorKind::RolledBack, metric_label: "late", message })
             }

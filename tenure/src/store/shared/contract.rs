@@ -21,10 +21,10 @@ use crate::record::{Micros, Notification, Op, Record, Reply, RequestId};
 ///
 /// # Contract
 ///
-/// * [`apply`](Self::apply) is atomic. The store decides what has expired, by its own clock or its own timers. No clock of a client
-///   has a say in that.
-/// * An error of kind [`NoReply`](crate::ErrorKind::NoReply) says that an operation may have been carried out, or may be
-///   carried out later. Any other error says that it never will be. A store never sends an operation twice.
+/// * [`apply`](Self::apply) is atomic. The store decides what has expired, by its own clock or its own timers. No clock
+///   of a client has a say in that.
+/// * An error of kind [`NoReply`](crate::ErrorKind::NoReply) says that an operation may have been carried out, or may
+///   be carried out later. Any other error says that it never will be. A store never sends an operation twice.
 /// * A store sets no time limit beyond what its transport needs. The client sets one, by dropping the future.
 /// * Each record expires at [`Record::expires`].
 ///
@@ -33,8 +33,8 @@ use crate::record::{Micros, Notification, Op, Record, Reply, RequestId};
 ///
 /// # Cancel safety
 ///
-/// When the future of a method is dropped, each operation is carried out as a whole, then or later, or never. The caller
-/// learns which by sending it again. Operations of others are not affected.
+/// When the future of a method is dropped, each operation is carried out as a whole, then or later, or never. The
+/// caller learns which by sending it again. Operations of others are not affected.
 #[async_trait]
 pub trait Store: Debug + Send + Sync + 'static {
     /// Carries out one operation.
@@ -52,24 +52,24 @@ pub trait Store: Debug + Send + Sync + 'static {
     /// The store's capabilities.
     fn capabilities(&self) -> Capabilities;
 
-    /// How the client is to treat the store. A wrapper passes them on. With `None`, they are those of the built-in store of
-    /// the same [`kind`](Capabilities::kind), or else [`Properties::new`].
+    /// How the client is to treat the store. A wrapper passes them on. With `None`, they are those of the built-in
+    /// store of the same [`kind`](Capabilities::kind), or else [`Properties::new`].
     ///
-    /// With those of a store that was opened by its URL, the client calls the wrapper on tenure's own thread, where it must
-    /// not block. Then locks are renewed also while the program blocks its runtime. With `None`, the client renews them in the
-    /// runtime of its caller, and follows that runtime's clock.
+    /// With those of a store that was opened by its URL, the client calls the wrapper on tenure's own thread, where it
+    /// must not block. Then locks are renewed also while the program blocks its runtime. With `None`, the client renews
+    /// them in the runtime of its caller, and follows that runtime's clock.
     fn properties(&self) -> Option<Properties> {
         None
     }
 
-    /// Carries out several operations, in one round trip for each node if the store can. They are not atomic together. The
-    /// replies have the order of the operations.
+    /// Carries out several operations, in one round trip for each node if the store can. They are not atomic together.
+    /// The replies have the order of the operations.
     async fn apply_many(&self, ops: &[(Key, Op)]) -> Vec<Result<Reply>> {
         join_all(ops.iter().map(|(key, op)| self.apply(key, op))).await
     }
 
-    /// Reads several records, in few round trips if the store can. The results have the order of the keys. A listing reads a few
-    /// hundred locks at a time.
+    /// Reads several records, in few round trips if the store can. The results have the order of the keys. A listing
+    /// reads a few hundred locks at a time.
     async fn read_many(&self, keys: &[Key]) -> Vec<Result<Snapshot>> {
         const READS_AT_ONCE: usize = 64;
         let mut snapshots = Vec::with_capacity(keys.len());
@@ -85,8 +85,8 @@ pub trait Store: Debug + Send + Sync + 'static {
         self.scan().await.map(drop)
     }
 
-    /// Tells the listener from now on when somebody wants a lock that this process holds, or takes it away, as long as the
-    /// listener lives. Returns whether the store has such notifications. They are best effort.
+    /// Tells the listener from now on when somebody wants a lock that this process holds, or takes it away, as long as
+    /// the listener lives. Returns whether the store has such notifications. They are best effort.
     fn listen(&self, _listener: Weak<dyn HoldListener>) -> bool {
         false
     }
@@ -105,19 +105,20 @@ pub trait Store: Debug + Send + Sync + 'static {
         Vec::new()
     }
 
-    /// Writes a marker among the store's data if there is none, so that [`Capabilities::kept_since`] shows whether data was
-    /// lost. A quorum calls this on its nodes. `is_new` says that the store has never granted a lock.
+    /// Writes a marker among the store's data if there is none, so that [`Capabilities::kept_since`] shows whether data
+    /// was lost. A quorum calls this on its nodes. `is_new` says that the store has never granted a lock.
     async fn mark(&self, _is_new: bool) -> Result<()> {
         Ok(())
     }
 
-    /// Learns that a hold of this process becomes a lease: other processes may now renew and release it, and this one may end at
-    /// any moment. A quorum waits a moment here, until all its nodes have the hold.
+    /// Learns that a hold of this process becomes a lease: other processes may now renew and release it, and this one
+    /// may end at any moment. A quorum waits a moment here, until all its nodes have the hold.
     async fn hand_over(&self, _key: &Key, _id: RequestId) {}
 
-    /// Finishes what the store does in the background, because the process may end now. A client calls this when it closes. It has to
-    /// return soon, also if a server is down, and the store has to work afterwards, because other clients may share it.
-    /// If none does, the built-in stores also close their connections, and open them again when they are used.
+    /// Finishes what the store does in the background, because the process may end now. A client calls this when it
+    /// closes. It has to return soon, also if a server is down, and the store has to work afterwards, because other
+    /// clients may share it. If none does, the built-in stores also close their connections, and open them again when
+    /// they are used.
     async fn flush(&self) {}
 
     /// The store's notes, which jobs need. Locks and leaders work without them.
@@ -160,8 +161,8 @@ pub struct Capabilities {
     pub durable: bool,
     /// `read` and `scan` may ask a replica that lags behind.
     pub stale_reads: bool,
-    /// Since when the store has certainly kept all its data, by its own clock. Zero: always. `u64::MAX`: nobody knows. Read after
-    /// a reply, it is not earlier than what is true for that reply: a quorum relies on that.
+    /// Since when the store has certainly kept all its data, by its own clock. Zero: always. `u64::MAX`: nobody knows.
+    /// Read after a reply, it is not earlier than what is true for that reply: a quorum relies on that.
     pub kept_since: Micros,
     /// For stores over several others: a number that rises whenever the members change. Else zero.
     pub members: u64,
@@ -176,13 +177,11 @@ impl Capabilities {
             queue: true,
             fence: true,
             notifications: true,
-            // No program without tenure takes the same locks.
             polled: false,
             expiry_delay: 0,
             durable: false,
             stale_reads: false,
             kept_since: SINCE_ALWAYS,
-            // The store is not made of other stores, so it has no members that could change.
             members: 0,
         }
     }

@@ -1,4 +1,5 @@
-//! Notes: a small value beside a lock that does not expire, and whose version only rises. Jobs keep their state in them.
+//! Notes: a small value beside a lock that does not expire, and whose version only rises. Jobs keep their state in
+//! them.
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -47,12 +48,14 @@ pub trait NoteStore: Send + Sync {
     /// The note of that name.
     async fn get(&self, key: &Key) -> Result<Option<Note>>;
 
-    /// The same for display. It never writes, so in a quorum a later call may return an earlier note, if a write was cut short.
+    /// The same for display. It never writes, so in a quorum a later call may return an earlier note, if a write was
+    /// cut short.
     async fn peek(&self, key: &Key) -> Result<Option<Note>> {
         self.get(key).await
     }
 
-    /// Writes the note, in one atomic step, if there is none or its version is higher. Returns the note that is stored now.
+    /// Writes the note, in one atomic step, if there is none or its version is higher. Returns the note that is stored
+    /// now.
     async fn raise(&self, key: &Key, note: &Note) -> Result<Note>;
 
     /// The names of all notes, sorted.

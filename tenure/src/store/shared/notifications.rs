@@ -5,9 +5,6 @@
 //! ```
 //!
 //! Notifications are best effort: they may be lost, late or spurious. A client that waits also asks from time to time.
-//!
-//! Each [`Watch`] at a hub has a *slot*, in which the hub leaves the latest notification for it. A *fence* is the number that rises
-//! with each grant of a lock.
 
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::fmt;
@@ -19,10 +16,11 @@ use crate::base::sync::modelled::atomic::{AtomicU64, Ordering};
 use crate::base::sync::modelled::{AtomicWaker, Mutex};
 use crate::record::{Notification, NotificationKind, RequestId};
 
-/// What a [`Watch`] reports.
+/// The report of a [`Watch`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wakeup {
-    /// The request was probably granted under this fence. Only the store's reply to a further request makes that certain.
+    /// The request was probably granted under this fence. Only the store's reply to a further request makes that
+    /// certain.
     Granted(u64),
     /// Something may have changed: ask the store.
     Changed,
@@ -30,8 +28,8 @@ pub enum Wakeup {
 
 /// Learns what others do with a lock that this process holds. See [`Store::listen`](crate::store::Store::listen).
 pub trait HoldListener: Send + Sync {
-    /// The lock of this request may have been taken away: ask the store. Ignore requests that hold nothing here, and return at
-    /// once. `by` says who took it, if that is known. Anybody who can reach the store may have written it.
+    /// The lock of this request may have been taken away: ask the store. Ignore requests that hold nothing here, and
+    /// return at once. `by` says who took it, if that is known. Anybody who can reach the store may have written it.
     fn broken(&self, id: RequestId, by: &str);
 
     /// Somebody else asks for the lock of this request.
@@ -54,11 +52,11 @@ struct Shared {
     listeners: Mutex<Vec<Weak<dyn HoldListener>>>,
 }
 
-/// The slots of all watches. Several tasks may watch one request, so the key is the request and the [`address`] of the slot. All
-/// attempts at a request in a quorum count as one request.
+/// The slots of all watches. Several tasks may watch one request, so the key is the request and the [`address`] of the
+/// slot. All attempts at a request in a quorum count as one request.
 type Waiting = BTreeMap<(RequestId, usize), Arc<Slot>>;
 
-/// What a watch has not reported yet: the fence of a grant, [`CHANGED`] or [`NOTHING`].
+/// The latest notification that a watch has not reported yet: the fence of a grant, [`CHANGED`] or [`NOTHING`].
 #[derive(Debug, Default)]
 struct Slot {
     unread: AtomicU64,
@@ -91,20 +89,22 @@ impl Hub {
         listeners.push(listener);
     }
 
-    /// A listener that passes on to all listeners of this hub, also to later ones. A store over other stores gives it to them.
+    /// A listener that passes on to all listeners of this hub, also to later ones. A store over other stores gives it
+    /// to them.
     pub(crate) fn as_hold_listener(&self) -> Weak<dyn HoldListener> {
         let shared: Weak<Shared> = Arc::downgrade(&self.0);
         shared
     }
 
-    /// Delivers a notification. A grant goes to the watches of its request. All other notifications go to the hold listeners.
+    /// Delivers a notification. A grant goes to the watches of its request. All other notifications go to the hold
+    /// listeners.
     pub fn deliver(&self, notification: &Notification) {
         match &notification.kind {
             NotificationKind::Granted(fence) => {
                 let waiting = self.0.waiting.lock();
                 for slot in slots(&waiting, notification.id) {
-                    // This leaves the fence in the slot. It uses `swap` and not `store` only for the model checker loom: after a
-                    // `store`, loom would let the `swap` in `Slot::poll` read an older value, and lose the notification.
+                    // `swap` is for loom: after a `store`, it would let the `swap` in `Slot::poll` read an older value,
+                    // and lose the notification.
                     slot.unread.swap(*fence, Ordering::AcqRel);
                     slot.waker.wake();
                 }
@@ -148,7 +148,8 @@ impl Hub {
 }
 
 impl Shared {
-    /// The listeners that still live. This uses a copy of the list, so that no listener is called while the mutex is locked.
+    /// The listeners that still live. This uses a copy of the list, so that no listener is called while the mutex is
+    /// locked.
     fn live_listeners(&self) -> impl Iterator<Item = Arc<dyn HoldListener>> {
         let listeners = self.listeners.lock().clone();
         listeners.into_iter().filter_map(|listener| listener.upgrade())
@@ -202,15 +203,16 @@ pub struct Watch(Source);
 #[derive(Debug)]
 enum Source {
     Hub(Registration),
-    /// Several stores that decide together. A grant at one of them decides nothing, so it is reported as a change. Its fence is
-    /// kept for the next request.
+    /// Several stores that decide together. A grant at one of them decides nothing, so it is reported as a change. Its
+    /// fence is kept for the next request.
     Stores {
         watches: Arc<Watches>,
         latest_fence: Arc<AtomicU64>,
     },
 }
 
-/// The watches of one request at several stores, by the number of the store. Stores can be added while the request waits.
+/// The watches of one request at several stores, by the number of the store. Stores can be added while the request
+/// waits.
 #[derive(Debug, Default)]
 pub(crate) struct Watches {
     by_store: Mutex<BTreeMap<usize, Watch>>,
@@ -227,18 +229,17 @@ impl Watches {
         }
     }
 
-    /// Takes the next notification of any of the stores, and reports it as [`Wakeup::Changed`]. If it is a grant, its fence is stored in
-    /// `latest_fence`, for the next request.
+    /// Takes the next notification of any of the stores, and reports it as [`Wakeup::Changed`]. If it is a grant, its
+    /// fence is stored in `latest_fence`, for the next request.
     fn poll_next(&self, context: &mut Context<'_>, latest_fence: &AtomicU64) -> Poll<Wakeup> {
-        // `add` wakes this waker, so that a new watch is polled too.
         self.waker.register(context.waker());
+
         let mut by_store = self.by_store.lock();
         for watch in by_store.values_mut() {
             let Poll::Ready(wakeup) = watch.poll_next(context) else { continue };
             if let Wakeup::Granted(fence) = wakeup {
                 latest_fence.store(fence, Ordering::Release);
             }
-            // The stores decide together. A grant at one of them is not yet a grant of the lock, so it is only reported as a change.
             return Poll::Ready(Wakeup::Changed);
         }
         Poll::Pending

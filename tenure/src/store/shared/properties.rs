@@ -1,4 +1,4 @@
-//! What the client needs to know about a store, beyond its capabilities.
+//! The facts that the client needs about a store, beyond its capabilities.
 
 use std::time::Duration;
 
@@ -56,8 +56,8 @@ impl Properties {
         }
     }
 
-    /// The pauses of a waiter, if the store has no notifications. They grow from `shortest` to `longest`, by default from 5 to
-    /// 100 ms. A pause lasts at least a millisecond, and at most a third of the `queue_ttl`.
+    /// The pauses of a waiter, if the store has no notifications. They grow from `shortest` to `longest`, by default
+    /// from 5 to 100 ms. A pause lasts at least a millisecond, and at most a third of the `queue_ttl`.
     pub fn poll(mut self, shortest: Duration, longest: Duration) -> Self {
         const SHORTEST_ALLOWED: Duration = Duration::from_millis(1);
         const LONGEST_ALLOWED: Duration = Duration::from_secs(3600);
@@ -67,27 +67,30 @@ impl Properties {
         self
     }
 
-    /// The [`queue_ttl`](crate::LockBuilder::queue_ttl) of clients that set none, kept within 10 ms and an hour. The default is 3 s.
+    /// The [`queue_ttl`](crate::LockBuilder::queue_ttl) of clients that set none, kept within 10 ms and an hour. The
+    /// default is 3 s.
     pub fn queue_ttl(mut self, queue_ttl: Duration) -> Self {
         let (shortest, longest) = Waiting::QUEUE_TTL;
         self.waiting.queue_ttl = queue_ttl.clamp(shortest, longest);
         self
     }
 
-    /// Whether the time in the store's replies is that of one wall clock, as it is by default. Without one, jobs follow the clocks
-    /// of their machines.
+    /// Whether the time in the store's replies is that of one wall clock, as it is by default. Without one, jobs follow
+    /// the clocks of their machines.
     pub fn wall_clock(self, has_one: bool) -> Self {
         Self { wall_clock: if has_one { WallClock::Common } else { WallClock::None }, ..self }
     }
 
-    /// How often a process may pass a lock from task to task without asking the store. Each time adds one to the fence, and the
-    /// store's next fence must be higher. By default there is no limit, which needs a clock that counts microseconds.
+    /// How often a process may pass a lock from task to task without asking the store. Each time adds one to the fence,
+    /// and the store's next fence must be higher. By default there is no limit, which needs a clock that counts
+    /// microseconds.
     pub fn max_passes(self, passes: u64) -> Self {
         Self { max_passes: Some(passes), ..self }
     }
 
-    /// Whether the client renews and releases on tenure's own thread, so that locks outlast a blocked runtime. The store must then
-    /// never block, and must not depend on the program's runtime. By default the client uses the runtime of its caller.
+    /// Whether the client renews and releases on tenure's own thread, so that locks outlast a blocked runtime. The
+    /// store must then never block, and must not depend on the program's runtime. By default the client uses the
+    /// runtime of its caller.
     pub fn own_thread(self, uses_it: bool) -> Self {
         Self { executor: if uses_it { Executor::OwnThread } else { Executor::Caller }, ..self }
     }

@@ -32,7 +32,7 @@ pub(crate) struct Dialect {
     pub(crate) ignores_library: bool,
 }
 
-/// What follows the scheme's colon.
+/// The part of a URL that follows the scheme's colon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Target {
     /// Hosts after `//`. Text without the slashes may be a login, so it is never shown.

@@ -4,9 +4,8 @@
 //!   scheme://[user[:password]@]host[:port],host,…[/path][?option=value&…]        scheme:path[?option=value&…]
 //! ```
 //!
-//! A password that was not percent-encoded may end up in any part. So errors never quote the URL, and name a host by its number.
-//!
-//! The *login* is the part `user[:password]`. A store's [`Dialect`] has the rules in which its URLs differ from those of other stores.
+//! A password that was not percent-encoded may end up in any part. So errors never quote the URL, and name a host by
+//! its number.
 
 #![cfg_attr(
     not(all(feature = "redis", feature = "postgres", feature = "etcd", feature = "sqlite", feature = "internals")),
@@ -40,7 +39,7 @@ pub(crate) struct Url<'a> {
     /// With its first slash.
     pub(crate) path: &'a str,
     pub(crate) options: Options<'a>,
-    /// The URL ends with `#insecure`.
+    /// The URL ends with `#insecure`, which turns off the check of the server's certificate.
     pub(crate) is_insecure: bool,
 }
 
@@ -50,9 +49,11 @@ impl<'a> Url<'a> {
         if text.len() > MAX_URL_BYTES {
             return Err(invalid(format!("the store's URL has {} bytes: give it at most {MAX_URL_BYTES}", text.len())));
         }
+
         let scheme = scheme_of(text)?;
         let dialect = scheme.family.dialect;
-        // A line break, or a space at the end, is refused because the user cannot see it. It would become part of a file's name or of a
+
+        // The user cannot see a line break, or a space at the end. It would become part of a file's name or of a
         // prefix, and so lead to other locks than the user means.
         let has_line_break = text.contains(['\r', '\n']);
         let has_refused_space = dialect.refuses_space_at_end && text.ends_with([' ', '\t']);
@@ -62,9 +63,9 @@ impl<'a> Url<'a> {
                  or percent-encode it if it is meant",
             ));
         }
+
         let (_, after_colon) = text.split_once(':').unwrap_or_default();
         match after_colon.strip_prefix("//") {
-            // Hosts follow the `//`, except in the URL of a file, where the slashes are part of the path.
             Some(after_slashes) if dialect.target != Target::File => Self::parse_with_hosts(scheme, after_slashes),
             _ => Self::parse_without_hosts(scheme, after_colon),
         }
@@ -80,13 +81,12 @@ impl<'a> Url<'a> {
     /// Reads `[login@]hosts[/path][?options][#insecure]`.
     fn parse_with_hosts(scheme: Scheme, text: &'a str) -> Result<Self> {
         let dialect = scheme.family.dialect;
-        // The suffix `#insecure` turns off the check of the server's certificate. A dialect with `reserves_hash` accepts the suffix in
-        // any URL, and refuses every other `#`. The other dialects accept the suffix only with TLS. Without TLS it is ordinary text.
         let allows_insecure = dialect.reserves_hash || scheme.is_tls;
         let (text, is_insecure) = match text.strip_suffix("#insecure") {
             Some(without_suffix) if allows_insecure => (without_suffix, true),
             _ => (text, false),
         };
+
         let (login, after_login) = split_login(dialect.login_end, text);
         let (hosts_and_path, query) = after_login.split_once('?').unwrap_or((after_login, ""));
         let (hosts, path) = split_before('/', hosts_and_path);
@@ -95,6 +95,7 @@ impl<'a> Url<'a> {
         if has_stray_hash || is_login_unclear(dialect, login, hosts, path, query) {
             return Err(misplaced_separator_error(scheme));
         }
+
         let options = Options::parse(scheme, query)?;
         Ok(Self { scheme, login, hosts: Some(hosts), path, options, is_insecure })
     }
@@ -121,6 +122,7 @@ impl<'a> Url<'a> {
         let Some(hosts) = self.hosts else {
             return Err(invalid(format!("the {name} URL has no '://': expected {name}://host")));
         };
+
         let mut addresses = Vec::new();
         for (index, host) in hosts.split(',').enumerate() {
             let Some(address) = Address::parse(host, default_port) else {
@@ -134,9 +136,9 @@ impl<'a> Url<'a> {
     }
 }
 
-/// Splits the text into the login and the rest after its `@`. `end` says which `@` ends the login. Without one, all text is the rest.
+/// Splits the text into the login and the rest after its `@`. `end` says which `@` ends the login. Without one, all
+/// text is the rest.
 fn split_login(end: LoginEnd, text: &str) -> (Option<&str>, &str) {
-    // The path begins at a `/`, and the options begin at a `?`.
     let text_before = |separators: &[char]| text.split(separators).next().unwrap_or_default();
     let position = match end {
         LoginEnd::FirstBeforePath => text_before(&['/']).find('@'),
@@ -155,19 +157,19 @@ fn split_before(separator: char, text: &str) -> (&str, &str) {
     text.split_at(position)
 }
 
-/// Whether the parts of a URL suggest that the login should end at another `@`. That happens if a password is not percent-encoded.
-/// A piece of the password is then in another part, which a message might show.
+/// Whether the parts of a URL suggest that the login should end at another `@`. That happens if a password is not
+/// percent-encoded. A piece of the password is then in another part, which a message might show.
 fn is_login_unclear(dialect: Dialect, login: Option<&str>, hosts: &str, path: &str, query: &str) -> bool {
     // The password may contain an `@`, as in `user:pass@word@host`.
     if hosts.contains('@') {
         return true;
     }
-    // The password may contain a `/`, as in `user:pass/word@host`. Its beginning is then read as the host, and the `@` is in the path.
-    // A URL without hosts has no such beginning.
+
+    // The password may contain a `/`, as in `user:pass/word@host`. Its beginning is then read as the host, and the `@`
+    // is in the path. A URL without hosts has no such beginning.
     if !hosts.is_empty()
         && let Some((_, after_at)) = path.split_once('@')
     {
-        // Some dialects allow an `@` in the path, but only if an earlier `@` has already ended the login.
         let path_may_have_at_sign = dialect.allows_at_in_path && login.is_some();
         // In any dialect, an `@` that is followed by `host:port` or `host/path` was meant to end the login.
         let looks_like_address = after_at.contains([':', '/']);
@@ -175,11 +177,14 @@ fn is_login_unclear(dialect: Dialect, login: Option<&str>, hosts: &str, path: &s
             return true;
         }
     }
+
     // The password may contain a `?`, as in `user:pass?word@host`. Its beginning is then where a port should be.
     if query.contains('@') && hosts.split(',').any(has_port_that_is_no_number) {
         return true;
     }
-    // The `@` may be in an option, as in `host?password=pass@word`. The host and the start of that option are then read as the login.
+
+    // The `@` may be in an option, as in `host?password=pass@word`. The host and the start of that option are then read
+    // as the login.
     let Some(login) = login else { return false };
     login.contains('?') && login.contains("password=")
 }
@@ -213,6 +218,7 @@ impl Address {
     pub(crate) fn parse(text: &str, default_port: u16) -> Option<Self> {
         /// The longest name that DNS allows.
         const MOST_HOST_BYTES: usize = 255;
+
         let (written_host, after_host) = match text.strip_prefix('[') {
             Some(after_bracket) => after_bracket.split_once(']')?,
             None => split_before(':', text),
@@ -223,6 +229,7 @@ impl Address {
             let digits = after_host.strip_prefix(':')?;
             digits.parse().ok()?
         };
+
         let host = decode(written_host, "host").ok()?;
         let has_valid_length = (1..=MOST_HOST_BYTES).contains(&host.len());
         if !has_valid_length || host.contains(char::is_control) {
@@ -239,7 +246,8 @@ impl fmt::Display for Address {
     }
 }
 
-/// The options of a URL. A store takes those that it knows, and [`refuse_unknown`](Self::refuse_unknown) refuses the rest.
+/// The options of a URL. A store takes those that it knows, and [`refuse_unknown`](Self::refuse_unknown) refuses the
+/// rest.
 pub(crate) struct Options<'a> {
     scheme: Scheme,
     /// The options that the store has not taken yet.
@@ -258,7 +266,8 @@ pub(crate) struct Pair<'a> {
 }
 
 impl Pair<'_> {
-    /// Whether the name of the option suggests that its value is a secret. The path of a file, as in `password_file`, is none.
+    /// Whether the name of the option suggests that its value is a secret. The path of a file, as in `password_file`,
+    /// is none.
     pub(crate) fn is_secret(&self) -> bool {
         let name = self.name.to_ascii_lowercase();
         let names_secret = ["pass", "pwd", "secret", "_token", "_key"].iter().any(|word| name.contains(word));
@@ -268,8 +277,7 @@ impl Pair<'_> {
 
     /// Refuses a value that has too many levels of nodes within nodes.
     fn check_nesting(&self) -> Result<()> {
-        // The value of some options is a URL itself, such as that of a quorum's node. That URL may have nodes again, and each
-        // `?node=` in it begins a further level.
+        // Each `?node=` in a nested URL begins a further level.
         let is_url = OPTIONS_WITH_URLS.contains(&self.name.as_str());
         if is_url && self.value.matches("?node=").count() > MOST_LEVELS {
             return Err(invalid(format!(
@@ -281,7 +289,8 @@ impl Pair<'_> {
 }
 
 impl<'a> Options<'a> {
-    /// Reads `name=value&…`. It also marks each option that may really be a piece of a password, so that no error shows it.
+    /// Reads `name=value&…`. It also marks each option that may really be a piece of a password, so that no error shows
+    /// it.
     fn parse(scheme: Scheme, query: &'a str) -> Result<Self> {
         let mut pairs = Vec::new();
         // If the query has an `@`, all of it may be the end of a password.
@@ -289,10 +298,12 @@ impl<'a> Options<'a> {
         for written in query.split('&').filter(|option| !option.is_empty()) {
             let (name, value) = written.split_once('=').unwrap_or((written, ""));
             let may_have_login = scheme.family.dialect.target != Target::File;
-            // No option has an `@` in its name, so that `@` is probably the end of a login whose password contains a `?`.
+            // No option has an `@` in its name, so that `@` is probably the end of a login whose password contains a
+            // `?`.
             if may_have_login && name.contains('@') {
                 return Err(misplaced_separator_error(scheme));
             }
+
             let pair = Pair {
                 written,
                 name: decode(name, "option")?,
@@ -300,6 +311,7 @@ impl<'a> Options<'a> {
                 may_be_part_of_password,
             };
             pair.check_nesting()?;
+
             // A secret may contain an `&`, so each later option may be a piece of it.
             if pair.is_secret() {
                 may_be_part_of_password = true;
@@ -309,7 +321,8 @@ impl<'a> Options<'a> {
         Ok(Self { scheme, not_taken: pairs, known: Vec::new() })
     }
 
-    /// Removes an option from `not_taken`, and returns all its decoded values in their order. The name counts as known from now on.
+    /// Removes an option from `not_taken`, and returns all its decoded values in their order. The name counts as known
+    /// from now on.
     pub(crate) fn take_all(&mut self, name: &'static str) -> Vec<String> {
         if !self.known.contains(&name) {
             self.known.push(name);
@@ -329,8 +342,8 @@ impl<'a> Options<'a> {
         Ok(values.pop())
     }
 
-    /// Takes an option that may be given once, and converts its value with `read`. The error quotes the value, so do not use
-    /// this for secrets.
+    /// Takes an option that may be given once, and converts its value with `read`. The error quotes the value, so do
+    /// not use this for secrets.
     pub(crate) fn take_parsed<T>(
         &mut self,
         name: &'static str,
@@ -371,13 +384,13 @@ impl<'a> Options<'a> {
     pub(crate) fn keep_last(&mut self) {
         let mut seen_names = HashSet::new();
         let mut kept = Vec::new();
-        // The loop goes backwards, so the first value that it sees of each name is the last one in the URL.
         for pair in self.not_taken.drain(..).rev() {
             let is_last_of_name = seen_names.insert(pair.name.clone());
             if is_last_of_name {
                 kept.push(pair);
             }
         }
+
         kept.reverse();
         self.not_taken = kept;
     }
@@ -392,15 +405,15 @@ impl<'a> Options<'a> {
         self.refuse_unknown_and_list(&self.known.join(", "))
     }
 
-    /// Like [`refuse_unknown`](Self::refuse_unknown), but the error describes the valid options with the text `valid_options`.
+    /// Like [`refuse_unknown`](Self::refuse_unknown), but the error describes the valid options with the text
+    /// `valid_options`.
     pub(crate) fn refuse_unknown_and_list(&self, valid_options: &str) -> Result<()> {
-        // The store has taken all options that it knows, so any option that is left is unknown.
         let Some(Pair { name, may_be_part_of_password, .. }) = self.not_taken.first() else { return Ok(()) };
+
         let scheme = self.scheme.name;
         let problem = match self.similar_name(name) {
-            // A name that is so close to a known option is a typing error, and not a piece of a password. So the message shows it.
+            // A name that is so close to a known option is a typing error, and not a piece of a password.
             Some(similar) => format!("{scheme} URLs have no option {name:?}. Did you mean {similar}?"),
-            // The message must not show a name that may be a piece of a password.
             None if *may_be_part_of_password => {
                 format!("{scheme} URLs have no option of that name (not shown: percent-encode ? and & in passwords).")
             }
@@ -413,7 +426,6 @@ impl<'a> Options<'a> {
     fn similar_name(&self, unknown: &str) -> Option<&'static str> {
         let typed = shorten_for_message(unknown).to_lowercase();
         let (edits, nearest) = self.known.iter().map(|known| (edit_distance(&typed, known), *known)).min()?;
-        // One edit is allowed for each three bytes of the name, and two at most.
         let allowed_edits = (nearest.len() / 3).min(2);
         if edits <= allowed_edits { Some(nearest) } else { None }
     }
@@ -421,7 +433,7 @@ impl<'a> Options<'a> {
 
 /// The error for an option's value.
 pub(crate) fn wrong_value(name: &str, value: &str, expected: &str) -> Error {
-    // What comes before an `@` may be the end of a password.
+    // The text before an `@` may be the end of a password.
     let shown = match value.rsplit_once('@') {
         Some((_, after_at)) => format!("…@{after_at}"),
         None => value.to_owned(),
@@ -447,12 +459,11 @@ pub fn shorten_for_message(text: &str) -> String {
     }
 }
 
-/// How many bytes have to be added, removed or replaced to turn one word into the other. This is the Levenshtein distance.
+/// The Levenshtein distance, in bytes.
 fn edit_distance(from: &str, to: &str) -> usize {
     // `row[n]` is the distance from the bytes of `from` that were read so far to the first `n` bytes of `to`.
     let mut row: Vec<usize> = (0..=to.len()).collect();
     for from_byte in from.bytes() {
-        // To reach the empty start of `to`, one more byte has to be removed than in the row before.
         let mut next_row = vec![row[0] + 1];
         for (n, to_byte) in to.bytes().enumerate() {
             let by_replacing = if from_byte == to_byte { row[n] } else { row[n] + 1 };

@@ -1,7 +1,7 @@
 //! A store that opens when it is first needed, so that a program can start while its store is down.
 //!
-//! A waiter *watches* its request in order to be notified of its grant. A holder *listens* in order to learn that its lock is wanted or
-//! was taken away. Until the store is open, both register with a [`Hub`] of the lazy store, which later gets the store's notifications.
+//! Until the store is open, waiters and holders register with a [`Hub`] of the lazy store, which later gets the store's
+//! notifications.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -22,7 +22,8 @@ use crate::store::shared::{
     Capabilities, Commit, CommitStore, HoldListener, Hub, Note, NoteStore, Properties, Snapshot, Store, Verdict, Watch,
 };
 
-/// A store that opens when it is first needed. Until that succeeds, each operation tries it, and fails as in any other outage.
+/// A store that opens when it is first needed. Until that succeeds, each operation tries it, and fails as in any other
+/// outage.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -74,7 +75,8 @@ impl Opening {
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Lazy {
-    /// A lazy store that calls `open` when it is first needed. Until then it reports `kind` and `properties` as its own.
+    /// A lazy store that calls `open` when it is first needed. Until then it reports `kind` and `properties` as its
+    /// own.
     ///
     /// The public constructors are in `builtin/`, because only that folder knows the properties of each kind of store.
     pub(in crate::store) fn of(
@@ -96,21 +98,24 @@ impl Lazy {
     async fn store(&self) -> Result<&dyn Store> {
         if self.0.store.get().is_none() {
             let mut attempt = self.join_or_start_attempt();
-            // `wait_for` only fails if the attempt's task has ended without a result. The `match` below reports that case.
+            // `wait_for` only fails if the attempt's task has ended without a result. The `match` below reports that
+            // case.
             if let Ok(opening) = attempt.wait_for(Opening::has_ended).await
                 && let Opening::Failed(error) = &*opening
             {
                 return Err(error.clone());
             }
         }
+
         match self.0.store.get() {
             Some(store) => Ok(store.as_ref()),
             None => Err(Error::new(ErrorKind::Unavailable, "the task that opened the store has ended. Try again")),
         }
     }
 
-    /// Returns a receiver for the state of the present attempt to open the store. If there is none, or it has failed, this spawns a new
-    /// attempt. The attempt runs in a task of its own, because opening may take longer than any one operation waits.
+    /// Returns a receiver for the state of the present attempt to open the store. If there is none, or it has failed,
+    /// this spawns a new attempt. The attempt runs in a task of its own, because opening may take longer than any one
+    /// operation waits.
     fn join_or_start_attempt(&self) -> watch::Receiver<Opening> {
         let mut before_open = self.0.before_open.lock();
         if let Some(attempt) = &before_open.attempt
@@ -118,6 +123,7 @@ impl Lazy {
         {
             return attempt.clone();
         }
+
         let lazy = self.clone();
         let (sender, attempt) = watch::channel(Opening::UnderWay);
         self.0.properties.executor.spawn(async move {
@@ -127,14 +133,15 @@ impl Lazy {
             };
             let _ = sender.send(opening);
         });
-        // `watched` is only emptied when the store opens, and must not keep growing during an outage. So with each new attempt, we remove
-        // the requests that nobody watches any more.
+
+        // `watched` must not keep growing during an outage.
         before_open.watched.retain(|id, _| self.0.hub.is_waiting(*id));
         before_open.attempt = Some(attempt.clone());
         attempt
     }
 
-    /// Opens the store, connects it to the waiters and holders that already watch or listen, and then sets `self.0.store`.
+    /// Opens the store, connects it to the waiters and holders that already watch or listen, and then sets
+    /// `self.0.store`.
     async fn open(&self) -> Result<()> {
         let Some(opened) = Env::system().timeout(OPEN_TIMEOUT, (self.0.open)()).await else {
             let message = format!("the store did not open within {OPEN_TIMEOUT:?}");
@@ -142,15 +149,16 @@ impl Lazy {
         };
         let store = match opened {
             Ok(store) => store,
-            // Our error goes to the callers that wait for the store to open. An ambiguous error would tell them that their operations
-            // may have been carried out. But those operations were never sent, which `Unavailable` says.
+            // An ambiguous error would tell the waiting callers that their operations may have been carried out, but
+            // those were never sent.
             Err(error) if error.is_ambiguous() => return Err(error.with_kind(ErrorKind::Unavailable)),
             Err(error) => return Err(error),
         };
-        // The store's notifications are passed on to the holders that listen at our hub.
+
         store.listen(self.0.hub.as_hold_listener());
-        // Each request that is watched at our hub now gets a watch at the store. The mutex stays locked until the store is set. So no
-        // request is missed: `Lazy::watch` either adds it before this loop, or finds the open store.
+
+        // The mutex stays locked until the store is set. So no request is missed: `Lazy::watch` either adds it before
+        // this loop, or finds the open store.
         let mut before_open = self.0.before_open.lock();
         for (id, key) in std::mem::take(&mut before_open.watched) {
             let watch = store.watch(&key, id);
@@ -183,8 +191,8 @@ fn is_worth_waiting_for(attempt: &watch::Receiver<Opening>) -> bool {
     }
 }
 
-/// Wakes the waiter `id` at `hub` for each notification of the store's `watch`, for as long as that waiter waits. This serves a waiter
-/// that began to watch before the store was open.
+/// Wakes the waiter `id` at `hub` for each notification of the store's `watch`, for as long as that waiter waits. This
+/// serves a waiter that began to watch before the store was open.
 async fn forward_notifications(mut watch: Watch, id: RequestId, hub: Hub) {
     /// How often this checks whether the waiter is still there.
     const CHECK_EVERY: Duration = Duration::from_secs(1);
@@ -232,7 +240,8 @@ impl Store for Lazy {
         if let Some(store) = self.0.store.get() {
             return store.capabilities();
         }
-        // The store is not open yet, so nobody knows since when it has kept its data. `u64::MAX` stands for that.
+
+        // Nobody knows yet since when the store has kept its data.
         let kept_since = u64::MAX;
         Capabilities { queue: self.0.properties.has_queue, kept_since, ..Capabilities::new(self.0.kind) }
     }

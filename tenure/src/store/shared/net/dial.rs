@@ -24,7 +24,6 @@ pub(crate) async fn addresses(host: &str, port: u16) -> io::Result<Vec<SocketAdd
 
 /// Connects to any address of a host, and sets `TCP_NODELAY`. The caller sets the time limit.
 pub(crate) async fn tcp(env: &Env, host: &str, port: u16) -> io::Result<TcpStream> {
-    // These futures do not connect yet. `first_success` begins them one after the other.
     let attempts = addresses(host, port).await?.into_iter().map(TcpStream::connect).collect();
     let stream = match first_success(env, HEAD_START, attempts).await {
         Ok(stream) => stream,
@@ -33,11 +32,13 @@ pub(crate) async fn tcp(env: &Env, host: &str, port: u16) -> io::Result<TcpStrea
             return Err(last_error.unwrap_or_else(|| io::Error::other("the name has no address")));
         }
     };
+
     stream.set_nodelay(true)?;
     Ok(stream)
 }
 
-/// Begins the attempts one after the other, and returns the first success, or else all errors in the order in which they came.
+/// Begins the attempts one after the other, and returns the first success, or else all errors in the order in which
+/// they came.
 ///
 /// The next attempt begins when one fails, or after `head_start`. Earlier attempts go on meanwhile.
 pub(crate) async fn first_success<T, E>(
@@ -52,14 +53,13 @@ pub(crate) async fn first_success<T, E>(
         if let Some(attempt) = not_begun.next() {
             running.push(attempt);
         }
+
         let Some(ended) = env.timeout(head_start, running.next()).await else {
-            // The head start is over, so the next round begins another attempt.
             continue;
         };
         match ended {
             Some(Ok(connected)) => return Ok(connected),
             Some(Err(error)) => errors.push(error),
-            // No attempt is running any more, so all have failed.
             None => return Err(errors),
         }
     }

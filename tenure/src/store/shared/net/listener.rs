@@ -10,8 +10,8 @@ use crate::base::error::Result;
 use crate::record::{Inbox, Notification};
 use crate::store::shared::Hub;
 
-/// After a connection has listened for so long, the delays between attempts start anew. So they keep growing if a server accepts
-/// connections and hangs up at once.
+/// After a connection has listened for so long, the delays between attempts start anew. So they keep growing if a
+/// server accepts connections and hangs up at once.
 const STABLE: Duration = Duration::from_millis(500);
 
 /// Where one connection reports what it hears.
@@ -32,7 +32,7 @@ impl Listener {
 
     /// Delivers the text of a notification, and ignores any other text.
     pub(crate) fn deliver(&self, text: &str) {
-        // An inbox is the address to which a notification is sent. This one has arrived already, so an empty address will do.
+        // The notification has arrived already, so it needs no inbox.
         if let Some(notification) = Notification::parse(text, Inbox::from("")) {
             self.hub.deliver(&notification);
         }
@@ -41,23 +41,21 @@ impl Listener {
 
 /// Keeps a connection for notifications open, until this future is dropped.
 ///
-/// `listen` connects, and listens until its connection ends. This calls it again and again, with a growing delay in between. `hub`
-/// passes the notifications on to the tasks of this process.
+/// `listen` connects, and listens until its connection ends. It is called again with exponential backoff.
 pub(crate) async fn keep_listening<F>(env: Env, hub: Hub, mut listen: impl FnMut(Listener) -> F)
 where
     F: Future<Output = Result<()>>,
 {
     let mut backoff = Backoff::default();
     loop {
-        // The listener fills this cell when the server confirms the subscription. It stays empty if the connection fails before that.
         let confirmed_at = Arc::new(OnceLock::new());
         let listener = Listener { env: env.clone(), hub: hub.clone(), confirmed_at: confirmed_at.clone() };
         if let Err(error) = listen(listener).await {
             env::log(Level::DEBUG, move || tracing::debug!(%error, "no notifications for a while"));
         }
+
         let was_stable = confirmed_at.get().is_some_and(|confirmed_at| env.now() - *confirmed_at >= STABLE);
         if was_stable {
-            // The delays begin again with the shortest one.
             backoff = Backoff::default();
         }
         let delay = backoff.next_jittered_delay(&env);

@@ -1,4 +1,4 @@
-//! What the stores on a network share: connecting, TLS, passwords, and listening for notifications.
+//! The parts that the stores on a network share: connecting, TLS, passwords, and listening for notifications.
 
 #![cfg_attr(
     not(all(feature = "redis", feature = "postgres", feature = "etcd")),
@@ -26,17 +26,18 @@ pub(crate) fn no_unix_sockets(instead: &str) -> Error {
     Error::new(ErrorKind::Unsupported, format!("tenure cannot use Unix sockets on Windows. Connect by TCP: {instead}"))
 }
 
-/// Reads a file that a URL names. The user may have named the wrong file, of any size, so more than `max` bytes are an error.
+/// Reads a file that a URL names. The user may have named the wrong file, of any size, so more than `max` bytes are an
+/// error.
 pub(crate) fn read_file(path: &Path, max: usize) -> io::Result<Vec<u8>> {
-    /// A pipe, as from the shell's `<(command)`, can be read only once, but each connection needs its contents. So they are
-    /// kept here, by the pipe's device and inode.
+    /// A pipe, as from the shell's `<(command)`, can be read only once, but each connection needs its contents. So they
+    /// are kept here, by the pipe's device and inode.
     static PIPES: Mutex<BTreeMap<(u64, u64), Vec<u8>>> = Mutex::new(BTreeMap::new());
-    // In tests, this panics if the caller is on tenure's own thread, which must never block.
+
     env::debug_assert_may_block();
     let Some(id) = system::pipe_id(path)? else {
-        // The file is no pipe, so it is read anew each time.
         return read(path, max);
     };
+
     let mut pipes = PIPES.lock();
     if let Some(bytes) = pipes.get(&id) {
         return Ok(bytes.clone());
@@ -55,6 +56,7 @@ fn read(path: &Path, max: usize) -> io::Result<Vec<u8>> {
     if bytes.len() > max {
         return Err(io::Error::new(io::ErrorKind::FileTooLarge, format!("the file has more than {max} bytes")));
     }
+
     match bytes.strip_prefix(BYTE_ORDER_MARK) {
         Some(contents) => Ok(contents.to_vec()),
         None => Ok(bytes),

@@ -42,12 +42,12 @@ impl Password {
     /// The text of a file, without the line break at its end. In a URL, this is the option `password_file`.
     pub fn file(path: impl Into<PathBuf>) -> Self {
         let path: PathBuf = path.into();
-        // The path is made absolute, because the process may change its working directory.
+        // The process may change its working directory.
         Self(Source::File(std::path::absolute(&path).unwrap_or(path)))
     }
 
-    /// The result of a function. If it fails, the store is [`Unavailable`](ErrorKind::Unavailable), and asks again for the next
-    /// connection. The message includes the function's error, so keep secrets out of that.
+    /// The result of a function. If it fails, the store is [`Unavailable`](ErrorKind::Unavailable), and asks again for
+    /// the next connection. The message includes the function's error, so keep secrets out of that.
     ///
     /// The function runs in a tokio runtime of tenure, on a thread of its own.
     pub fn provider<F, E>(provide: impl Fn() -> F + Send + Sync + 'static) -> Self
@@ -78,7 +78,6 @@ impl Password {
             Source::Text(text) => Ok(text.to_string()),
             // The file may be a pipe, or on a network disk that hangs.
             Source::File(path) => run_blocking_work(move || read(&path)).await,
-            // The provider is the user's code, which may block too. Both calls keep the work off tenure's own thread.
             Source::Provider(provide) => run_user_callback(async move { provide().await }).await,
         }
     }
@@ -89,13 +88,13 @@ fn provider_failed(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -
     Error::with_source(ErrorKind::Unavailable, format!("the password provider failed: {error}"), error)
 }
 
-/// Reads the password in a file.
 fn read(path: &Path) -> Result<String> {
     let bytes = super::read_file(path, MAX_FILE).map_err(|error| {
         let why = format!("{error}. Name a file with the password that this user can read");
         bad_file(path, ErrorKind::Invalid, &why)
     })?;
     let text = String::from_utf8(bytes).map_err(|_| bad_file(path, ErrorKind::Invalid, "expected text in UTF-8"))?;
+
     let password = text.trim_end_matches(['\r', '\n']);
     if password.is_empty() {
         // This error is transient, because somebody may be writing the file just now.

@@ -11,7 +11,8 @@ use crate::base::process::PerProcess;
 use crate::base::sync::Mutex;
 use crate::base::time_limit::{self, LateAnswerWaiter, Timed};
 
-/// What this process knows about a server. All its stores share this, so the next attempt to open a store learns from the last one.
+/// This process's measurements of a server. All its stores share them, so the next attempt to open a store learns from
+/// the last one.
 #[derive(Debug, Default)]
 pub(crate) struct KnownServer {
     pub(crate) health: Arc<Health>,
@@ -20,19 +21,20 @@ pub(crate) struct KnownServer {
 }
 
 impl KnownServer {
-    /// Finds or creates the entry of a server. It also removes the entries that nobody uses. But it keeps an unused entry that knows how
-    /// slow its server was lately, or that is still measuring this.
+    /// Finds or creates the entry of a server. It also removes the entries that nobody uses. But it keeps an unused
+    /// entry that knows how slow its server was lately, or that is still measuring this.
     pub(crate) fn find_or_create(name: &str) -> Arc<Self> {
         static SERVERS: PerProcess<Mutex<HashMap<String, Arc<KnownServer>>>> = PerProcess::new();
         let mut servers = SERVERS.get().lock();
         let now = Env::system().now();
         servers.retain(|_, server| {
             let is_used = Arc::strong_count(server) > 1;
-            // An attempt to connect goes on in the background after its time limit. It holds a clone of `health` until it ends.
+            // An attempt to connect goes on in the background after its time limit. It holds a clone of `health` until
+            // it ends.
             let has_overdue_attempt = Arc::strong_count(&server.health) > 1;
-            // The time of the slowest answer is zero if the server has no recent answer.
             is_used || has_overdue_attempt || server.health.slowest_recent_answer(now) > Duration::ZERO
         });
+
         servers.entry(name.to_owned()).or_default().clone()
     }
 
@@ -41,8 +43,8 @@ impl KnownServer {
         self.health.grown_limit(usual, Env::system().now())
     }
 
-    /// Runs an attempt to connect, and returns its result; `None` if its time limit passes first. The limit is `usual`, or
-    /// [longer](Self::grown_limit) while the server is slow.
+    /// Runs an attempt to connect, and returns its result; `None` if its time limit passes first. The limit is `usual`,
+    /// or [longer](Self::grown_limit) while the server is slow.
     pub(crate) async fn connect<T: Send + 'static>(
         &self,
         usual: Duration,
@@ -50,16 +52,14 @@ impl KnownServer {
     ) -> Option<Result<T>> {
         let env = Env::system();
         let begun = env.now();
-        // The limit may grow during the wait. So `wait` gets a function, with which it computes the deadline again.
         let due = || begun + self.grown_limit(usual);
-        // The caller polls the attempt at first. If the attempt becomes overdue, tenure's own thread has to finish it, and the caller's
-        // runtime may have ended by then. So the attempt uses the timers of tenure's thread from the start.
+
+        // Tenure's thread finishes an overdue attempt, and the caller's runtime may have ended by then.
         let attempt = Executor::OwnThread.with_own_timers(attempt);
         match time_limit::wait(&env, Some(&self.health), due, attempt).await {
             Timed::InTime(result) => Some(result),
             Timed::Overdue(late) => {
-                // The attempt goes on in the background, and records in `health` how long it took. So the next attempt to connect to a
-                // slow server gets a longer limit.
+                // The late attempt records how long it took, so that the next one gets a longer limit.
                 self.late_answer_waiter.wait_in_background(&env, Executor::OwnThread, late);
                 None
             }

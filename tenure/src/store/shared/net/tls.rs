@@ -1,6 +1,7 @@
-//! The TLS settings of all stores. Their files are read for each connection, so certificates may change while the program runs.
+//! The TLS settings of all stores. Their files are read for each connection, so certificates may change while the
+//! program runs.
 //!
-//! An *authority* is a certificate authority, and a *root* is an authority that the client trusts.
+//! An *authority* is a CA, and a *root* is a CA that the client trusts.
 
 use std::fmt::Display;
 use std::io;
@@ -19,7 +20,7 @@ use crate::base::env;
 use crate::base::error::{Cause, Error, ErrorKind, Result, invalid};
 use crate::store::shared::url::{Options, shorten_for_message};
 
-/// What to verify of a server's certificate.
+/// How much of a server's certificate is verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verify {
     Nothing,
@@ -90,7 +91,7 @@ impl Tls {
 
     /// Full verification, with the options `ca`, `cert`, `key` and `server_name` of a URL.
     pub(crate) fn of_url(conventions: &'static Conventions, options: &mut Options<'_>) -> Result<Self> {
-        // The paths are made absolute, because the process may change its working directory.
+        // The process may change its working directory.
         let mut take_path =
             |name| options.take_parsed(name, "the path of a PEM file", |path| std::path::absolute(path).ok());
         let ca = take_path("ca")?;
@@ -102,13 +103,12 @@ impl Tls {
 
     /// Reads the files, and builds the configuration of rustls from them. Call it for each connection.
     pub(crate) async fn load_config(&self) -> Result<ClientConfig> {
-        // Any verification needs the files of the authorities, and a client certificate is a file too.
         let reads_files = self.verify != Verify::Nothing || self.cert.is_some();
         if !reads_files {
             return self.read_config();
         }
+
         let tls = self.clone();
-        // Reading a file may block, which tenure's own thread must not do.
         env::run_blocking_work(move || tls.read_config()).await
     }
 
@@ -119,18 +119,18 @@ impl Tls {
         let verifier = Verifier {
             trust,
             checks_name: self.verify == Verify::Full,
-            // We accept the server's name in the certificate's common name only if the user has named the authority.
             accepts_common_name: self.conventions.accepts_common_name && self.ca.is_some(),
             algorithms: provider.signature_verification_algorithms,
         };
+
         let only_tls13 = [&rustls::version::TLS13];
         let versions = if self.needs_tls13 { &only_tls13 } else { rustls::DEFAULT_VERSIONS };
-        // rustls only accepts a custom verifier after a call of `dangerous`.
         let builder = ClientConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(versions)
             .map_err(|error| invalid(format!("the program's provider of cryptography cannot be used: {error}")))?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier));
+
         let mut config = match self.read_client_identity(&provider)? {
             Some(identity) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity))),
             None => builder.with_no_client_auth(),
@@ -151,11 +151,11 @@ impl Tls {
 
     /// Reads the trusted authorities and the lists of revoked certificates.
     fn read_trust(&self, provider: &Arc<CryptoProvider>) -> Result<Trust> {
-        // In tests, this panics if the caller is on tenure's own thread, which must never block.
         env::debug_assert_may_block();
         let authorities = self.read_authorities()?;
         let root_store = self.root_store(&authorities)?;
-        // Error messages name the option that gave the path. Only Postgres has an option for revocation lists.
+
+        // Only Postgres has an option for revocation lists.
         let crl_option = "sslcrl";
         let revocation_lists = match &self.crl {
             Some(path) => read_pem(crl_option, path, "revocation list")?,
@@ -167,8 +167,8 @@ impl Tls {
             .map_err(|error| {
                 invalid(format!("the revocation list cannot be used: {error}")).with_cause(Cause::BadFile)
             })?;
-        // Our `Verifier` has lenient checks that accept some certificates which rustls refuses, such as one of X.509 version 1. Those
-        // checks ignore revocation. So if there is a revocation list, the lenient checks get no roots, and only rustls decides.
+
+        // The lenient checks of our `Verifier` ignore revocation. So with a revocation list, only rustls decides.
         let roots_for_lenient_checks = if self.crl.is_some() { Vec::new() } else { authorities };
         Ok(Trust { rustls_verifier, roots: roots_for_lenient_checks })
     }
@@ -179,8 +179,8 @@ impl Tls {
         if let Some(path) = &self.ca {
             return read_pem(ca_option, path, "certificate");
         }
-        // `Verify::Authority` does not check the server's name. With the system's authorities that would prove nothing, because anybody
-        // can get a certificate for some name from a public authority.
+
+        // Anybody can get a certificate for some name from a public CA.
         if self.verify == Verify::Authority {
             return Err(invalid(format!(
                 "without a check of the server's name, any public certificate would do. Name the server's authority with \
@@ -198,6 +198,7 @@ impl Tls {
         if self.adds_public_roots() {
             roots.extend(webpki_roots::TLS_SERVER_ROOTS.iter().cloned());
         }
+
         if roots.is_empty() {
             let [ca_option, ..] = self.conventions.file_options;
             return Err(match &self.ca {
@@ -211,8 +212,8 @@ impl Tls {
         Ok(roots)
     }
 
-    /// Whether the public authorities that are compiled in are trusted, because a small container has none of its own. They are
-    /// left out if the user has named authorities, by an option or by a variable of the environment.
+    /// Whether the public authorities that are compiled in are trusted, because a small container has none of its own.
+    /// They are left out if the user has named authorities, by an option or by a variable of the environment.
     #[cfg(feature = "redis")]
     fn adds_public_roots(&self) -> bool {
         let is_unset = |variable| std::env::var_os(variable).is_none();
@@ -230,11 +231,9 @@ impl Tls {
         };
         let chain: Vec<CertificateDer<'_>> = read_pem(cert_option, cert_path, "certificate")?;
 
-        // Without a file of its own, the key is in the file of the certificate.
         let key_path = self.key.as_ref().unwrap_or(cert_path);
         let key_der = match read_key(key_option, key_path) {
             Ok(key_der) => key_der,
-            // The user has named the key's file, so the error about that file is the right one.
             Err(error) if self.key.is_some() => return Err(error),
             // The user has named only the certificate's file, so the error is about that option.
             Err(_) => {
@@ -248,9 +247,7 @@ impl Tls {
         let key =
             provider.key_provider.load_private_key(key_der).map_err(|why| bad_file_error(key_option, key_path, why))?;
 
-        // The first certificate in the chain is the client's own, and the private key must belong to it. So we compare the public half of
-        // that key with the public key in the certificate, if both can be read.
-        // rustls has such a check too, but that one refuses a certificate of X.509 version 1.
+        // rustls has such a check too, but it refuses a certificate of X.509 version 1.
         if let Some(public_half_of_key) = key.public_key()
             && let Ok(key_in_certificate) = public_key(&chain[0])
             && public_half_of_key != key_in_certificate
@@ -261,11 +258,11 @@ impl Tls {
         Ok(Some(CertifiedKey::new(chain, key)))
     }
 
-    /// Turns a failure of TLS into an error that tells the user what to do. `None` if `error` is not about TLS, or if another attempt
-    /// may help.
+    /// Turns a failure of TLS into an error that tells the user what to do. `None` if `error` is not about TLS, or if
+    /// another attempt may help.
     ///
-    /// Call this also for the error of a connection's first reply. With TLS 1.3, a server refuses the client's certificate only after
-    /// the handshake.
+    /// Call this also for the error of a connection's first reply. With TLS 1.3, a server refuses the client's
+    /// certificate only after the handshake.
     pub(crate) fn explain(&self, server: &str, error: &(dyn std::error::Error + 'static)) -> Option<Error> {
         let failure = find_tls_error(error)?;
         let error_with = |kind, message: String| Error::with_source(kind, message, failure.clone());
@@ -288,7 +285,7 @@ impl Tls {
         }
     }
 
-    /// What the user can do if the client refuses the server's certificate for that reason.
+    /// The advice for the user if the client refuses the server's certificate for that reason.
     fn advice_for_server_certificate(&self, why: &CertificateError) -> String {
         use CertificateError as Why;
         let [ca_option, ..] = self.conventions.file_options;
@@ -302,14 +299,14 @@ impl Tls {
         }
     }
 
-    /// Explains the TLS alert with which the server has refused the client. The text continues a sentence that begins with the server's
-    /// name. `None` if the alert is not about certificates or the handshake.
+    /// Explains the TLS alert with which the server has refused the client. The text continues a sentence that begins
+    /// with the server's name. `None` if the alert is not about certificates or the handshake.
     fn explain_alert(&self, alert: AlertDescription) -> Option<String> {
         use AlertDescription as Alert;
         let [_, cert_option, key_option] = self.conventions.file_options;
         let options = format!("{cert_option}=FILE&{key_option}=FILE");
         match alert {
-            // The client has sent no certificate. Servers report that with either of these alerts.
+            // Servers report a missing certificate with either of these alerts.
             Alert::CertificateRequired | Alert::BadCertificate if self.cert.is_none() => {
                 Some(format!("wants a client certificate. Add {options}"))
             }
@@ -321,7 +318,6 @@ impl Tls {
                      curve P-521. Give it a key of RSA, P-256 or P-384"
                 ))
             }
-            // All these alerts say that the server does not accept the client's certificate.
             Alert::CertificateRequired
             | Alert::BadCertificate
             | Alert::UnknownCA
@@ -384,8 +380,8 @@ fn read_der_key(path: &Path) -> Option<PrivateKeyDer<'static>> {
     PrivateKeyDer::try_from(bytes).ok()
 }
 
-/// The error for the file of an option. If the user has given a PEM text in place of a path, the error does not show it, because it
-/// may be a private key.
+/// The error for the file of an option. If the user has given a PEM text in place of a path, the error does not show
+/// it, because it may be a private key.
 fn bad_file_error(option: &str, path: &Path, why: impl Display) -> Error {
     let path = path.to_string_lossy();
     if path.contains("-----BEGIN") {

@@ -1,10 +1,8 @@
 //! Verifies a server's certificate.
 //!
-//! rustls follows the rules of the public web. Private servers often have certificates that only OpenSSL accepts: one that is its own
-//! authority, one of X.509 version 1, or one with the host only in its common name. This file adds these three cases.
-//!
-//! A *root* is a certificate authority that the client trusts, and the *leaf* is the server's own certificate. A `TbsCertificate` is
-//! the part of a certificate that is signed ("to be signed"). `assertion()` is how a verifier tells rustls that a check has passed.
+//! rustls follows the rules of the public web. Private servers often have certificates that only OpenSSL accepts: one
+//! that is its own authority, one of X.509 version 1, or one with the host only in its common name. This file adds
+//! these three cases.
 
 use std::sync::Arc;
 
@@ -33,15 +31,14 @@ pub(super) struct Verifier {
 
 #[derive(Debug)]
 pub(super) struct Trust {
-    /// Verifies by the rules of rustls.
     pub(super) rustls_verifier: Arc<WebPkiServerVerifier>,
     /// The trusted authorities for the three further cases. Without any, those cases are refused.
     pub(super) roots: Vec<CertificateDer<'static>>,
 }
 
 impl Verifier {
-    /// Whether we trust a certificate that rustls has refused: it is a root itself, or it is of version 1 and a root has signed it. It
-    /// is an error if such a certificate is not valid at this time.
+    /// Whether we trust a certificate that rustls has refused: it is a root itself, or it is of version 1 and a root
+    /// has signed it. It is an error if such a certificate is not valid at this time.
     fn is_trusted_directly(&self, trust: &Trust, der: &CertificateDer<'_>, now: UnixTime) -> Result<bool, Error> {
         let Ok(certificate) = Certificate::from_der(der) else { return Ok(false) };
         let leaf = &certificate.tbs_certificate;
@@ -49,13 +46,13 @@ impl Verifier {
 
         let is_self_issued = leaf.subject == leaf.issuer;
         let is_root = is_self_issued && trust.roots.iter().any(|root| root == der);
-        // A certificate of version 1 is also trusted if one of the roots has issued it.
         let is_issuer = |root: TbsCertificate| {
             root.subject == leaf.issuer && may_sign(&root, now) && self.has_signed(&root, &certificate, &signed_bytes)
         };
         let mut roots = trust.roots.iter().filter_map(|root| parse_signed_part(root).ok());
         let is_version_1 = leaf.version == Version::V1;
         let is_trusted = is_root || (is_version_1 && roots.any(is_issuer));
+
         if is_trusted {
             check_time(leaf, now)?;
         }
@@ -71,8 +68,8 @@ impl Verifier {
         })
     }
 
-    /// Whether the certificate is valid for the server's `name` because its common name is that name. `chain` has the intermediate
-    /// authorities that the server has sent.
+    /// Whether the certificate is valid for the server's `name` because its common name is that name. `chain` has the
+    /// intermediate authorities that the server has sent.
     fn is_valid_by_common_name(
         &self,
         trust: &Trust,
@@ -80,14 +77,14 @@ impl Verifier {
         chain: &[CertificateDer<'_>],
         name: &ServerName<'_>,
     ) -> bool {
-        // `roots` is left empty if the user has given a revocation list. Only the rules of rustls count then, and they ignore the common
-        // name.
+        // `roots` is empty if the user has given a revocation list. Only the rules of rustls count then.
         if !self.accepts_common_name || trust.roots.is_empty() {
             return false;
         }
+
         let has_name = parse_signed_part(certificate).is_ok_and(|leaf| has_common_name(&leaf, name));
-        // An authority may be allowed to sign only for certain names, and rustls has not compared the common name with those. So the
-        // common name only counts if no authority has such a limit. An authority that cannot be parsed counts as limited.
+        // rustls has not checked the common name against the name constraints of the CAs. So it only counts if no CA
+        // has any. A CA that cannot be parsed counts as constrained.
         let is_unlimited =
             |der: &CertificateDer<'_>| parse_signed_part(der).is_ok_and(|authority| !limits_names(&authority));
         has_name && chain.iter().chain(&trust.roots).all(is_unlimited)
@@ -105,16 +102,15 @@ impl ServerCertVerifier for Verifier {
     ) -> Result<ServerCertVerified, Error> {
         use CertificateError::{NotValidForName, NotValidForNameContext};
         let Some(trust) = &self.trust else {
-            // The user has turned verification off.
             return Ok(ServerCertVerified::assertion());
         };
-        // This match returns if rustls accepts the certificate, or if we do not trust it. Otherwise it gives the error about the server's
-        // name, or `None` if the name is right.
+
         let name_error = match trust.rustls_verifier.verify_server_cert(certificate, chain, name, ocsp, now) {
             Ok(verified) => return Ok(verified),
             // rustls verifies the name last. So if it refuses the name, everything else is valid.
             Err(error @ Error::InvalidCertificate(NotValidForName | NotValidForNameContext { .. })) => Some(error),
-            // rustls does not trust the certificate, but our further rules may. rustls has then not checked the name yet.
+            // rustls does not trust the certificate, but our further rules may. rustls has then not checked the name
+            // yet.
             Err(error) => {
                 if !self.is_trusted_directly(trust, certificate, now)? {
                     return Err(error);
@@ -122,7 +118,7 @@ impl ServerCertVerifier for Verifier {
                 check_name(certificate, name).err()
             }
         };
-        // The certificate is trusted. A wrong name is still accepted if names are not checked, or if the common name is right.
+
         if let Some(wrong_name) = name_error
             && self.checks_name
             && !self.is_valid_by_common_name(trust, certificate, chain, name)
@@ -141,8 +137,9 @@ impl ServerCertVerifier for Verifier {
         if ParsedCertificate::try_from(certificate).is_ok() {
             return rustls::crypto::verify_tls12_signature(message, certificate, signature, &self.algorithms);
         }
-        // rustls cannot read this certificate, as with one of version 1. So we check the signature with the certificate's key ourselves.
-        // In TLS 1.2, the signature's scheme may stand for several algorithms, and one of them has to fit.
+
+        // rustls cannot read this certificate, as with one of version 1. In TLS 1.2, the signature's scheme may stand
+        // for several algorithms, and one of them has to fit.
         let signer = parse_signed_part(certificate)?;
         for (scheme, algorithms) in self.algorithms.mapping {
             if *scheme != signature.scheme {
@@ -165,7 +162,8 @@ impl ServerCertVerifier for Verifier {
         if ParsedCertificate::try_from(certificate).is_ok() {
             return rustls::crypto::verify_tls13_signature(message, certificate, signature, &self.algorithms);
         }
-        // rustls cannot read this certificate, as with one of version 1. So we give rustls only the certificate's key.
+
+        // rustls cannot read this certificate, as with one of version 1.
         verify_tls13_signature_with_raw_key(message, &public_key(certificate)?, signature, &self.algorithms)
     }
 
@@ -209,7 +207,8 @@ fn is_valid_signature(
 
 /// Whether a certificate names the algorithm that rustls knows by `id`.
 fn is_same_algorithm(algorithm: &AlgorithmIdentifierOwned, id: &[u8]) -> bool {
-    // The `id` of rustls is the DER encoding of the identifier without its outer tag and length, which `encode_value` writes too.
+    // The `id` of rustls is the DER encoding of the identifier without its outer tag and length, which `encode_value`
+    // writes too.
     let mut buffer = [0; 128];
     let mut writer = x509_cert::der::SliceWriter::new(&mut buffer);
     let written = algorithm.encode_value(&mut writer);
@@ -241,15 +240,15 @@ fn limits_names(authority: &TbsCertificate) -> bool {
     !matches!(authority.get::<NameConstraints>(), Ok(None))
 }
 
-/// Whether the certificate's common name matches the server's `name`. The common name counts only in a certificate without
-/// alternative names. A `*` in it stands for the first label of a host's name.
+/// Whether the certificate's common name matches the server's `name`. The common name counts only in a certificate
+/// without alternative names. A `*` in it stands for the first label of a host's name.
 fn has_common_name(certificate: &TbsCertificate, name: &ServerName<'_>) -> bool {
-    // `Ok(None)` says that the certificate has no such extension.
     let has_only_common_name = matches!(certificate.get::<SubjectAltName>(), Ok(None));
     if !has_only_common_name {
         return false;
     }
     let Some(common_name) = common_name(certificate) else { return false };
+
     let host = name.to_str();
     // A wildcard never matches an IP address.
     let is_dns_name = matches!(name, ServerName::DnsName(_));

@@ -1,7 +1,7 @@
 //! The state machine of a circuit breaker. It sends nothing itself.
 //!
-//! A *closed* circuit lets all requests pass. After several failures in a row it *opens*, and refuses requests. After each cool-down it
-//! lets one request pass, the *trial*, which finds out whether the store is back.
+//! A *closed* circuit lets all requests pass. After several failures in a row it *opens*, and refuses requests. After
+//! each cool-down it lets one request pass, the *trial*, which finds out whether the store is back.
 
 use std::time::Duration;
 use tracing::Level;
@@ -50,7 +50,7 @@ struct Open {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Pass {
     Always,
-    /// Only as the trial, which is the one request after each cool-down that tests the store.
+    /// Only as the trial.
     AsTrial,
 }
 
@@ -75,9 +75,11 @@ impl Circuit {
         }
     }
 
-    /// Lets a request pass, or returns the error that refuses it. The caller records the request's result in the returned value.
+    /// Lets a request pass, or returns the error that refuses it. The caller records the request's result in the
+    /// returned value.
     ///
-    /// An open circuit lets a [`Pass::AsTrial`] request pass only if the cool-down is over. That request becomes the trial.
+    /// An open circuit lets a [`Pass::AsTrial`] request pass only if the cool-down is over. That request becomes the
+    /// trial.
     pub(super) fn admit(&self, pass: Pass) -> Result<Request<'_>> {
         let sent = self.env.now();
         let mut status = self.status.lock();
@@ -88,14 +90,14 @@ impl Circuit {
             if sent < open.trial_at {
                 return Err(self.refusal_error(&status, open, sent));
             }
-            // This request is the trial. If it is never answered, the next trial may begin after another cool-down.
+            // If this trial is never answered, the next one may begin after another cool-down.
             status.open = Some(Open { trial_at: sent + self.cool_down, has_trial: true, ..open });
             is_trial = true;
         }
+
         Ok(Request { circuit: self, sent, is_trial, is_recorded: false })
     }
 
-    /// The error for a request that the open circuit refuses.
     fn refusal_error(&self, status: &Status, open: Open, now: Moment) -> Error {
         let when = if open.has_trial {
             "when the present trial is answered".to_owned()
@@ -112,16 +114,17 @@ impl Circuit {
              sent. The next request passes {when}",
             self.kind
         );
+
         match &status.last_error {
-            // `with_source` copies the `Cause` of the last failure, by which callers decide to reconnect or to wait longer. Neither
-            // helps against an open circuit, so we reset the cause.
+            // `with_source` copies the `Cause` of the last failure, by which callers decide to reconnect or to wait
+            // longer. Neither helps against an open circuit, so we reset the cause.
             Some(error) => Error::with_source(ErrorKind::Unavailable, message, error.clone()).with_cause(Cause::Other),
             None => Error::new(ErrorKind::Unavailable, message),
         }
     }
 
-    /// Records that the store has answered a request that was sent at `sent`. That closes the circuit, unless the request is older than
-    /// the circuit's opening.
+    /// Records that the store has answered a request that was sent at `sent`. That closes the circuit, unless the
+    /// request is older than the circuit's opening.
     fn record_answer(&self, sent: Moment) {
         let mut status = self.status.lock();
         if let Some(open) = status.open {
@@ -132,7 +135,7 @@ impl Circuit {
             let line = format!("the circuit breaker of the {} store closed: it answers again", self.kind);
             env::log(Level::INFO, move || tracing::info!(target: "tenure", "{line}"));
         }
-        // This closes the circuit, and forgets the failures.
+
         *status = Status::default();
     }
 
@@ -140,11 +143,10 @@ impl Circuit {
     fn record_failure(&self, is_trial: bool, error: Option<&Error>) {
         let now = self.env.now();
         let mut status = self.status.lock();
-        // If this failure begins a cool-down, the next trial may begin at this time.
         let trial_at = now + self.cool_down;
         status.last_error = error.cloned();
+
         match status.open {
-            // The circuit is closed. It opens when the failures in a row reach the threshold.
             None => {
                 let threshold = self.failures;
                 let failures_in_a_row = status.failures + 1;
@@ -156,7 +158,6 @@ impl Circuit {
                     status.open = Some(Open { since: now, trial_at, has_trial: false });
                 }
             }
-            // The trial that the circuit is waiting for has failed, so a new cool-down begins.
             Some(open) if is_trial && open.has_trial => {
                 status.open = Some(Open { trial_at, has_trial: false, ..open });
             }
@@ -183,12 +184,10 @@ pub(super) struct Request<'a> {
     circuit: &'a Circuit,
     sent: Moment,
     is_trial: bool,
-    /// Whether its result was recorded.
     is_recorded: bool,
 }
 
 impl Request<'_> {
-    /// Records the result, and returns it.
     pub(super) fn record_and_return<T>(mut self, result: Result<T>) -> Result<T> {
         self.record_outcome(result.as_ref().err());
         result
@@ -209,10 +208,9 @@ impl Drop for Request<'_> {
         if self.is_recorded {
             return;
         }
+
         let waited = self.circuit.env.now() - self.sent;
-        // The caller has dropped the request before its answer. That only counts as a failure if the store was silent for long enough.
         if waited >= self.circuit.silence {
-            // The store has not answered, so this failure has no error.
             self.circuit.record_failure(self.is_trial, None);
         } else if self.is_trial {
             self.circuit.allow_next_trial_now();

@@ -1,4 +1,5 @@
-//! A circuit breaker around a store. When the store keeps failing, requests for locks fail at once instead of waiting for it.
+//! A circuit breaker around a store. When the store keeps failing, requests for locks fail at once instead of waiting
+//! for it.
 //!
 //! ```text
 //!             failures in a row                 cool-down over: one request is the trial
@@ -11,11 +12,10 @@
 //!                                    the trial was answered
 //! ```
 //!
-//! While it is open, `Acquire`, `read` and `scan` fail fast. `Renew`, `Release` and `ping` always pass, so the breaker never costs
-//! a hold. There are few of them, and an answer to one closes the breaker before the cool-down is over.
+//! While it is open, `Acquire`, `read` and `scan` fail fast. `Renew`, `Release` and `ping` always pass, so the breaker
+//! never costs a hold. There are few of them, and an answer to one closes the breaker before the cool-down is over.
 //!
-//! A store may spread its locks over several servers, its *nodes*. Each node has a *circuit* of its own, which is one such state
-//! machine. A request's [`Pass`] says whether it passes an open circuit always, or only as the trial.
+//! Each node of the store has a [`Circuit`] of its own, which is one such state machine.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -52,14 +52,15 @@ mod circuit;
 /// # }
 /// ```
 ///
-/// These are failures: [`Unavailable`](ErrorKind::Unavailable), [`NoReply`](ErrorKind::NoReply), and a request that its caller
-/// gave up after [`silence`](BreakerBuilder::silence). Any other answer shows that the store is up. A request that fails fast
-/// was not sent, so it was certainly not carried out.
+/// These are failures: [`Unavailable`](ErrorKind::Unavailable), [`NoReply`](ErrorKind::NoReply), and a request that its
+/// caller gave up after [`silence`](BreakerBuilder::silence). Any other answer shows that the store is up. A request
+/// that fails fast was not sent, so it was certainly not carried out.
 ///
-/// Around a Redis Cluster or a ring, each node has a circuit of its own, so only the locks of a failing node are refused. A quorum
-/// counts as one node: it leaves out its dead members itself.
+/// Around a Redis Cluster or a ring, each node has a circuit of its own, so only the locks of a failing node are
+/// refused. A quorum counts as one node: it leaves out its dead members itself.
 ///
-/// A client that waits for a lock keeps asking. The first one that asks after the cool-down finds out whether the store is back.
+/// A client that waits for a lock keeps asking. The first one that asks after the cool-down finds out whether the store
+/// is back.
 #[derive(Clone, Debug)]
 pub struct Breaker(Arc<Inner>);
 
@@ -75,14 +76,14 @@ struct Inner {
 #[derive(Debug)]
 struct NodeCircuit {
     circuit: Arc<Circuit>,
-    /// One of the node's keys. If that key moves to another node, this node may be gone. Its circuit is then removed, because no
-    /// answer would ever close it.
+    /// One of the node's keys. If that key moves to another node, this node may be gone. Its circuit is then removed,
+    /// because no answer would ever close it.
     sample_key: Key,
 }
 
 impl Inner {
-    /// Locks the circuits of the nodes. It first removes the circuit of each node that no longer has its sample key, because that node
-    /// may be gone.
+    /// Locks the circuits of the nodes. It first removes the circuit of each node that no longer has its sample key,
+    /// because that node may be gone.
     fn prune_and_lock_nodes(&self) -> MutexGuard<'_, BTreeMap<usize, NodeCircuit>> {
         let mut nodes = self.nodes.lock();
         nodes.retain(|number, node| self.store.node_of(&node.sample_key) == *number);
@@ -92,14 +93,14 @@ impl Inner {
     /// The circuit of the node that has the key. The first call for a node creates it.
     fn circuit_of(&self, key: &Key) -> Arc<Circuit> {
         let number = self.store.node_of(key);
-        // The number 0 stands for the whole store.
         if number == 0 {
             return self.main_circuit.clone();
         }
         if let Some(node) = self.nodes.lock().get(&number) {
             return node.circuit.clone();
         }
-        // The node is new, and may have replaced another one. So the circuits of nodes that are gone are removed first.
+
+        // The new node may have replaced another one.
         let mut nodes = self.prune_and_lock_nodes();
         let create = || {
             let circuit = Arc::new(self.main_circuit.new_with_same_thresholds());
@@ -116,15 +117,14 @@ impl Inner {
         request.record_and_return(send.await)
     }
 
-    /// Sends the items in one batch for each node and [`Pass`], each batch through the circuit of its node. `key_and_pass` returns the
-    /// lock and the pass of an item. The replies have the order of the items.
+    /// Sends the items in one batch for each node and [`Pass`], each batch through the circuit of its node.
+    /// `key_and_pass` returns the lock and the pass of an item. The replies have the order of the items.
     async fn send_many_through_circuits<I: Clone, T: Clone, F: Future<Output = Vec<Result<T>>>>(
         &self,
         items: &[I],
         key_and_pass: fn(&I) -> (&Key, Pass),
         send: impl Fn(Vec<I>) -> F,
     ) -> Vec<Result<T>> {
-        // Each batch is a list of positions in `items`.
         let batches = self.positions_by_batch(items, key_and_pass);
         let mut requests = Vec::new();
         for positions in &batches {
@@ -133,18 +133,17 @@ impl Inner {
             let (key, pass) = key_and_pass(first);
             let circuit = self.circuit_of(key);
             let batch = positions.iter().map(|position| items[*position].clone()).collect();
-            // This only creates the future. The batch is sent when `join_all` polls that future below.
             requests.push(send_batch_through_circuit(circuit, pass, batch, &send));
         }
         let replies = join_all(requests).await.into_iter().flatten();
 
-        // The replies are in the order of the batches. A map sorted by position puts them back into the order of the items.
         let positions = batches.iter().flatten();
         let by_position: BTreeMap<&usize, Result<T>> = positions.zip(replies).collect();
         by_position.into_values().collect()
     }
 
-    /// Divides the items into one batch for each node and [`Pass`], and returns the positions of the items of each batch.
+    /// Divides the items into one batch for each node and [`Pass`], and returns the positions of the items of each
+    /// batch.
     fn positions_by_batch<I>(&self, items: &[I], key_and_pass: fn(&I) -> (&Key, Pass)) -> Vec<Vec<usize>> {
         let mut by_node_and_pass: BTreeMap<(usize, Pass), Vec<usize>> = BTreeMap::new();
         for (position, item) in items.iter().enumerate() {
@@ -152,12 +151,10 @@ impl Inner {
             let node = self.store.node_of(key);
             by_node_and_pass.entry((node, pass)).or_default().push(position);
         }
+
         let mut batches: Vec<Vec<usize>> = by_node_and_pass.into_values().collect();
-        // The batches are sent in the order of this list, and that order matters while a circuit is open. Suppose that `items` has an
-        // `Acquire` and then a `Renew`. If the `Renew` went first, its answer could close the circuit. The `Acquire` would then pass,
-        // although it should have failed fast.
-        //
-        // So we sort the batches by the position of their first item. A plain sort does that, because lists compare by their first element.
+        // The batches are sent in the order of their first items. Otherwise the answer to a later `Renew` could close
+        // an open circuit, and let an earlier `Acquire` pass that should have failed fast.
         batches.sort_unstable();
         batches
     }
@@ -181,10 +178,9 @@ async fn send_batch_through_circuit<I, T: Clone, F: Future<Output = Vec<Result<T
         Err(refusal) => return vec![Err(refusal); batch.len()],
     };
     let replies = send(batch).await;
-    // Any success shows that the node is up, and so does any error that is not transient. So the batch counts as a failure only if
-    // all its replies are transient errors.
+
+    // Any success shows that the node is up, and so does any error that is not transient.
     let are_all_transient_errors = replies.iter().all(|reply| reply.as_ref().is_err_and(Error::is_transient));
-    // The circuit records either one error as the batch's failure, or `None` as a success.
     let first_error = replies.iter().find_map(|reply| reply.as_ref().err());
     let failure = if are_all_transient_errors { first_error } else { None };
     request.record_outcome(failure);
@@ -226,7 +222,6 @@ impl Breaker {
     /// Its present state. Around several nodes it is `Closed` only if it is closed for all of them.
     pub fn state(&self) -> BreakerState {
         let nodes = self.0.prune_and_lock_nodes();
-        // The first circuit that is not closed decides.
         for node in nodes.values() {
             let state = node.circuit.state();
             if state != BreakerState::Closed {
@@ -254,7 +249,8 @@ pub struct BreakerBuilder {
 }
 
 impl BreakerBuilder {
-    /// How many failures in a row open it: 5 by default, 1 to 1,000,000. Operations that are sent together count as one.
+    /// How many failures in a row open it: 5 by default, 1 to 1,000,000. Operations that are sent together count as
+    /// one.
     pub fn failures(mut self, failures: u32) -> Self {
         self.failures = failures;
         self
@@ -266,11 +262,11 @@ impl BreakerBuilder {
         self
     }
 
-    /// A request that its caller gives up counts as a failure if it went without a reply for so long: 250 ms by default, 1 ms to
-    /// 10 min.
+    /// A request that its caller gives up counts as a failure if it went without a reply for so long: 250 ms by
+    /// default, 1 ms to 10 min.
     ///
-    /// Give less than the client's [`op_timeout`](crate::ClientBuilder::op_timeout), and less than the timeouts of the locks. Otherwise
-    /// a silent store never opens the breaker.
+    /// Give less than the client's [`op_timeout`](crate::ClientBuilder::op_timeout), and less than the timeouts of the
+    /// locks. Otherwise a silent store never opens the breaker.
     pub fn silence(mut self, silence: Duration) -> Self {
         self.silence = silence;
         self
@@ -295,7 +291,7 @@ impl BreakerBuilder {
         }
         check_range("cool_down", cool_down, (Duration::from_millis(1), Duration::from_secs(3600)))?;
         check_range("silence", silence, (Duration::from_millis(1), Duration::from_secs(600)))?;
-        // The circuit names the kind of store, such as "redis", in its messages.
+
         let kind = store.capabilities().kind;
         let circuit = Circuit { kind, failures, cool_down, silence, env, status: Default::default() };
         Ok(Breaker(Arc::new(Inner { store, main_circuit: Arc::new(circuit), nodes: Mutex::default() })))
