@@ -1,4 +1,4 @@
-//! What `close` wakes, and the leaders and jobs that it waits for.
+//! Wakes the waiters when a client closes, and lets `close` wait for leaders and jobs.
 
 use std::time::Duration;
 
@@ -33,9 +33,8 @@ impl Closing {
     pub(super) async fn until_finished(&self, env: &Env) {
         let wait_began_at = env.now();
         loop {
-            // We listen before we check, so that we cannot miss the end of some work in between.
+            // Listen before the check, so that no wake-up is missed.
             let finished = self.finished.notified();
-            // When no work is left, the longest limit is zero, and the wait ends.
             let longest_limit = self.limits.lock().iter().copied().max().unwrap_or_default();
             let give_up_at = wait_began_at + longest_limit;
             let now = env.now();

@@ -1,7 +1,4 @@
 //! One attempt of a request. It runs on the store's executor, and ends when it is dropped.
-//!
-//! The client limits how many operations are under way at a node, so an operation may first have to wait for *room*. An operation is
-//! *overdue* when its time limit has passed. An answer that still comes after that is *late*.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -18,14 +15,14 @@ use crate::record::{Op, Reply};
 use crate::store::ClientStore;
 use crate::store::attempt::{self, Answer, Ending, Plan, Purpose};
 
-/// A short `queue_ttl` does not push the limit of a queued request below this. Asking again sooner would not help, because no
-/// dead connection is replaced much sooner.
+/// A short `queue_ttl` does not push the limit of a queued request below this. Asking again sooner would not help,
+/// because no dead connection is replaced much sooner.
 const SHORTEST_QUEUED_LIMIT: Duration = Duration::from_millis(1_500);
 
 pub(super) struct Exchange {
     pub(super) progress: Started<Progress>,
-    /// When the operation was first sent; [`NEVER`] if it was cancelled before that. Sending and cancelling both try to set it,
-    /// and the first one wins.
+    /// When the operation was first sent; [`NEVER`] if it was cancelled before that. Sending and cancelling both try to
+    /// set it, and the first one wins.
     sent: Arc<OnceLock<Moment>>,
     /// The runtime in which the exchange began. Over a connection of the program, the exchange ends with that runtime.
     pub(super) runtime: Option<runtime::Id>,
@@ -77,26 +74,23 @@ async fn run(
     let store = &holds.store;
     let limit = time_limit(store, &request, purpose);
     let plan = Plan { purpose, key: Some(request.key()), operations: 1, limit };
-    // `carry_out` calls `send` once there is room for the operation, and again for each repeat.
     let send = |_batch_size| {
         let now = store.env.now();
         let first_sent_at = *first_sent.get_or_init(|| now);
-        // `Exchange::cancel` has stored `NEVER` if it was called while the operation waited for room.
         let is_cancelled = first_sent_at == NEVER;
         let sending = Sending { holds: holds.clone(), request: request.clone(), purpose, op: op.clone(), sent: now };
         sending.send_unless_cancelled(is_cancelled)
     };
+
     match attempt::carry_out(store, plan, send).await {
         Ending::Answered(answer) => Ok(Progress::Replied(answer)),
         Ending::Failed(error) => Err(error),
         Ending::Overdue { error, late: pending_answer } => {
-            // A late grant is still of use, so a background task awaits the answer for some more time.
             let env = store.env.clone();
-            // The later a grant arrives, the less of its ttl is left. So the whole wait ends after `longest_useful_wait`, which is a
-            // part of the ttl, or after `op_timeout` if that is longer.
+            // A late grant is still of use, but the later it arrives, the less of its ttl is left.
             let whole_wait = request.terms.longest_useful_wait().max(request.terms.op_timeout);
-            // We have already waited for `limit`.
             let rest_of_wait = whole_wait.saturating_sub(limit);
+
             let overdue_error = error.clone();
             let wait_for_late_answer = async move {
                 let late_result = env.timeout(rest_of_wait, pending_answer).await;
@@ -108,14 +102,13 @@ async fn run(
     }
 }
 
-/// How long the answer may take. This is the `op_timeout`, except for a request that is in the store's queue. If its connection has
-/// died, such a request has to ask again before its entry expires, so it may get less time.
+/// How long the answer may take. This is the `op_timeout`, except for a request that is in the store's queue. If its
+/// connection has died, such a request has to ask again before its entry expires, so it may get less time.
 fn time_limit(store: &ClientStore, request: &Request, purpose: Purpose) -> Duration {
     if purpose != Purpose::QueuedRequest {
         return request.terms.op_timeout;
     }
     let in_time_for_entry = (request.queue_ttl / 2).max(SHORTEST_QUEUED_LIMIT);
-    // The limit grows while the store is slow.
     store.health.grown_limit(in_time_for_entry, store.env.now()).min(request.terms.op_timeout)
 }
 
@@ -134,21 +127,20 @@ impl Sending {
         if is_cancelled {
             return std::future::pending().await;
         }
+
         let store = &self.holds.store;
         let key = self.request.key();
-        // The operation may also be a release, which does not queue.
         let queue_ttl = if let Op::Acquire(acquire) = &self.op { acquire.queue_ttl } else { Duration::ZERO };
-        // A new request can overtake this client's releases of the same lock, and find the lock still held. For a queued request
-        // that does not matter, because it has its position in the store's queue already.
+
+        // A new request can overtake this client's releases of the same lock, and find the lock still held. For a
+        // queued request that does not matter, because it has its position in the store's queue already.
         let is_new = self.purpose == Purpose::Request;
-        // `until_answered` returns a future that completes when those releases are answered, or `None` if no release is under way.
         let own_releases = if is_new { self.holds.releases_under_way.until_answered(key) } else { None };
         let reply = match own_releases {
             None => store.inner.apply(key, &self.op).await?,
             Some(own_releases) => {
                 let is_queued_if_busy = !queue_ttl.is_zero();
-                // This call usually sends the operation at once. In some cases it waits for the releases, and sends or repeats the
-                // operation after them. It then sets `self.sent` to that later time.
+                // This may move `self.sent` to a later time.
                 apply_during_own_releases(
                     own_releases,
                     store,

@@ -5,10 +5,6 @@
 //!          ├─▶ the next task of this process may have it ──▶ passed on
 //!          └─▶ else the store, in the background if the guard was dropped
 //! ```
-//!
-//! A process that exits waits a moment for its releases. The *exit limit* of a hold ends that wait at the hold's deadline.
-//! `remove_deadline` removes the limit after a clean end. `note_loss` makes the process exit without waiting, because work under a lost
-//! hold may still be running.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,8 +53,8 @@ impl HeldLock {
         Self { client, owner, hold, task, stage: Stage::Held, lost: None, span: Trace::default() }
     }
 
-    /// A guard without a lock, which the program's fallback handler may choose when the store fails. Its hold is made up here: it
-    /// never expires, and is neither renewed nor released.
+    /// A *guard without a lock*, which the program's fallback handler may choose when the store fails. Its hold is made
+    /// up here: it never expires, and is neither renewed nor released.
     pub(crate) fn unlocked(client: Arc<ClientCore>, terms: Arc<Terms>) -> Self {
         let env = &client.store.env;
         let granted = Granted {
@@ -70,7 +66,7 @@ impl HeldLock {
             store_clock: None,
             is_wanted: false,
         };
-        // The hold is never passed on to another task.
+
         let time_for_passing_on = Duration::ZERO;
         // The store's speed only decides when a hold is renewed, and this hold is never renewed.
         let unknown_store_speed = Estimate::default();
@@ -78,7 +74,8 @@ impl HeldLock {
         Self { client, owner: None, hold, task: None, stage: Stage::Held, lost: None, span: Trace::default() }
     }
 
-    /// A second `HeldLock` for the same hold, which only observes it. Its stage is `Done`, so that it never releases the hold.
+    /// A second `HeldLock` for the same hold, which only observes it. Its stage is `Done`, so that it never releases
+    /// the hold.
     pub(crate) fn view(&self) -> Self {
         Self {
             client: self.client.clone(),
@@ -103,20 +100,23 @@ impl HeldLock {
     pub(crate) async fn release(mut self) -> Result<()> {
         self.client.store.process.check_not_forked()?;
         let Some(op) = self.begin_release() else { return self.check_not_lost() };
+
         let terms = &self.hold.shared.terms;
         let span = span::release(&self.span, &terms.key, self.hold.fence, || self.held_for());
         let reply = span.instrument(ask::release(&self.client.store, &terms.key, op, terms.op_timeout)).await;
         self.end_release(reply)
     }
 
-    /// Ends the hold for this guard. Returns the operation that releases it in the store; `None` if nothing has to be sent.
+    /// Ends the hold for this guard. Returns the operation that releases it in the store; `None` if nothing has to be
+    /// sent.
     pub(crate) fn begin_release(&mut self) -> Option<Op> {
-        // Nothing is released twice. And in the child of a fork, the lock belongs to the parent process.
+        // In the child of a fork, the lock belongs to the parent process.
         if self.stage == Stage::Done || self.client.store.process.has_forked() {
             return None;
         }
+
         let client = &self.client;
-        // Each early return below leaves nothing to do in the store. Only the end of the function sets the stage to `NeedsRelease`.
+        // Each early return below leaves nothing to do in the store.
         self.stage = Stage::Done;
         let was_last_guard = client.sharing.leave(self.owner.as_ref(), &self.hold);
         if !was_last_guard {
@@ -126,28 +126,30 @@ impl HeldLock {
             self.report_release_unless_lost(was_ours);
             return None;
         }
-        // The holder of a mutex leaves the local queue of this process, which may pass the hold on to the next task.
+
         if let Some(task) = self.task {
             let hold_stays_in_this_process = client.queue.release(&client.holds, task, &self.hold);
             if hold_stays_in_this_process {
                 return None;
             }
         }
-        // `finish` stops the renewals. A lost hold is released too, because the store may still have it.
+
+        // A lost hold is released too, because the store may still have it.
         match client.holds.finish(&self.hold) {
             Ok(span) => self.span = span,
             Err(loss) => self.lost = Some(loss),
         }
-        // A guard without a lock has nothing in the store.
         if self.is_unlocked() {
             self.hold.shared.exit_limit.remove_deadline();
             return None;
         }
+
         self.stage = Stage::NeedsRelease;
         Some(Op::Release(self.hold.release_op()))
     }
 
-    /// Handles the store's reply to the release: it reports the release, and notes a loss if the store no longer had the hold.
+    /// Handles the store's reply to the release: it reports the release, and notes a loss if the store no longer had
+    /// the hold.
     ///
     /// # Errors
     ///
@@ -156,15 +158,17 @@ impl HeldLock {
         let reply = match reply {
             Ok(reply) => reply,
             Err(store_error) => {
-                // The stage stays `NeedsRelease`, so that `drop` repeats the release. An earlier loss matters more than the store's error.
+                // The stage stays `NeedsRelease`, so that `drop` repeats the release. An earlier loss matters more than
+                // the store's error.
                 self.check_not_lost()?;
                 return Err(store_error);
             }
         };
-        // The reply to a release is always `NotHeld`, and says what the request was before.
+
         let was_ours = reply.outcome == Outcome::NotHeld { was: Role::Holder };
         self.stage = Stage::Done;
         self.report_release_unless_lost(was_ours);
+
         if was_ours {
             self.hold.shared.exit_limit.remove_deadline();
         } else {
@@ -213,13 +217,13 @@ impl HeldLock {
 impl Drop for HeldLock {
     fn drop(&mut self) {
         if self.stage == Stage::Held {
-            // `begin_release` sets the stage to `NeedsRelease` if the store has to release the hold. We discard the operation that it
-            // returns, because `release_hold` below builds its own.
+            // `release_hold` builds its own operation.
             let _unused_op = self.begin_release();
         }
-        // If the option `max_hold` has ended the hold, its release has begun already, so we do not begin another one.
+
+        // If `max_hold` has ended the hold, its release has begun already.
         if self.stage == Stage::NeedsRelease && self.lost != Some(Loss::MaxHold) {
-            // A hold whose loss was reported is not also reported as released. With `None`, `release_hold` reports nothing.
+            // A hold whose loss was reported is not also reported as released.
             let held_for_to_report = if self.lost.is_none() { Some(self.held_for()) } else { None };
             releasing::release_hold(&self.client.holds, &self.hold, held_for_to_report, self.span.clone());
         }

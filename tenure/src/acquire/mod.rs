@@ -46,7 +46,7 @@ mod wait_limits;
 /// How long `close` waits for the log and the `on_event` callback, which may block for ever.
 const EVENTS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What the locks and guards of one client share.
+/// The state that the locks and guards of one client share.
 #[derive(Debug)]
 pub(crate) struct ClientCore {
     pub(crate) store: Arc<ClientStore>,
@@ -85,31 +85,29 @@ impl ClientCore {
 
     /// Completes when [`close`](Self::close) has been called.
     pub(crate) async fn closed(&self) {
-        // It listens before it checks, so that it cannot miss a `close` in between.
+        // Listen before the check, so that no wake-up is missed.
         let closing = self.closing.begun.notified();
         if self.check_open().is_ok() {
             closing.await;
         }
     }
 
-    /// Closes the client, so that it acquires nothing more. Then it waits for the work that the end of the process would cut off:
-    /// leaders, jobs, releases and events.
+    /// Closes the client, so that it acquires nothing more. Then it waits for the work that the end of the process
+    /// would cut off: leaders, jobs, releases and events. Guards that still exist stay valid, and are not awaited.
     pub(crate) async fn close(&self) {
         // In the child of a fork, the holds and the connections belong to the parent process.
         if self.store.process.has_forked() {
             return;
         }
-        // We mark the client as closed, and wake the tasks that wait for a lock. Holds that have a guard stay valid.
+
         self.holds.close();
         self.closing.begun.notify_waiters();
-        // The option `keep_for` lets the process keep locks that no task uses. They are released now.
         passing::release_kept(&self.holds);
+
         // Leaders and jobs finish first, because they release their locks as they end.
         self.closing.until_finished(&self.store.env).await;
-        // Then we wait for the releases that have begun in the background. We do not wait for guards that still exist.
         releasing::all_released(&self.holds).await;
         self.store.close().await;
-        // The last events may still be on their way to the log and to the `on_event` callback.
         self.store.env.timeout(EVENTS_TIMEOUT, self.store.telemetry.until_events_are_handled()).await;
     }
 }
@@ -117,12 +115,12 @@ impl ClientCore {
 impl Drop for ClientCore {
     fn drop(&mut self) {
         if self.store.process.has_forked() {
-            // In the child of a fork, dropping the store would close the parent's connections. `holds` has a reference to the store,
-            // so leaking `holds` keeps the store alive.
+            // In the child of a fork, dropping the store would close the parent's connections. `holds` has a reference
+            // to the store, so leaking `holds` keeps the store alive.
             std::mem::forget(self.holds.clone());
             return;
         }
-        // No task will come for the locks that the process only keeps (`keep_for`).
+
         passing::release_kept(&self.holds);
         self.holds.client_is_gone();
     }

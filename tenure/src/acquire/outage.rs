@@ -49,9 +49,9 @@ impl Outage {
     /// one.
     pub(crate) fn add(&mut self, error: &Error, sent: Moment, now: Moment) -> Option<EventKind> {
         let since = self.failures.as_ref().map_or(sent, |failures| failures.since);
-        // The event is returned only once: not if the outage was already long at its previous failure.
         let was_long = self.failures.as_ref().is_some_and(|failures| failures.last_at - since >= LONG_OUTAGE);
         self.failures = Some(Arc::new(Failures { since, last_at: now, last_error: error.clone() }));
+
         let lasted = now - since;
         if lasted >= LONG_OUTAGE && !was_long {
             return Some(EventKind::Unavailable { lasted, error: error.to_string() });

@@ -6,13 +6,15 @@ use crate::base::error::Result;
 use crate::record::{Op, Outcome, Reply};
 use crate::store::ClientStore;
 
-/// Sends `op`, which asks for a lock, while this client's releases of that lock are still on their way. `releases` completes when
-/// they are answered.
+/// Sends `op`, which asks for a lock, while this client's releases of that lock are still on their way. `releases`
+/// completes when they are answered.
 ///
-/// The request may overtake the releases, and find the lock busy. Usually it does not, or it is queued and granted a moment later.
-/// So it is sent at once, and sent again after the releases only if the first answer would make the task give up.
+/// The request may overtake the releases, and find the lock busy. Usually it does not, or it is queued and granted a
+/// moment later. So it is sent at once, and sent again after the releases only if the first answer would make the task
+/// give up.
 ///
-/// If the returned reply is to an operation that was sent later, this sets `sent` to that time, because a hold counts from then.
+/// If the returned reply is to an operation that was sent later, this sets `sent` to that time, because a hold counts
+/// from then.
 pub(super) async fn apply_during_own_releases(
     releases: impl Future<Output = ()>,
     store: &ClientStore,
@@ -23,20 +25,17 @@ pub(super) async fn apply_during_own_releases(
 ) -> Result<Reply> {
     let env = &store.env;
     let key = request.key();
-    // We may send `op`, wait for the releases, and send `op` again. These three steps share one `op_timeout`, so the wait gets a third.
+    // Two sends and the wait between them share one `op_timeout`.
     let time_for_releases = request.terms.op_timeout / 3;
     let wait_until = env.now() + time_for_releases;
-    // The answer "busy" can make the task give up if the request is not queued, or if the user has limited its retries.
     let may_give_up_if_busy = !is_queued_if_busy || request.retries.is_some();
 
-    // An owner may hold the lock several times. If its request overtook the release, the request would enter the old hold again,
-    // and get the old fence.
+    // If an owner's request overtook the release, it would enter the old hold again, and get the old fence.
     let could_enter_old_hold = request.may_reenter;
-    // If the first answer would make the task give up, the code below sends the request a second time. That can fail on a store without
-    // a queue, such as a quorum of nodes: a slow node may still have the first attempt, and therefore refuse the second attempt.
+    // A second send can fail on a store without a queue, such as a quorum: a slow node may still have the first
+    // attempt, and therefore refuse the second one.
     let could_block_itself = may_give_up_if_busy && !store.properties.has_queue;
     if could_enter_old_hold || could_block_itself {
-        // Such a request waits for the releases before it asks at all.
         env.timeout(time_for_releases, releases).await;
         *sent = env.now();
         return store.inner.apply(key, op).await;
@@ -51,12 +50,12 @@ pub(super) async fn apply_during_own_releases(
     if !would_end_acquisition || env.now() >= wait_until {
         return Ok(first_reply);
     }
+
     let are_releases_answered = env.timeout(wait_until - env.now(), releases).await.is_some();
     if !are_releases_answered {
         return Ok(first_reply);
     }
 
-    // The releases are answered, so the lock may be free now.
     let sent_again = env.now();
     match store.inner.apply(key, op).await {
         // The store has certainly not carried out the second operation, so the first answer is still right.

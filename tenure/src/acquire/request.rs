@@ -1,4 +1,4 @@
-//! What one lock asks the store for.
+//! The request that one lock sends to the store.
 
 use std::fmt;
 use std::sync::Arc;
@@ -18,8 +18,8 @@ use crate::record::{Acquire, Op, Owner, Permits, Record, Refusal, RequestId};
 pub(crate) struct Request {
     pub(crate) terms: Arc<Terms>,
     pub(crate) owner: Option<Owner>,
-    /// The owner may have other requests for the lock. This is false for the random owner that a lease gets if the user has
-    /// named none.
+    /// The owner may have other requests for the lock. This is false for the random owner that a lease gets if the user
+    /// has named none.
     pub(crate) may_reenter: bool,
     /// How many requests the owner may have at once.
     pub(crate) reentry_limit: u32,
@@ -63,11 +63,9 @@ impl Request {
             queue_ttl,
             owner: self.owner.clone(),
             owner_limit: self.reentry_limit,
-            // The retention is how long the store must remember the last fence once the lock is free. A store that needs a retention,
-            // such as a quorum, sets it itself.
+            // A store that needs a retention, such as a quorum, sets it itself.
             retention: Duration::ZERO,
             meta: self.meta.clone(),
-            // Zero lets the store choose the fence.
             fence: 0,
         })
     }
@@ -82,8 +80,8 @@ impl Request {
         std::ptr::eq(self, other) || self.options_of_the_hold() == other.options_of_the_hold()
     }
 
-    /// The values that [`is_like`](Self::is_like) compares. The patterns name every field, so that a new option does not
-    /// compile until somebody has decided whether it belongs here.
+    /// The values that [`is_like`](Self::is_like) compares. The patterns name every field, so that a new option does
+    /// not compile until somebody has decided whether it belongs here.
     fn options_of_the_hold(&self) -> impl PartialEq + '_ {
         let Self {
             terms,
@@ -109,12 +107,12 @@ impl Request {
         is_same_owner && self.terms.permits == other.terms.permits && self.is_like(other)
     }
 
-    /// Whether guards may share one hold. It has to be renewed and have no `max_hold`, or it would end too soon for a later guard.
+    /// Whether guards may share one hold. It has to be renewed and have no `max_hold`, or it would end too soon for a
+    /// later guard.
     pub(crate) fn can_be_shared(&self) -> bool {
         self.terms.renewal != Renewal::Off && self.terms.max_hold.is_none()
     }
 
-    /// The error for a request that the store refused.
     pub(crate) fn refused(&self, refusal: Refusal) -> Error {
         let key = self.key();
         match refusal {

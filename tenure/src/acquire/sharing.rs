@@ -17,8 +17,8 @@ use crate::record::{Owner, Permits, Refusal};
 
 /// So many readers of a process get a hold and a fence of their own.
 pub(super) const FEW_READERS: usize = 8;
-/// For how long after its grant further readers may share a hold at most. Then the next reader asks the store, because a
-/// writer may be waiting.
+/// For how long after its grant further readers may share a hold at most. Then the next reader asks the store, because
+/// a writer may be waiting.
 const OPEN_TO_READERS: Duration = Duration::from_millis(100);
 
 /// The holds that guards may share.
@@ -76,22 +76,25 @@ impl Sharing {
         self.groups.lock().entry(group).or_insert_with(|| Vec::with_capacity(1)).push(entry);
     }
 
-    /// Removes a guard. Returns true if no other guard has its hold: the guard was the last one, or the hold is not shared at all.
+    /// Removes a guard. Returns true if no other guard has its hold: the guard was the last one, or the hold is not
+    /// shared at all.
     pub(crate) fn leave(&self, owner: Option<&Owner>, hold: &Hold) -> bool {
         let is_reader = hold.shared.terms.permits == Permits::SHARED;
-        // Only owners and readers share holds.
         let may_be_shared = owner.is_some() || is_reader;
         if !may_be_shared {
             return true;
         }
+
         let mut groups = self.groups.lock();
         let group = Group { key: hold.key().clone(), owner: owner.cloned() };
         let Some(entries) = groups.get_mut(&group) else { return true };
         let Some(index) = entries.iter().position(|entry| entry.hold.is_same(hold)) else { return true };
+
         entries[index].guards -= 1;
         if entries[index].guards > 0 {
             return false;
         }
+
         entries.remove(index);
         if entries.is_empty() {
             groups.remove(&group);
@@ -117,6 +120,7 @@ fn enter_as_owner(entries: &mut [Entry], request: &Request, now: Moment) -> Resu
     if guards >= request.reentry_limit {
         return Err(request.refused(Refusal::OwnerLimit));
     }
+
     let Some(entry) = entries.iter_mut().find(|entry| entry.serves(request, now)) else { return Ok(None) };
     entry.guards += 1;
     Ok(Some(entry.hold.clone()))
@@ -127,13 +131,15 @@ fn enter_as_reader(entries: &mut [Entry], request: &Request, begun: Moment, now:
     if entries.len() < FEW_READERS {
         return None;
     }
+
     let latest = entries.last_mut()?;
     let may_share = latest.admits_reader(begun, now) && latest.serves(request, now);
     if !may_share {
         return None;
     }
+
     latest.guards += 1;
-    // The hold was granted earlier. This reader's copy gets `since: now`, so that its holding time starts when it joins.
+    // This reader's holding time starts when it joins.
     Some(Hold { since: now, ..latest.hold.clone() })
 }
 
@@ -151,7 +157,8 @@ impl Entry {
         if now - self.hold.since >= open_for {
             return false;
         }
-        // `is_wanted` means that others are queued in the store. A reader that came after the grant must not overtake them.
+
+        // A reader that came after the grant must not overtake those who are queued in the store.
         let has_waited_for_grant = begun < self.hold.since;
         has_waited_for_grant || !self.hold.shared.is_wanted()
     }

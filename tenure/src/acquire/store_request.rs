@@ -14,13 +14,10 @@
 //! the next one of its process inherits the request, in any state. A request that is dropped is released in the
 //! background.
 //!
-//! An operation is repeated when it is overdue, because its connection may be dead. But the store may only be slow, so a
-//! late reply counts too. If no reply comes at all, the operations may still arrive, and keep a lock that nobody uses. Then the
-//! request is *withdrawn*: it sends only releases, and begins again with a new id when one of them is answered.
-//!
-//! An operation is *overdue* when its time limit has passed, and *ambiguous* if it got no reply, so that the store may have carried
-//! it out. A release can leave a *tombstone*, which makes the store refuse the id for a while. A waiter's entry in the store's queue
-//! expires after its `queue_ttl`, unless the waiter asks again.
+//! An operation is repeated when it is overdue, because its connection may be dead. But the store may only be slow, so
+//! a late reply counts too. If no reply comes at all, the operations may still arrive, and keep a lock that nobody
+//! uses. Then the request is *withdrawn*: it sends only releases, and begins again with a new id when one of them is
+//! answered.
 
 use std::fmt;
 use std::pin::Pin;
@@ -82,14 +79,14 @@ enum State {
     Over,
 }
 
-/// What the store does with a request if the lock is busy.
+/// The store's treatment of a request if the lock is busy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum IfBusy {
     Queue,
     Leave,
 }
 
-/// What the store answered.
+/// The store's answer, as the task sees it.
 pub(crate) enum Answer {
     Granted(Granted),
     Busy {
@@ -138,11 +135,10 @@ impl StoreRequest {
             answer = self.send_and_receive(if_busy) => return answer,
             () = env.sleep_until(give_up_at), if give_up_at < NEVER => {}
         }
-        // `give_up_at` has come. The client's load limit may still be holding the operation back, so that it is not under way yet. Then
-        // the store has not seen the operation, and is not to blame.
+
+        // If backpressure still holds the operation back, the store is not to blame.
         let Some(sent) = self.under_way_since() else { return Ok(Answer::TimedOut) };
         self.sent = sent;
-        // The operation stays under way. The store is only to blame if it is down, or if a working store would have answered by now.
         match attempt::record_unanswered_at_timeout(&self.holds.store, sent) {
             Some(error) => Ok(Answer::Failed(error)),
             None => Ok(Answer::TimedOut),
@@ -162,17 +158,17 @@ impl StoreRequest {
         }
     }
 
-    /// Waits for the result of the present operation, or for the late reply to an earlier one. If no operation is under way,
-    /// it sends one.
+    /// Waits for the result of the present operation, or for the late reply to an earlier one. If no operation is under
+    /// way, it sends one.
     async fn next_result(&mut self, if_busy: IfBusy) -> Result<attempt::Answer<Replied>> {
         loop {
-            // If an overdue operation has ended meanwhile, its result comes first.
             match Pin::new(&mut self.late).take_output() {
                 // A transient error is ignored, because the operation was counted as failed when it became overdue.
                 Some(Err(error)) if error.is_transient() => {}
                 Some(late_result) => return late_result,
                 None => {}
             }
+
             let awaits_late_reply = self.awaits_late_reply();
             let State::Sent(exchange) = &mut self.state else {
                 self.send(if_busy);
@@ -180,21 +176,21 @@ impl StoreRequest {
             };
             tokio::select! {
                 biased;
-                // The overdue operation has ended. `self.late` keeps its result, and the next round of the loop takes it.
                 () = &mut self.late, if awaits_late_reply => {}
-                // The present operation has got its reply, has failed, or has become overdue.
                 progress = &mut exchange.progress => return self.end_exchange(progress),
             }
         }
     }
 
-    /// Returns the result of the present operation. If the operation is overdue, its reply may still come as a late one.
+    /// Returns the result of the present operation. If the operation is overdue, its reply may still come as a late
+    /// one.
     fn end_exchange(&mut self, progress: Result<Progress>) -> Result<attempt::Answer<Replied>> {
-        // The client's load limit may have held the operation back, so it may have been sent later than `send` has noted.
+        // Backpressure may have delayed the operation beyond the time that `send` has noted.
         if let Some(sent) = self.under_way_since() {
             self.sent = sent;
         }
         self.state = State::Due;
+
         match progress? {
             Progress::Replied(answer) => Ok(answer),
             Progress::Overdue { error, late } => {
@@ -209,10 +205,11 @@ impl StoreRequest {
 
     /// Replaces a request that the store has released by one with a new id.
     fn begin_again(&mut self) {
-        // The assignment to `*self` drops the old request. These three lines keep `drop` from releasing it once more.
+        // These three lines keep the drop of the old request from releasing it once more.
         self.cancel_and_enter(State::Over);
         self.ahead = None;
         self.is_ambiguous = false;
+
         *self = Self::new(self.holds.clone(), self.request.clone(), self.begun, self.span.clone());
     }
 
@@ -225,10 +222,12 @@ impl StoreRequest {
             // A late grant must not be used any more, because the request is about to be released.
             self.late = MaybeDone::Gone;
         }
+
         // The request listens before it asks, because the notification of a grant may arrive before the reply.
         if if_busy == IfBusy::Queue && self.notifications.is_none() {
             self.notifications = Some(store.inner.watch(self.request.key(), self.id));
         }
+
         let op = self.next_op(if_busy);
         let purpose = if self.is_queued() { Purpose::QueuedRequest } else { Purpose::Request };
         self.state = State::Sent(Exchange::begin(&self.holds, &self.request, purpose, op));
@@ -239,7 +238,6 @@ impl StoreRequest {
             return Op::Release(Release { tombstone: self.longest_stay(), ..Release::new(self.id) });
         }
         match if_busy {
-            // With a `queue_ttl` of zero, the store does not queue the request.
             IfBusy::Leave => self.request.op(self.id, Duration::ZERO),
             IfBusy::Queue => self.request.op(self.id, self.next_queue_ttl()),
         }
@@ -259,7 +257,8 @@ impl StoreRequest {
         self.request.terms.ttl.max(self.request.queue_ttl)
     }
 
-    /// Waits until it is time to ask again, at the latest until `latest`. A notification or a late reply ends the rest sooner.
+    /// Waits until it is time to ask again, at the latest until `latest`. A notification or a late reply ends the rest
+    /// sooner.
     ///
     /// # Cancel safety
     ///
@@ -267,13 +266,11 @@ impl StoreRequest {
     pub(crate) async fn rest(&mut self, latest: Moment) {
         let State::Resting { until } = self.state else { return };
         let awaits_late_reply = self.awaits_late_reply();
-        // Only a request that wanted to queue listens for notifications. Any other request does not rest, and is due at once.
         if let Some(notifications) = &mut self.notifications {
             self.was_notified = tokio::select! {
                 biased;
-                // The store says that the request may have been granted.
                 _ = notifications.next() => true,
-                // An overdue operation has ended. `self.late` keeps its result for `next_result`.
+                // `self.late` keeps the result for `next_result`.
                 () = &mut self.late, if awaits_late_reply => false,
                 () = self.holds.store.env.sleep_until(latest.min(until)) => false,
             };
@@ -293,8 +290,8 @@ impl StoreRequest {
         if let State::Sent(exchange) = &self.state { exchange.sent() } else { None }
     }
 
-    /// Cancels the operations that are under way, and goes to the state `next`. An operation that was already sent makes the
-    /// request ambiguous.
+    /// Cancels the operations that are under way, and goes to the state `next`. An operation that was already sent
+    /// makes the request ambiguous.
     fn cancel_and_enter(&mut self, next: State) {
         self.late = MaybeDone::Gone;
         let old_state = std::mem::replace(&mut self.state, next);
@@ -321,7 +318,8 @@ impl StoreRequest {
     pub(crate) fn adopt(&mut self, request: Arc<Request>, span: Trace) {
         self.request = request;
         self.span = span;
-        // An operation that was begun in another runtime may stop with that runtime. So the new task sends one of its own.
+        // An operation that was begun in another runtime may stop with that runtime. So the new task sends one of its
+        // own.
         if let State::Sent(exchange) = &self.state
             && exchange.runtime != env::runtime_id()
         {
@@ -334,27 +332,26 @@ impl StoreRequest {
         let now = self.holds.store.env.now();
         let answer = match result {
             Ok(answer) => answer,
-            // After a failure that may pass, the request rests and asks again.
             Err(error) if error.is_transient() => return Ok(self.rest_after_failure(error, now)),
             Err(error) => {
                 self.cancel_and_enter(State::Over);
                 return Err(error);
             }
         };
-        // One answer is enough, so we cancel any other operation that is still under way. The request is over, unless the lock is
-        // busy or the grant has come too late. Those two cases set another state below.
+
+        // One answer is enough, so any other operation in flight is cancelled. A busy lock and a grant that has come
+        // too late set another state below.
         self.cancel_and_enter(State::Over);
         let Replied { reply, sent, queue_ttl } = answer.value;
         self.sent = sent;
-        // `first_send_error` is set if the operation was sent again after a hang-up, and its first copy got no reply.
         self.is_ambiguous |= answer.first_send_error.is_some();
+
         match reply.outcome {
             Outcome::Held { fence, waiting, .. } => Ok(self.accept_grant(&reply, Fence::new(fence), waiting, now)),
             Outcome::Busy { ahead, retry_in } => {
-                // The store works, so earlier failures no longer count.
                 self.backoff = Backoff::default();
                 self.unanswered_since = None;
-                // The store only queues a request that has asked with a `queue_ttl`.
+
                 let was_queued = !queue_ttl.is_zero();
                 if was_queued {
                     self.ahead = Some(ahead);
@@ -383,12 +380,13 @@ impl StoreRequest {
         // The deadline counts from when the request was sent, because the store cannot have granted it earlier.
         let deadline = certain_until(self.sent, first_ttl);
         if deadline <= now {
-            // The hold is over before it could be used. `NoReply` makes the request ambiguous, so that `drop` releases it if the task
-            // gives up.
+            // The hold is over before it could be used. `NoReply` makes the request ambiguous, so that `drop` releases
+            // it if the task gives up.
             let key = self.request.key();
             let message = format!("the store took longer than the ttl to grant the lock {key:?}");
             return self.rest_after_failure(Error::new(ErrorKind::NoReply, message), now);
         }
+
         let granted = Granted {
             id: self.id,
             fence,
@@ -398,7 +396,9 @@ impl StoreRequest {
             store_clock: ClockReading::of(reply, now),
             is_wanted: waiting > 0,
         };
-        // From here on, the hold is responsible for the release. These two lines keep `drop` from releasing the request.
+
+        // From here on, the hold is responsible for the release. These two lines keep `drop` from releasing the
+        // request.
         self.ahead = None;
         self.is_ambiguous = false;
         Answer::Granted(granted)
@@ -412,13 +412,13 @@ impl StoreRequest {
                 self.unanswered_since = Some(self.sent);
             }
         }
+
         let store = &self.holds.store;
         let mut until = now + self.backoff.next_jittered_delay(&store.env);
-        // The store may only be slow, and still be working on an overdue operation. A new operation would get in its way. So the rest
-        // lasts at least until a slow answer would have come.
+        // The store may only be slow, and still be working on an overdue operation. A new operation would get in its
+        // way. So the rest lasts at least until a slow answer would have come.
         if self.awaits_late_reply() {
             let no_minimum = Duration::ZERO;
-            // This is the time of the store's slowest recent answer, plus a margin.
             let time_for_slow_answer = store.health.grown_limit(no_minimum, now);
             until = until.max(self.sent + time_for_slow_answer);
         }
@@ -429,17 +429,20 @@ impl StoreRequest {
     /// How long the request's entry in the store's queue is to last after the next operation.
     fn next_queue_ttl(&self) -> Duration {
         let usual = self.request.queue_ttl;
-        // Far back in the queue, the entry lasts longer the longer the request has waited, so that the waiter can ask rarely. But if
-        // the waiter dies, those behind it may have to wait until its entry expires. So this stops at four times the usual time.
+        // Far back in the queue, the entry lasts longer the longer the request has waited, so that the waiter can ask
+        // rarely. But if the waiter dies, those behind it may have to wait until its entry expires. So this stops at
+        // four times the usual time.
         let is_far_back = self.ahead.is_some_and(|ahead| ahead >= FAR_BACK);
         let time_for_position = if is_far_back { (usual + self.waited()).min(4 * usual) } else { usual };
+
         // On a slow store, the entry must not expire between two operations. Otherwise each grant would come too late.
         let slowest = self.slowest_answer();
         let usual_time_between_operations = usual / 3;
         let is_store_slow = slowest > usual_time_between_operations;
         let extra_for_slow_store = if is_store_slow { SLOW_ANSWERS_TO_OUTLAST * slowest } else { Duration::ZERO };
-        // When the store grants the lock to a waiter, the hold keeps the expiry of the waiter's entry, and nothing can shorten a hold.
-        // So the entry must not last longer than the ttl.
+
+        // When the store grants the lock to a waiter, the hold keeps the expiry of the waiter's entry, and nothing can
+        // shorten a hold. So the entry must not last longer than the ttl.
         (time_for_position + extra_for_slow_store).min(self.request.terms.ttl)
     }
 
@@ -453,28 +456,27 @@ impl StoreRequest {
         self.holds.store.health.slowest_recent_answer(self.sent)
     }
 
-    /// How long a queued request rests before it is sent again. Its entry lasts for `entry_ttl`, and `ahead` waiters are before it.
-    /// The store has said that no holder or waiter expires before `retry_in` has passed.
+    /// How long a queued request rests before it is sent again. Its entry lasts for `entry_ttl`, and `ahead` waiters
+    /// are before it. The store has said that no holder or waiter expires before `retry_in` has passed.
     fn time_to_rest(&self, entry_ttl: Duration, ahead: u32, retry_in: Duration) -> Duration {
         let store = &self.holds.store;
-        // A waiter usually refreshes its entry after a third of the configured `queue_ttl`. An entry that is shorter than that is
-        // refreshed after a third of its own ttl.
         let refresh = entry_ttl.min(self.request.queue_ttl) / 3;
         if !store.inner.capabilities().notifications {
-            // The waiter has to poll. It polls less often the longer it has waited, and the further back it is.
+            // The waiter polls less often the longer it has waited, and the further back it is.
             let (shortest, longest) = store.properties.waiting.poll;
             let poll = (self.waited() / 8).clamp(shortest, longest);
             let factor_for_position = 1 + ahead / FAR_BACK;
             return refresh.min(poll * factor_for_position);
         }
+
         match ahead {
-            // The first waiter also asks just after the holder's ttl has ended, because a holder that has died causes no notification.
+            // The first waiter also asks just after the holder's ttl has ended, because a holder that has died causes
+            // no notification.
             0 => refresh.min(retry_in + Duration::from_millis(1)),
             1..FAR_BACK => refresh,
-            // A waiter far back has an entry that lasts longer (see `next_queue_ttl`), so it can rest for longer.
             FAR_BACK.. => {
-                // A usual entry lasts for `3 * refresh`, so `2 * refresh` is left when its waiter asks again. A waiter far back keeps
-                // the same reserve, plus time for slow answers.
+                // A usual entry lasts for `3 * refresh`, so `2 * refresh` is left when its waiter asks again. A waiter
+                // far back keeps the same reserve, plus time for slow answers.
                 let reserve = 2 * refresh + SLOW_ANSWERS_TO_OUTLAST * self.slowest_answer();
                 entry_ttl.saturating_sub(reserve).max(refresh)
             }
@@ -486,13 +488,12 @@ impl Drop for StoreRequest {
     /// Releases the request in the background, if the store may have it or may still get it.
     fn drop(&mut self) {
         self.cancel_and_enter(State::Over);
-        // An operation that got no reply may have reached the store, or may still do so.
         let may_reach_store = self.is_ambiguous;
         let needs_release = self.is_queued() || may_reach_store;
         if !needs_release {
             return;
         }
-        // The request stops listening for its grant.
+
         self.notifications = None;
         let terms = &self.request.terms;
         let now = self.holds.store.env.now();
@@ -501,11 +502,13 @@ impl Drop for StoreRequest {
         let tombstone = if may_reach_store { longest_stay } else { Duration::ZERO };
         // Without an operation on its way, the request is only a waiter, whose entry expires with its `queue_ttl`.
         let expires_in = if may_reach_store { longest_stay } else { self.next_queue_ttl() };
+
         let pending = PendingRelease {
             terms: terms.clone(),
             op: Release { tombstone, ..Release::new(self.id) },
             expires: now + expires_in,
-            // An operation that arrives late can keep the request in the store beyond `expires`. So we repeat a failed release for longer.
+            // An operation that arrives late can keep the request in the store beyond `expires`. So we repeat a failed
+            // release for longer.
             retry_until: now + longest_stay + terms.op_timeout,
             held_for: None,
             span: self.span.clone(),

@@ -18,7 +18,8 @@ pub(crate) struct UnansweredReleases {
 }
 
 impl UnansweredReleases {
-    /// Call it before a release is sent. If an earlier release of the lease got no reply, this returns when that one was sent.
+    /// Call it before a release is sent. If an earlier release of the lease got no reply, this returns when that one
+    /// was sent.
     pub(crate) fn insert(&self, id: RequestId, now: Moment) -> Option<Moment> {
         let mut sent_at = self.sent_at.lock();
         // Old entries are only removed when the map would have to grow, so that few calls search all of it.

@@ -7,11 +7,6 @@
 //! * before its entry in the store's queue expires, and, if it is the first waiter, when the holder's ttl ends;
 //! * every 5 to 100 ms if the store has no notifications (`StoreRequest::time_to_rest` has all these times);
 //! * after a short backoff if the store has failed, and when the user's policy for retries says so.
-//!
-//! The *local queue* holds the tasks of this process that want the same lock. Only the few at its *front* ask the store. When one of
-//! them gives up, the next task *inherits* its request. The holder of a mutex may *pass on* its hold to the next task without the
-//! store. With the option `keep_for`, a process *keeps* a hold that no task uses. An *owner* is a name whose requests do not exclude
-//! each other. An *outage* is a time in which the store fails. A *fence* is the number that rises with each grant.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +26,8 @@ use crate::hold::state::Granted;
 
 /// How long another process may take to release a lock that it only keeps.
 const KEPT_PAUSE: Duration = Duration::from_millis(2);
-/// The `give_up_at` of `try_lock`. It has no timeout of its own, because the `op_timeout` limits each of its operations.
+/// The `give_up_at` of `try_lock`. It has no timeout of its own, because the `op_timeout` limits each of its
+/// operations.
 const NO_TIMEOUT: Moment = NEVER;
 
 /// Waits until the lock is granted. It gives up at `give_up_at`, or when the store has failed for `longest_outage`.
@@ -43,11 +39,11 @@ pub(crate) async fn wait(
 ) -> Result<HeldLock> {
     client.check_open()?;
     stop_if_process_exits().await?;
+
     let mut acquisition = Acquisition::new(client, request);
     let result = acquisition.report.span().instrument(acquisition.wait(give_up_at, longest_outage)).await;
     match result {
-        // The process may have begun to exit while the grant was on its way. Then `keep_unless_process_exits` releases the lock, and
-        // waits for the end of the process. Otherwise it returns the lock at once.
+        // The process may have begun to exit while the grant was on its way.
         Ok(held) => keep_unless_process_exits(held).await,
         Err(error) => {
             acquisition.report.failed(&error);
@@ -60,11 +56,11 @@ pub(crate) async fn wait(
 pub(crate) async fn try_lock(client: &Arc<ClientCore>, request: &Arc<Request>) -> Result<Option<HeldLock>> {
     client.check_open()?;
     stop_if_process_exits().await?;
+
     let mut acquisition = Acquisition::new(client, request);
     let result = acquisition.report.span().instrument(acquisition.try_lock()).await;
     match result {
-        // The process may have begun to exit while the grant was on its way. Then `keep_unless_process_exits` releases the lock, and
-        // waits for the end of the process. Otherwise it returns the lock at once.
+        // The process may have begun to exit while the grant was on its way.
         Ok(Some(held)) => keep_unless_process_exits(Some(held)).await,
         Ok(None) => {
             acquisition.report.busy();
@@ -77,10 +73,9 @@ pub(crate) async fn try_lock(client: &Arc<ClientCore>, request: &Arc<Request>) -
     }
 }
 
-/// Completes at once, unless the process has begun to exit. An exiting process gets no further lock, so then this waits for the end
-/// of the process. If the process still runs after a moment, this fails.
+/// Completes at once, unless the process has begun to exit. An exiting process gets no further lock, so then this waits
+/// for the end of the process. If the process still runs after a moment, this fails.
 pub(crate) fn stop_if_process_exits() -> impl Future<Output = Result<()>> {
-    // The caller has no lock yet, so there is nothing to keep.
     keep_unless_process_exits(())
 }
 
@@ -118,20 +113,19 @@ impl<'a> Acquisition<'a> {
 
     /// Waits for the lock in three steps.
     ///
-    /// The callers put this future into a box, and `malloc` is slower above a kilobyte. To keep that box small, the steps that
-    /// only a busy lock needs get boxes of their own.
+    /// The callers put this future into a box, and `malloc` is slower above a kilobyte. To keep that box small, the
+    /// steps that only a busy lock needs get boxes of their own.
     async fn wait(&mut self, give_up_at: Moment, longest_outage: Option<Duration>) -> Result<HeldLock> {
         // 1. The task may share a hold that this process has already, as the same owner or as one of many readers.
         if let Some(held) = self.join_shared_hold()? {
             return Ok(held);
         }
+
         // 2. The task queues behind the other tasks of this process. One of them may pass its hold on.
         let mut limits = WaitLimits::new(self.request, give_up_at, longest_outage);
         if self.request.local_queue {
             self.join_local_queue();
         }
-        // `may_ask_from` is `None` while the task is behind other tasks. It is in the future while this process pauses to let other
-        // libraries take the lock.
         let may_ask_now = self.may_ask_from().is_some_and(|from| from <= self.now);
         if !may_ask_now {
             let held = Box::pin(self.wait_in_process(&mut limits)).await?;
@@ -139,11 +133,11 @@ impl<'a> Acquisition<'a> {
                 return Ok(held);
             }
         }
+
         // 3. The task asks the store, which grants the lock or queues the request. Then it rests, and asks again.
         loop {
             self.client.check_open()?;
-            // After each attempt, a request *rests* until it is time to ask again. A request that the task has inherited may still be
-            // resting, and then the task does not send it yet.
+            // An inherited request may still be resting.
             let is_resting = self.ensure_store_request().rests_until().is_some();
             if !is_resting {
                 match self.ask(IfBusy::Queue, give_up_at).await? {
@@ -153,7 +147,6 @@ impl<'a> Acquisition<'a> {
                     Answer::Failed(_) | Answer::TimedOut => {}
                 }
             }
-            // `rest` ends the wait with an error once the time or the retries are used up.
             Box::pin(self.rest(&mut limits)).await?;
         }
     }
@@ -163,21 +156,22 @@ impl<'a> Acquisition<'a> {
         if let Some(held) = self.join_shared_hold()? {
             return Ok(Some(held));
         }
-        // The task only joins the local queue if it asks for a mutex whose hold may be passed on. The queue then shows whether this
-        // process keeps an unused hold (`keep_for`), and whether another task is ahead of this one.
+
+        // The queue of a mutex shows whether this process keeps an unused hold, and whether another task is ahead.
         if self.request.may_pass_on {
             self.join_local_queue();
         }
         if let Some(held) = self.take_kept_hold().await {
             return Ok(Some(held));
         }
+
         // Another task of this process has the mutex or asks for it, so there is no need to ask the store.
         if self.position.as_ref().is_some_and(Position::waits_behind_mutex_task) {
             self.check_front_has_no_outage()?;
             return Ok(None);
         }
+
         let answer = match self.ask(IfBusy::Leave, NO_TIMEOUT).await? {
-            // Another process may only be keeping the lock, and releases it now that we have asked.
             Answer::Busy { .. } if self.request.may_be_kept => self.ask_again_for_kept_lock().await?,
             answer => answer,
         };
@@ -188,7 +182,8 @@ impl<'a> Acquisition<'a> {
         }
     }
 
-    // -- 1. sharing a hold -----------------------------------------------------------------------------------------------
+    // -- 1. sharing a hold
+    // -----------------------------------------------------------------------------------------------
 
     /// Returns the lock if this process has a hold that the task may share, as the same owner or as one more reader.
     fn join_shared_hold(&mut self) -> Result<Option<HeldLock>> {
@@ -197,7 +192,8 @@ impl<'a> Acquisition<'a> {
         Ok(Some(self.acquired_in_process(hold)))
     }
 
-    // -- 2. in the local queue -------------------------------------------------------------------------------------------
+    // -- 2. in the local queue
+    // -------------------------------------------------------------------------------------------
 
     fn join_local_queue(&mut self) {
         self.position = Some(self.client.queue.join(self.request, self.now));
@@ -213,44 +209,45 @@ impl<'a> Acquisition<'a> {
 
     /// Waits until the task may ask the store. Returns the lock if the task gets it before that.
     async fn wait_in_process(&mut self, limits: &mut WaitLimits) -> Result<Option<HeldLock>> {
-        // `may_reenter` says that the lock is reentrant, or that the user has named an owner. The owner may hold the lock already, and the
-        // tasks ahead may be waiting for it. So such a task also asks the store before it is at the front. Other tasks never ask early.
+        // An owner may hold the lock already, and the tasks ahead may be waiting for it.
         let mut ask_early_at = if self.request.may_reenter { self.now } else { NEVER };
         while self.may_ask_from().is_none() {
             let NextRetry::At(retry_at) = limits.next_retry(self.now) else {
-                // The user's retries are used up. The task asks the store one last time, and fails unless the lock is granted.
                 let held = self.acquire_now_or_give_up(limits.give_up_at).await?;
                 return Ok(Some(held));
             };
+
             if ask_early_at <= self.now {
                 if let Some(held) = self.ask_early(limits.give_up_at).await? {
                     return Ok(Some(held));
                 }
-                // The pause before the next early request is as long as the whole wait so far, so the pauses double. The shortest pause
-                // is `queue_ttl`, the time for which an entry lasts in the store's queue.
+                // Exponential backoff: each pause is as long as the whole wait so far.
                 let waited = self.now - self.report.begun;
                 ask_early_at = self.now + self.request.queue_ttl.max(waited);
             }
+
             let wake_at = retry_at.min(ask_early_at).min(limits.give_up_at);
             if let Some(hold) = self.wait_for_front(wake_at).await {
                 return Ok(Some(self.take_passed_hold(hold).await));
             }
+
             self.client.check_open()?;
             // Another task may have got a hold meanwhile that this one can share.
             if let Some(held) = self.join_shared_hold()? {
                 return Ok(Some(held));
             }
+
             // This task is not asking the store, so it learns of an outage from the tasks at the front.
             self.outage = self.outage_of_the_front();
             self.check_limits(limits)?;
         }
-        // The task is at the front now. But on a `polled` store, a process that has had the mutex for long pauses for other libraries.
+
         self.wait_for_end_of_pause(limits.give_up_at).await;
         Ok(None)
     }
 
-    /// After a process has had a mutex for long, it leaves the lock free for a moment, so that other libraries can take it. This
-    /// waits until that pause is over. A task that would have to give up before then does not wait.
+    /// Waits for the end of the pause for other libraries (`local_queue/pause.rs`). A task that would have to give up
+    /// before then does not wait.
     async fn wait_for_end_of_pause(&mut self, give_up_at: Moment) {
         let Some(pause_end) = self.position.as_ref().and_then(Position::asks_from) else { return };
         if pause_end < give_up_at {
@@ -259,26 +256,26 @@ impl<'a> Acquisition<'a> {
         }
     }
 
-    /// Waits until the task is at the front, but not beyond `deadline`. Returns the hold if one was passed on to the task. If the
-    /// task inherits a request instead, that becomes its `store_request`.
+    /// Waits until the task is at the front, but not beyond `deadline`. Returns the hold if one was passed on to the
+    /// task. If the task inherits a request instead, that becomes its `store_request`.
     async fn wait_for_front(&mut self, deadline: Moment) -> Option<Hold> {
         let client = self.client;
         let request = self.request;
-        // `ask_early` may just have taken the task out of the local queue. Then the task has no position, and nothing to wait for.
+        // `ask_early` may just have taken the task out of the local queue.
         let position = self.position.as_mut()?;
         if let Some(ahead) = position.ahead() {
             self.report.waiting(ahead);
         }
-        // Another task may be stuck at the front, because nobody polls it any more. So our task wakes after one `queue_ttl` at the
-        // latest, and then calls `remove_stale_front` below.
+
+        // Wake up in time to remove a task that is stuck at the front because nobody polls it any more.
         let wake_at = deadline.min(self.now + request.queue_ttl);
         let next = tokio::select! {
             biased;
-            // The task has reached the front, and learns what it is to do there.
             next = client.queue.next(&client.holds, request, position) => next,
             () = client.store.env.sleep_until(wake_at) => None,
             () = client.closed() => None,
         };
+
         self.now = client.store.env.now();
         match next {
             Some(Next::Take(hold)) => return Some(hold),
@@ -287,7 +284,6 @@ impl<'a> Acquisition<'a> {
                 store_request.adopt(request.clone(), self.report.span());
             }
             Some(Next::Ask { inherited: None }) => {}
-            // The task is not at the front yet, and the tasks there may be stuck.
             None => client.queue.remove_stale_front(request.key(), self.now),
         }
         None
@@ -296,8 +292,8 @@ impl<'a> Acquisition<'a> {
     /// Takes a hold that was passed on.
     async fn take_passed_hold(&mut self, hold: Hold) -> HeldLock {
         let held = self.acquired_in_process(hold);
-        // The store takes its fences from its clock, and its next grant must get a higher fence than this hold. So the task waits
-        // until that clock has passed the hold's fence.
+        // The store takes its fences from its clock, and its next grant must get a higher fence than this hold. So the
+        // task waits until that clock has passed the hold's fence.
         let ready_at = held.hold.shared.fence_usable_at();
         self.client.store.env.sleep_until(ready_at).await;
         held
@@ -310,12 +306,14 @@ impl<'a> Acquisition<'a> {
         }
     }
 
-    /// Takes the task's request to the store if the next task could inherit it. If no task does, dropping it releases it.
+    /// Takes the task's request to the store if the next task could inherit it. If no task does, dropping it releases
+    /// it.
     fn take_open_request(&mut self) -> Option<Box<StoreRequest>> {
         self.store_request.take_if(|request| request.may_be_in_store())
     }
 
-    // -- 3. at the store -------------------------------------------------------------------------------------------------
+    // -- 3. at the store
+    // -------------------------------------------------------------------------------------------------
 
     /// The task's request to the store. This creates one if the task has none yet.
     fn ensure_store_request(&mut self) -> &mut StoreRequest {
@@ -330,10 +328,10 @@ impl<'a> Acquisition<'a> {
     ///
     /// Those after which asking again cannot help.
     async fn ask(&mut self, if_busy: IfBusy, give_up_at: Moment) -> Result<Answer> {
-        // The store gets at least a millisecond to answer, also if the task's time has passed.
         let give_up_at = give_up_at.max(self.now + Duration::from_millis(1));
         let answer = self.ensure_store_request().ask(if_busy, give_up_at).await?;
         self.now = self.client.store.env.now();
+
         if let Answer::Busy { .. } = answer {
             self.was_busy = true;
         }
@@ -349,23 +347,24 @@ impl<'a> Acquisition<'a> {
     async fn rest(&mut self, limits: &mut WaitLimits) -> Result<()> {
         let client = self.client;
         let env = &client.store.env;
-        // The local queue removes a task from the front if it hears nothing of it. So the task says when it will ask again.
+        // The local queue removes a task from the front if it hears nothing of it. So the task says when it will ask
+        // again.
         if let Some(position) = &self.position
             && let Some(store_request) = &self.store_request
         {
             let asks_again_at = store_request.rests_until().unwrap_or(self.now);
             client.queue.note_not_granted(position, store_request, asks_again_at, &self.outage);
         }
+
         self.check_limits(limits)?;
-        // The wait ends here if the user's retries are used up.
         let NextRetry::At(retry_at) = limits.next_retry(self.now) else { return Err(self.final_error()) };
         tokio::select! {
             biased;
-            // It is time to ask again, or the store has sent a notification.
             () = self.ensure_store_request().rest(retry_at) => {}
             () = env.sleep_until(limits.give_up_at), if limits.give_up_at < NEVER => {}
             () = client.closed() => {}
         }
+
         self.now = env.now();
         self.check_limits(limits)
     }
@@ -378,7 +377,8 @@ impl<'a> Acquisition<'a> {
         self.acquired(hold, was_notified)
     }
 
-    // -- the end ---------------------------------------------------------------------------------------------------------
+    // -- the end
+    // ---------------------------------------------------------------------------------------------------------
 
     /// Ends the acquisition with a hold that another task of this process passes on or shares.
     fn acquired_in_process(&mut self, hold: Hold) -> HeldLock {
@@ -389,17 +389,18 @@ impl<'a> Acquisition<'a> {
     /// Ends the acquisition with a hold. `was_notified` says that a notification of the store has ended the wait.
     fn acquired(&mut self, hold: Hold, was_notified: bool) -> HeldLock {
         self.report.acquired(&hold, was_notified, self.now);
-        // The holder of a mutex stays at the front of the local queue. Its guard needs the task's number to leave the queue later.
+
+        // The holder of a mutex stays at the front of the local queue. Its guard needs the task's number to leave the
+        // queue later.
         let mut task_at_front = None;
         if let Some(position) = self.position.take() {
-            // If the task got the lock by sharing a hold of this process, it no longer needs the request that it may have in the store.
-            // `note_granted` takes that request out of `unused_request` if the next task can inherit it.
             let mut unused_request = self.take_open_request();
             let queue = &self.client.queue;
             task_at_front = queue.note_granted(position, self.request, &hold, &mut unused_request, self.now);
             // If no task has inherited the request, dropping it releases it in the store.
             drop(unused_request);
         }
+
         HeldLock::new(self.client.clone(), self.request.owner.clone(), hold, task_at_front)
     }
 
@@ -416,6 +417,7 @@ impl<'a> Acquisition<'a> {
         let is_behind_a_holder =
             self.position.as_ref().is_some_and(|position| self.client.queue.waits_for_holder(key, position));
         let waited = self.now - self.report.begun;
+
         let reason = if let Some(error) = self.outage.last_error() {
             GaveUp::Outage { lasted: self.outage.lasted(self.now), error }
         } else if self.was_busy || is_behind_a_holder {
@@ -426,16 +428,19 @@ impl<'a> Acquisition<'a> {
         reason.into_error(key)
     }
 
-    // -- special cases, which an ordinary wait does not need -------------------------------------------------------------
+    // -- special cases, which an ordinary wait does not need
+    // -------------------------------------------------------------
 
     /// Asks the store for an owner, although the task is not at the front. Returns the lock if the store grants it.
     ///
-    /// The owner may hold the lock already, also in another process. Then it must not wait behind tasks that wait for that owner.
+    /// The owner may hold the lock already, also in another process. Then it must not wait behind tasks that wait for
+    /// that owner.
     async fn ask_early(&mut self, give_up_at: Moment) -> Result<Option<HeldLock>> {
         match self.ask(IfBusy::Leave, give_up_at).await? {
             Answer::Granted(granted) => return Ok(Some(self.begin_hold(granted))),
-            // The store would put this request at the head of its queue, as it does for an owner that reads and now wants to write.
-            // Such a request must not wait behind other tasks here, so the task leaves the local queue and asks the store itself.
+            // The store would put this request at the head of its queue, as it does for an owner that reads and now
+            // wants to write. Such a request must not wait behind other tasks here, so the task leaves the local queue
+            // and asks the store itself.
             Answer::Busy { ahead: 0 } => self.leave_local_queue(),
             Answer::Busy { .. } | Answer::Failed(_) | Answer::TimedOut => {}
         }
@@ -456,8 +461,9 @@ impl<'a> Acquisition<'a> {
         if !position.is_offered_a_hold() {
             return None;
         }
+
         let client = self.client;
-        // The task is offered a hold already, so `next` does not wait for other tasks. It only accepts that hold.
+        // With a hold on offer, `next` does not wait for other tasks.
         let next_step = Box::pin(client.queue.next(&client.holds, self.request, position)).await;
         match next_step {
             Some(Next::Take(hold)) => Some(self.take_passed_hold(hold).await),
@@ -468,28 +474,29 @@ impl<'a> Acquisition<'a> {
         }
     }
 
-    /// Asks once more after a short pause. Another process might just be keeping the lock (`keep_for`), and our first request has
-    /// made the store notify that process.
+    /// Asks once more after a short pause. Another process might just be keeping the lock (`keep_for`), and our first
+    /// request has made the store notify that process.
     async fn ask_again_for_kept_lock(&mut self) -> Result<Answer> {
         self.client.store.env.sleep(KEPT_PAUSE).await;
         self.ask(IfBusy::Leave, NO_TIMEOUT).await
     }
 
-    /// Updates the outage after an attempt. An answer of the store ends the outage, and a failure begins or continues it. An outage
-    /// that has become long is reported.
+    /// Updates the outage after an attempt. An answer of the store ends the outage, and a failure begins or continues
+    /// it. An outage that has become long is reported.
     fn track_outage(&mut self, answer: &Answer, give_up_at: Moment) {
         if matches!(answer, Answer::Granted(_) | Answer::Busy { .. }) {
             self.outage = Outage::default();
             return;
         }
+
         // The outage may have begun before this task reached the front.
         self.outage.inherit(self.outage_of_the_front());
         let sent = self.ensure_store_request().sent;
-        // The answer is `Failed` or `TimedOut` here. `TimedOut` means that the task's own timeout has cut the request off before the
-        // store's answer was due. That is not the store's fault, so it adds nothing to the outage.
+        // `TimedOut` is not the store's fault, so it adds nothing to the outage.
         let Answer::Failed(error) = answer else { return };
-        // The task's timeout may also cut a request off when its answer is overdue, and that counts as `Failed`. The error then only
-        // says that no answer came. So we prefer an earlier error of the outage, which says more about the cause.
+
+        // If the task's timeout has cut the request off, the error only says that no answer came. An earlier error of
+        // the outage says more about the cause.
         let was_cut_off = self.now >= give_up_at;
         let earlier_error = if was_cut_off { self.outage.last_error().cloned() } else { None };
         let cause = earlier_error.as_ref().unwrap_or(error);
@@ -499,8 +506,8 @@ impl<'a> Acquisition<'a> {
         }
     }
 
-    /// Returns the store's last error if the requests of the tasks at the front have failed for longer than one request may take.
-    /// So a task that does not ask the store itself still learns of an outage.
+    /// Returns the store's last error if the requests of the tasks at the front have failed for longer than one request
+    /// may take. So a task that does not ask the store itself still learns of an outage.
     fn check_front_has_no_outage(&self) -> Result<()> {
         let outage = self.outage_of_the_front();
         match outage.last_error() {

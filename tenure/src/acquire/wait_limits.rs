@@ -46,7 +46,8 @@ impl WaitLimits {
         now >= self.give_up_at || is_outage_too_long
     }
 
-    /// When the user's policy asks the store again. Once the planned time has passed, this uses up the policy's next delay.
+    /// When the user's policy asks the store again. Once the planned time has passed, this uses up the policy's next
+    /// delay.
     pub(crate) fn next_retry(&mut self, now: Moment) -> NextRetry {
         let Some(delays) = &mut self.delays else { return NextRetry::At(NEVER) };
         if self.retry_at <= now {

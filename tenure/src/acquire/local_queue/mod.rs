@@ -1,8 +1,8 @@
 //! The local queue: the tasks of one process that want the same lock.
 //!
 //! Only a few tasks ask the store, so a thousand tasks are a few entries in the store's queue. If one of them gives up,
-//! the next task *inherits* its request, and with it the position in the store's queue. The holder of a mutex may *pass
-//! on* its hold: the next task gets it with a later fence, and the store is not asked.
+//! the next task *inherits* its request, and with it the position in the store's queue. The holder of a mutex may pass
+//! its hold on to the next task.
 //!
 //! [`queue`] decides who is next, and has the diagram of all states. This file carries those decisions out: it wakes
 //! the tasks.
@@ -10,10 +10,8 @@
 //! A lock has up to two local queues. The exclusive requests that may pass a hold to each other are in the *mutex*
 //! queue. All other requests are in the second one.
 //!
-//! The *front* of a queue is the few tasks that ask the store. The holder of a mutex also stays there. A task that reaches the front
-//! has to *accept* its step in time, and to report when it asks again. Otherwise it counts as *abandoned*, and loses its position.
-//! With the option `keep_for`, the process *keeps* a hold for a task that has not come yet. A *pause* is a moment for which the
-//! process leaves a mutex free for other libraries, after a long *streak* in which its tasks have passed the hold on.
+//! A task that reaches the front has to *accept* its step in time, and to report when it asks again. Otherwise it
+//! counts as *abandoned*, and loses its position.
 
 mod pause;
 mod queue;
@@ -63,11 +61,11 @@ struct LockQueue {
     /// The store has queued a request, and no grant has found the store's queue empty since.
     was_busy: bool,
     outage: Outage,
-    /// Since this time, its tasks have had the lock one after the other, without waiting for the store.
+    /// A *streak* is a time in which its tasks have the lock one after the other, without waiting for the store.
     streak_began: Moment,
 }
 
-/// What follows from an event in one queue. [`Queues::carry_out`] does it.
+/// The consequences of an event in one queue, for [`Queues::carry_out`].
 #[must_use]
 struct Effects {
     actions: Actions<Arc<SharedHold>>,
@@ -155,24 +153,20 @@ impl LocalQueue {
         position: &mut Position,
     ) -> Option<Next> {
         let mut next = match &mut position.stage {
-            // The queue sends the step when the task reaches the front. Should the sender be dropped without a message, we assume the
-            // step `Ask`. That is safe, because we check below whether the task is at the front.
+            // Assuming `Ask` for a dropped sender is safe, because we check below whether the task is at the front.
             Stage::Waiting { receiver, .. } => receiver.await.unwrap_or(Next::Ask { inherited: None }),
             Stage::Offered(hold) => Next::Take(hold.clone()),
-            // The task has accepted its step already.
             Stage::AtFront { .. } => return None,
         };
         if let Next::Take(hold) = &next {
-            // `restore_ttl` may renew the hold. The position keeps the hold meanwhile, in case this future is dropped.
+            // The position keeps the hold during the renewal, in case this future is dropped.
             position.stage = Stage::Offered(hold.clone());
             passing::restore_ttl(holds, hold).await;
         }
 
         let now = holds.store.env.now();
         let mut queues = self.queues.lock();
-        // The task accepts its step, unless it has lost the hold or its position by now.
         let has_accepted = match &mut next {
-            // `try_accept` also changes `hold`: it stores there when this task's turn with the lock began.
             Next::Take(hold) => passing::try_accept(holds, hold),
             Next::Ask { .. } => queues.try_accept_to_ask(request, position, now),
         };
@@ -182,13 +176,14 @@ impl LocalQueue {
             // The task keeps its number, so it is ahead of all tasks that came later.
             *position = queues.join(request, position.task, now);
         }
+
         // `next` may have an inherited request, which must not be dropped while the queues are locked.
         drop(queues);
         if has_accepted { Some(next) } else { None }
     }
 
-    /// Notes that a task at the front did not get the lock with `store_request`, and asks the store again at `asks_at`. The tasks
-    /// behind it learn from this whether the lock is busy or the store fails.
+    /// Notes that a task at the front did not get the lock with `store_request`, and asks the store again at `asks_at`.
+    /// The tasks behind it learn from this whether the lock is busy or the store fails.
     pub(crate) fn note_not_granted(
         &self,
         position: &Position,
@@ -197,9 +192,9 @@ impl LocalQueue {
         outage: &Outage,
     ) {
         let request = &store_request.request;
-        // If the task has not reported again by this time, it counts as abandoned.
         let abandoned_at = request.abandoned_at(asks_at);
         let event = Event::NotGranted { task: position.task, abandoned_at };
+
         let mut queues = self.queues.lock();
         let Some(queue) = queues.queue_if_at_front(request.key(), position) else { return };
         queue.handle_and_restart_streak(event, asks_at);
@@ -210,8 +205,9 @@ impl LocalQueue {
     /// Notes that a task got the lock. For a mutex, this returns the number with which the task has to call
     /// [`release`](Self::release).
     ///
-    /// A task can get the lock by sharing the hold of another task. It then no longer needs its own request in the store, and passes
-    /// that as `unused_request`. If the next task wants the same from the store, it inherits that request.
+    /// A task can get the lock by sharing the hold of another task. It then no longer needs its own request in the
+    /// store, and passes that as `unused_request`. If the next task wants the same from the store, it inherits that
+    /// request.
     pub(crate) fn note_granted(
         &self,
         position: Position,
@@ -221,41 +217,35 @@ impl LocalQueue {
         now: Moment,
     ) -> Option<u64> {
         let Position { task, kind, stage } = position;
-        // Dropping a request calls the store, which must not happen while the queues are locked. This variable is declared before
-        // `queues`, so a request that we move into it is dropped after the queues are unlocked.
+        // Declared before `queues`: dropping a request calls the store, which must not happen under the mutex.
         let _drop_after_unlock;
         let mut queues = self.queues.lock();
         let unaccepted = queues.stop_waiting(task, stage);
         if let Some(Next::Ask { inherited: Some(inherited) }) = unaccepted {
-            // The task has just inherited a request that it no longer needs. That request becomes the `unused_request`, which
-            // `carry_out_with_request` below gives to the next task.
             _drop_after_unlock = unused_request.take();
             *unused_request = Some(inherited);
         }
 
-        // The *width* of the front is the number of tasks that may ask the store at once. For a mutex it never changes. For other
-        // locks it may grow if the store's queue is empty. `is_wanted` says whether somebody is in the store's queue.
         let may_widen_front = kind == Kind::Others && !hold.shared.is_wanted();
-        // `None` leaves the width as it is.
         let new_width = if may_widen_front { Some(grants_to_fill_lock(request)) } else { None };
         if let Some(queue) = queues.get_mut(hold.key(), kind) {
-            // The grant ends an outage.
             queue.outage = Outage::default();
             if may_widen_front && queue.state.is_at_front(task) {
-                // This task is at the front, so it has asked the store itself. `may_widen_front` says that the store's queue was empty.
+                // This task has asked the store itself, and found its queue empty.
                 queue.was_busy = false;
             }
             let effects = queue.handle(Event::Granted { task, hold: hold.shared.clone(), new_width }, now);
             queues.carry_out_with_request(hold.key(), kind, effects, unused_request);
         }
+
         if kind == Kind::Mutex { Some(task) } else { None }
     }
 
     /// The holder of a mutex has finished. Returns `true` if the hold stays in this process: the next task gets it, or
     /// the process keeps it. Otherwise the next task asks the store, and the caller has to release the hold there.
     ///
-    /// The queues stay locked until the hold is passed on, so that the next task cannot leave in between. `try_offer` and `try_keep`
-    /// lock further mutexes meanwhile, in the order that `hold/holds.rs` prescribes.
+    /// The queues stay locked until the hold is passed on, so that the next task cannot leave in between. `try_offer`
+    /// and `try_keep` lock further mutexes meanwhile, in the order that `hold/holds.rs` prescribes.
     pub(crate) fn release(&self, holds: &Arc<Holds>, task: u64, hold: &Hold) -> bool {
         let mut queues = self.queues.lock();
         let now = holds.store.env.now();
@@ -264,11 +254,12 @@ impl LocalQueue {
         if !queue.state.is_at_front(task) {
             return false;
         }
+
         let stays_in_process = match queue.state.first_waiters_time_to_accept() {
             Some(accept_within) => passing::try_offer(holds, hold, accept_within),
-            // No task waits. The process keeps the hold if the lock has the option `keep_for`.
             None => passing::try_keep(holds, hold),
         };
+
         let has_waiter = queue.state.waiting() > 0;
         let came_from_another_task = hold.passes() > 0;
         let is_used_by_several_tasks = has_waiter || came_from_another_task;
@@ -279,9 +270,8 @@ impl LocalQueue {
         let effects = queue.handle(event, now);
         queues.carry_out(hold.key(), Kind::Mutex, effects);
 
-        // On a `polled` store, other libraries take the same locks by polling. While our tasks pass the hold on, those libraries never
-        // find the lock free. So when the hold goes back to the store after a long streak, we begin a pause.
-        // One task alone needs no pause, because it releases the lock in the store each time.
+        // While our tasks pass the hold on, libraries that poll never find the lock free. One task alone needs no
+        // pause, because it releases the lock in the store each time.
         if is_used_by_several_tasks && !stays_in_process && holds.store.inner.capabilities().polled {
             queues.pauses.begin_if_due(hold.key(), streak_began, now);
         }
@@ -297,14 +287,12 @@ impl LocalQueue {
         unused_request: &mut Option<Box<StoreRequest>>,
     ) {
         let Position { task, kind, stage } = position;
-        // Dropping a request calls the store, which must not happen while the queues are locked. This variable is declared before
-        // `queues`, so a request that we move into it is dropped after the queues are unlocked.
+        // Declared before `queues`: dropping a request calls the store, which must not happen under the mutex.
         let _drop_after_unlock;
         let mut queues = self.queues.lock();
         match queues.stop_waiting(task, stage) {
             Some(Next::Take(hold)) => {
-                // The task was offered a hold, so it leaves as a holder does: it passes the hold on, or else declines it, which
-                // releases it. Both calls lock the queues themselves.
+                // The task leaves as a holder does. Both calls lock the queues themselves.
                 drop(queues);
                 let stays_in_process = self.release(holds, task, &hold);
                 if !stays_in_process {
@@ -313,13 +301,12 @@ impl LocalQueue {
                 return;
             }
             Some(Next::Ask { inherited: Some(inherited) }) => {
-                // The task has just inherited a request. That request becomes the `unused_request`, which `carry_out_with_request`
-                // below gives to the next task.
                 _drop_after_unlock = unused_request.take();
                 *unused_request = Some(inherited);
             }
             Some(Next::Ask { inherited: None }) | None => {}
         }
+
         let now = holds.store.env.now();
         if let Some(queue) = queues.get_mut(key, kind) {
             let effects = queue.handle(Event::Left(task), now);
@@ -332,8 +319,8 @@ impl LocalQueue {
         self.queues.lock().remove_stale_front(key, now);
     }
 
-    /// `Some(true)` if a task of this process holds the mutex, and `Some(false)` if the process only keeps it. `None` if only
-    /// the store knows whether it is held.
+    /// `Some(true)` if a task of this process holds the mutex, and `Some(false)` if the process only keeps it. `None`
+    /// if only the store knows whether it is held.
     pub(crate) fn is_held_if_known(&self, key: &Key, now: Moment) -> Option<bool> {
         let queues = self.queues.lock();
         let queue = queues.mutexes.get(key)?;
@@ -391,12 +378,13 @@ impl Queues {
         self.get_mut(key, position.kind).filter(|queue| queue.state.is_at_front(position.task))
     }
 
-    /// Adds a task to the queue for its request, and creates that queue if needed. The task may be at the front at once.
+    /// Adds a task to the queue for its request, and creates that queue if needed. The task may be at the front at
+    /// once.
     fn join(&mut self, request: &Arc<Request>, task: Task, now: Moment) -> Position {
         let key = request.key();
         self.remove_stale_front(key, now);
+
         let kind = self.kind_for(request);
-        // The task must not ask the store during a pause. Without a pause, `pause_end` is in the past, so the task may ask now.
         let pause_end = self.pause_end(key, kind);
         let earliest_attempt = now.max(pause_end);
         let queue = self.of_kind(kind).entry(key.clone()).or_insert_with(|| LockQueue {
@@ -406,10 +394,11 @@ impl Queues {
             outage: Outage::default(),
             streak_began: earliest_attempt,
         });
+
         let ahead = queue.state.waiting() as u32;
         let abandoned_at = request.abandoned_at(earliest_attempt);
         let joined = Event::Joined { task, accepts_within: request.queue_ttl, abandoned_at };
-        // The queue returns an action for each task that reaches the front. When a task joins, only that task can get there.
+        // When a task joins, no other task can reach the front.
         let own_action = queue.state.handle(joined, now).pop();
         let stage = match own_action {
             Some(Action::Ask(_)) => Stage::AtFront { asks_from: pause_end },
@@ -423,14 +412,13 @@ impl Queues {
         Position { task, kind, stage }
     }
 
-    /// Which of the lock's two queues a request joins. The tasks in a mutex queue pass one hold on, so a request only joins them
-    /// if their hold would serve it too.
+    /// Which of the lock's two queues a request joins. The tasks in a mutex queue pass one hold on, so a request only
+    /// joins them if their hold would serve it too.
     fn kind_for(&self, request: &Request) -> Kind {
         if !request.may_pass_on {
             return Kind::Others;
         }
         match self.mutexes.get(request.key()) {
-            // The tasks that are there have other options for their hold.
             Some(queue) if !queue.request.is_like(request) => Kind::Others,
             _ => Kind::Mutex,
         }
@@ -442,8 +430,8 @@ impl Queues {
         self.carry_out_with_request(key, kind, effects, &mut no_request);
     }
 
-    /// Removes a queue that has become empty, and wakes the tasks that have reached its front. The first of them that wants the
-    /// same from the store as `unused_request` inherits that request.
+    /// Removes a queue that has become empty, and wakes the tasks that have reached its front. The first of them that
+    /// wants the same from the store as `unused_request` inherits that request.
     fn carry_out_with_request(
         &mut self,
         key: &Key,
@@ -454,6 +442,7 @@ impl Queues {
         if effects.is_queue_empty {
             self.of_kind(kind).remove(key);
         }
+
         for action in effects.actions {
             // The task is always found, because `join` adds each task that has to wait to `waiters`.
             let Some(waiter) = self.waiters.remove(&action.task()) else { continue };
@@ -489,15 +478,14 @@ impl Queues {
         true
     }
 
-    /// Removes abandoned tasks and an expired hold from the fronts of the lock's two queues, and wakes the tasks that move up.
+    /// Removes abandoned tasks and an expired hold from the fronts of the lock's two queues, and wakes the tasks that
+    /// move up.
     fn remove_stale_front(&mut self, key: &Key, now: Moment) {
         if let Some(queue) = self.get_mut(key, Kind::Mutex) {
             let event = match queue.state.hold() {
                 // The hold has expired. Usually the client's renewal task reports that, but its runtime may have ended.
                 Some(hold) if hold.deadline() <= now => Some(Event::HoldEnded),
-                // The holder stays at the front for as long as its hold is valid.
                 Some(_) => None,
-                // The task at the front asks the store, and may be abandoned.
                 None => Some(Event::TimePassed),
             };
             if let Some(event) = event {
@@ -505,6 +493,7 @@ impl Queues {
                 self.carry_out(key, Kind::Mutex, effects);
             }
         }
+
         if let Some(queue) = self.get_mut(key, Kind::Others) {
             let effects = queue.handle(Event::TimePassed, now);
             self.carry_out(key, Kind::Others, effects);
@@ -523,11 +512,10 @@ impl LockQueue {
         Effects { actions, is_queue_empty: self.state.is_empty() }
     }
 
-    /// Handles an event of a task at the front that asks the store at `asks_at`. The task stays at the front, so no other task
-    /// gets there, and the event has no [`Effects`].
+    /// Handles an event of a task at the front that asks the store at `asks_at`. The task stays at the front, so no
+    /// other task gets there, and the event has no [`Effects`].
     fn handle_and_restart_streak(&mut self, event: Event, asks_at: Moment) {
         self.state.handle(event, asks_at);
-        // A task that asks the store begins a new streak.
         self.streak_began = asks_at;
     }
 }

@@ -26,6 +26,7 @@ impl Pauses {
         if now - streak_began < LONGEST_PASSING {
             return;
         }
+
         // Old pauses are only removed when the map would have to grow, so that few calls search all of it.
         if self.ends.len() == self.ends.capacity() {
             self.ends.retain(|_, end| *end > now);

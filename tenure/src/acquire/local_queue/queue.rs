@@ -15,10 +15,10 @@
 //!    Joined    └────┬────┘      Action::Ask        └────────┘  (a mutex)   └────▲────┘               └──┬───┘
 //!                   │                                                           │     Action::Take      │
 //!                   └───────────────────────────────────────────────────────────┴───────────────────────┘
-//!                                                                    the first task that waits or joins takes an idle hold
+//!                                                              the first task that waits or joins takes an idle hold
 //!
 //!   waiting  ends with Left
-//!   asking   ends with Left, with Granted if the lock is no mutex, and with TimePassed if the task was silent for too long
+//!   asking   ends with Left, with Granted if the lock is no mutex, and with TimePassed if the task is abandoned
 //!   holding  ends with Left and HoldEnded
 //!   idle     ends with HoldEnded
 //! ```
@@ -96,8 +96,8 @@ pub(super) enum Event<H> {
         task: Task,
         abandoned_at: Moment,
     },
-    /// A task got the lock. `new_width` is only set if nobody is queued in the store. It says how many such tasks can hold the
-    /// lock together.
+    /// A task got the lock. `new_width` is only set if nobody is queued in the store. It says how many such tasks can
+    /// hold the lock together.
     Granted {
         task: Task,
         hold: H,
@@ -145,12 +145,10 @@ impl<H: Clone> Queue<H> {
                 }
             }
             Event::Granted { task, hold, new_width } => match self.kind {
-                // The holder of a mutex stays at the front until it has finished.
                 Kind::Mutex => self.set_if_at_front(task, Front::Holding { task, hold }),
-                // Any other task leaves the queue with its grant.
                 Kind::Others => {
-                    // `new_width` is set if nobody is queued in the store, and then more tasks may ask at once. But only a task at the
-                    // front has seen the store's queue. A task behind the front has got the lock by sharing a hold of this process.
+                    // Only a task at the front has seen the store's queue. Any other one has got the lock by sharing a
+                    // hold of this process.
                     if let Some(width) = new_width
                         && self.is_at_front(task)
                     {
@@ -159,20 +157,19 @@ impl<H: Clone> Queue<H> {
                     self.remove(task);
                 }
             },
-            // `advance` gives the idle hold to the first task that waits.
             Event::HoldStays(hold) => self.front = smallvec![Front::Idle(hold)],
             Event::Left(task) => self.remove(task),
-            // This removes the holder or the idle hold, and keeps a task that asks.
             Event::HoldEnded => self.front.retain(|front| front.hold().is_none()),
             Event::TimePassed => self.front.retain(|front| !front.is_abandoned(now)),
         }
+
         self.advance(now)
     }
 
     /// Moves the next tasks to the front, and returns what each of them is to do there.
     fn advance(&mut self, now: Moment) -> Actions<H> {
         let mut actions = Actions::new();
-        // An idle hold goes to the first task that waits. No task asks the store while the process has that hold.
+        // No task asks the store while the process has an idle hold.
         if let [Front::Idle(hold)] = &self.front[..] {
             if let Some((task, _)) = self.waiting.pop_first() {
                 let hold = hold.clone();
@@ -181,6 +178,7 @@ impl<H: Clone> Queue<H> {
             }
             return actions;
         }
+
         while self.front_has_room() {
             let Some((task, accepts_within)) = self.waiting.pop_first() else { break };
             self.front.push(Front::Asking { task, abandoned_at: now + accepts_within });
@@ -221,6 +219,7 @@ impl<H: Clone> Queue<H> {
         if self.kind == Kind::Mutex {
             return self.front.is_empty();
         }
+
         let width = match self.width {
             Width::Narrow => NARROW,
             Width::Open(width) => width.clamp(NARROW, WIDEST),
