@@ -1,8 +1,4 @@
 //! A hold as its task sees it. The task only reads it: all changes go through [`Holds`](super::holds::Holds).
-//!
-//! A hold is *passed on* when the next task of this process gets it without asking the store. That adds one to its fence.
-//! A process that exits waits a moment for its releases. The *exit limit* of a hold ends that wait at the hold's deadline.
-//! A *span* is the `tracing` span that covers the hold.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU8;
@@ -50,8 +46,7 @@ pub(crate) struct SharedHold {
     pub(crate) id: RequestId,
     /// The fence that the store gave it. Its later fences are from this process.
     granted_fence: Fence,
-    /// A request for it may still reach the store. So its release has to leave a *tombstone*: the store refuses its id
-    /// for a while.
+    /// A request for it may still reach the store, so its release has to leave a tombstone.
     pub(crate) ambiguous: bool,
     /// Its number in the schedule, or [`NO_SERIAL`].
     pub(super) serial: u64,
@@ -63,8 +58,8 @@ pub(crate) struct SharedHold {
     mutable: Mutex<Mutable>,
     /// Notifies the tasks that wait for its loss when it ends or is passed on.
     pub(super) changed: Notify,
-    /// A process that exits does not wait beyond this limit. It moves with the deadline, and stays until the store has answered
-    /// the release.
+    /// A process that exits does not wait beyond this limit. It moves with the deadline, and stays until the store has
+    /// answered the release.
     pub(crate) exit_limit: ExitLimit,
 }
 
@@ -75,9 +70,7 @@ struct Mutable {
 }
 
 impl Hold {
-    /// The hold that begins with a grant. `estimate` is the store's measured speed, which decides when the first renewal is due.
-    /// `serial` is the hold's number in the schedule of renewals. Tasks of this process may pass the hold on until
-    /// `time_for_passing_on` has passed.
+    /// The hold that begins with a grant. `estimate` decides when the first renewal is due.
     pub(crate) fn new(
         env: &Env,
         terms: Arc<Terms>,
@@ -116,7 +109,6 @@ impl Hold {
     /// release tells the store that fence, so that the next grant gets a higher one.
     pub(crate) fn release_op(&self) -> Release {
         let tombstone = if self.shared.ambiguous { self.shared.terms.ttl } else { Duration::ZERO };
-        // A fence of zero tells the store nothing.
         let fence = if self.passes() > 0 { self.fence.get() } else { 0 };
         Release { id: self.shared.id, tombstone, fence }
     }
@@ -196,19 +188,19 @@ impl SharedHold {
 
     /// Changes the state, and then updates the exit limit.
     ///
-    /// Only the schedule of renewals may call this. The state decides where the hold stands in the schedule, so the schedule has to
-    /// move the hold after a change.
+    /// Only the schedule of renewals may call this. The state decides where the hold stands in the schedule, so the
+    /// schedule has to move the hold after a change.
     pub(super) fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut mutable = self.mutable.lock();
         let state = &mut mutable.state;
         let result = change(state);
+
         match state.end() {
-            // The hold goes on, and its deadline may have moved.
             None => self.exit_limit.set_deadline(state.deadline()),
             // The limit stays until the store has answered the release.
             Some(End::Released) => {}
-            // The hold is lost, but work may still run under it. The program may exit in order to stop that work, so the exit must not be
-            // delayed. After `note_loss`, the process exits without waiting for its releases.
+            // Work may still run under the lost hold. The program may exit in order to stop that work, so the exit must
+            // not be delayed.
             Some(End::Lost(_)) => self.exit_limit.note_loss(),
         }
         result
@@ -217,8 +209,8 @@ impl SharedHold {
     /// Begins its span, unless it has one: several guards of one owner share it.
     pub(crate) fn begin_span(&self, begin: impl FnOnce() -> HoldSpan) {
         if span::may_have_subscriber() && self.span().is_empty() {
-            // The `tracing` subscriber must not be called under the mutex. So the new span begins before the mutex is locked, and the
-            // swap lets the old span be dropped after the mutex is unlocked.
+            // The `tracing` subscriber must not be called under the mutex. So the new span begins before the mutex is
+            // locked, and the swap lets the old span be dropped after the mutex is unlocked.
             let mut span = begin();
             std::mem::swap(&mut self.mutable.lock().span, &mut span);
         }

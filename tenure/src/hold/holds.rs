@@ -6,12 +6,6 @@
 //!   a guard ───┘                               decision    └─▶ releasing
 //! ```
 //!
-//! The *schedule* is the timetable of the client's *renewal task*, the background task that renews and releases holds. A hold is
-//! *passed on* when the next task of this process gets it without asking the store. With the option `keep_for`, the process
-//! *keeps* a hold for a task that has not come yet. A hold is *wanted* once another process has asked for its lock. A *commit* is
-//! a write that the store only carries out while it has the hold. A *guard without a lock* is what a fallback handler may return
-//! when the store fails: its hold exists only in this process.
-//!
 //! # The order of the mutexes
 //!
 //! First the local queue, then the schedule, and last one hold. A thread that has locked one of them only locks later
@@ -72,7 +66,7 @@ pub(crate) trait OnEnd: Debug + Send + Sync {
     fn ended(&self, hold: &SharedHold, now: Moment);
 }
 
-/// What a report on the client's health says about its holds.
+/// The holds of a client, for the report on its health.
 pub(crate) struct HoldsSummary {
     pub(crate) count: usize,
     /// `None` if there are no holds.
@@ -91,8 +85,9 @@ impl Holds {
             releases_under_way: Arc::default(),
             on_end,
         });
-        // `Holds` is the listener for the store's notifications. It registers only now that its `Arc` exists, because a store
-        // forgets a listener whose `Weak` cannot be upgraded. `listen` returns whether the store has such notifications.
+
+        // The listener registers only now that its `Arc` exists, because a store forgets a listener whose `Weak` cannot
+        // be upgraded.
         let listener: Weak<Self> = Arc::downgrade(&holds);
         let notifies_holders = holds.store.inner.listen(listener);
         holds.notifies_holders.store(notifies_holders, Ordering::Relaxed);
@@ -101,18 +96,17 @@ impl Holds {
 
     /// Begins a hold, which is renewed from now on.
     pub(crate) fn begin(self: &Arc<Self>, terms: Arc<Terms>, mut granted: Granted) -> Hold {
-        // The hold plans its renewals by this estimate of how long a request takes, and how often one fails.
         let estimate = self.store.health.estimate();
-        // Tasks may pass the hold on for longer if the store will tell us when another process wants the lock.
         let notifies_holders = self.notifies_holders.load(Ordering::Relaxed);
         let time_for_passing_on = if notifies_holders { LONGEST_PASSING } else { LONGEST_UNNOTIFIED_PASSING };
+
         let mut schedule = self.schedule();
-        // The notification that another process wants the lock may have arrived before the grant. Then `HoldListener::wanted` has
-        // stored the request's id in `wanted_early`.
+        // The notification may have overtaken the grant.
         if schedule.wanted_early == Some(granted.id) {
             schedule.wanted_early = None;
             granted.is_wanted = true;
         }
+
         let serial = schedule.next_serial();
         let hold = Hold::new(&self.store.env, terms, granted, estimate, serial, time_for_passing_on);
         let due = schedule.add(&hold.shared);
@@ -121,24 +115,26 @@ impl Holds {
         hold
     }
 
-    /// Passes an event to a hold, and returns the hold's decision. This function carries out two decisions itself: it reports a hold
-    /// that is `Lost`, and releases one that is `Unused` (it was passed on, and no task took it). The caller carries out the rest.
+    /// Passes an event to a hold, and returns the hold's decision. This function carries out two decisions itself: it
+    /// reports a hold that is `Lost`, and releases one that is `Unused` (it was passed on, and no task took it). The
+    /// caller carries out the rest.
     pub(crate) fn handle(self: &Arc<Self>, hold: &Arc<SharedHold>, event: Event<'_>) -> Option<Decision> {
         // In the child of a fork, the holds belong to the parent process.
         if self.store.process.has_forked() {
             return None;
         }
+
         let mut schedule = self.schedule();
-        // A closed client passes no hold on. The check is made while the schedule is locked, so that no hold becomes kept after
-        // the closing client has searched the schedule for kept holds to release.
+        // This is checked under the schedule's mutex, so that no hold becomes kept after the closing client has
+        // released its kept holds.
         let would_pass_on = matches!(event, Event::Offered { .. } | Event::Kept);
         if would_pass_on && self.is_closed() {
             return None;
         }
+
         let now = self.store.env.now();
         let Handled { decision, due } = schedule.handle(hold, event, now);
         let has_ended = matches!(decision, Some(Decision::Release | Decision::Unused | Decision::Lost(_)));
-        // The gauge does not count guards without a lock.
         if has_ended && hold.has_lock() {
             self.add_to_held_gauge(hold, -1);
         }
@@ -146,7 +142,6 @@ impl Holds {
 
         let was_passed_on = matches!(decision, Some(Decision::PassedOn { .. }));
         if has_ended || was_passed_on {
-            // Wake the tasks that wait in `Holds::lost`.
             hold.changed.notify_waiters();
         }
         match decision {
@@ -185,16 +180,17 @@ impl Holds {
         }
     }
 
-    /// Notes that a commit under the hold is about to be sent. The hold is then not passed on until [`Event::CommitAnswered`].
-    /// Returns false if the hold is over, and the commit must not be sent.
+    /// Notes that a commit under the hold is about to be sent. The hold is then not passed on until
+    /// [`Event::CommitAnswered`]. Returns false if the hold is over, and the commit must not be sent.
     pub(crate) fn begin_commit(self: &Arc<Self>, hold: &Hold) -> bool {
         let decision = self.handle(&hold.shared, Event::CommitBegun);
-        // A hold that has ended ignores this event, and returns no decision. Any other hold decides `SendCommit`.
         let has_ended_for_all_tasks = decision.is_none();
         if has_ended_for_all_tasks {
             return false;
         }
-        // `hold.shared` goes on when it is passed on to the next task, but `hold` is only this task's part, and ends then.
+
+        // `hold.shared` goes on when it is passed on to the next task, but `hold` is only this task's part, and ends
+        // then.
         let has_ended_for_this_task = hold.end().is_some();
         if has_ended_for_this_task {
             // The caller sends no commit, so we take back the `CommitBegun` from above.
@@ -204,7 +200,8 @@ impl Holds {
         true
     }
 
-    /// Makes sure that the hold is never passed on, so that it is released in the store. Returns false if the hold is over.
+    /// Makes sure that the hold is never passed on, so that it is released in the store. Returns false if the hold is
+    /// over.
     #[cfg(feature = "postgres")]
     pub(crate) fn try_forbid_passing_on(self: &Arc<Self>, hold: &Hold) -> bool {
         // A hold is not passed on while a commit is open, and nothing ever ends this commit.
@@ -233,23 +230,25 @@ impl Holds {
             if holds.store.process.has_forked() {
                 return Loss::Gone;
             }
+
             loop {
-                // The future listens before it checks, so that it cannot miss a change in between.
+                // Listen before the check, so that no wake-up is missed.
                 let changed = hold.shared.changed.notified();
                 match hold.end() {
                     Some(End::Lost(loss)) => return loss,
                     Some(End::Released) => break,
                     None => {}
                 }
+
                 let time_left = hold.remaining(holds.store.env.now());
                 if time_left.is_zero() {
-                    // The deadline has passed. This event ends the hold, and the next round of the loop finds that end.
                     holds.handle(&hold.shared, Event::TimePassed);
                 } else {
                     holds.store.env.timeout(time_left, changed).await;
                 }
             }
-            // The hold was released, so it will never be lost. The future stays pending, and must not keep the client's state alive.
+
+            // A released hold is never lost. The pending future must not keep the client's state alive.
             drop(holds);
             drop(hold);
             std::future::pending().await
@@ -289,11 +288,13 @@ impl Holds {
         self.schedule.lock()
     }
 
-    /// Makes sure that the renewal task runs and looks at the schedule by the time `due`. It also unlocks the schedule's mutex.
+    /// Makes sure that the renewal task runs and looks at the schedule by the time `due`. It also unlocks the
+    /// schedule's mutex.
     fn wake_task_no_later_than(self: &Arc<Self>, due: Moment, mut schedule: MutexGuard<'_, Schedule>) {
         if due == NEVER {
             return;
         }
+
         if !self.is_task_running(&schedule) {
             // A new task begins with a look at the schedule.
             self.start_task(&mut schedule);
@@ -315,8 +316,9 @@ impl Holds {
         if task.handle.is_finished() {
             return false;
         }
-        // A task on tenure's own thread can always stay there. A task in the caller's runtime has to move if the store has changed
-        // its executor, as a store that connects lazily does once it is open.
+
+        // A task on tenure's own thread can always stay there. A task in the caller's runtime has to move if the store
+        // has changed its executor, as a store that connects lazily does once it is open.
         task.executor == Executor::OwnThread || task.executor == self.store.executor()
     }
 
@@ -326,9 +328,11 @@ impl Holds {
             old_task.handle.abort();
         }
         schedule.recover_from_ended_task(self.store.env.now());
+
         let executor = self.store.executor();
         if let Some(runtime) = executor.runtime() {
-            // The task serves the whole client, so it must not inherit the caller's `tracing` subscriber, as it would with `env::spawn`.
+            // The task serves the whole client, so it must not inherit the caller's `tracing` subscriber, as it would
+            // with `env::spawn`.
             let handle = runtime.spawn(task::run(self.clone()));
             schedule.task = Some(Running { handle, executor, runtime });
         }
@@ -345,7 +349,8 @@ impl Holds {
 
 impl Drop for Holds {
     fn drop(&mut self) {
-        // Holds are only left here if the renewal task's runtime has ended. They expire in the store, so they stop counting as held.
+        // Holds are only left here if the renewal task's runtime has ended. They expire in the store, so they stop
+        // counting as held.
         for hold in self.schedule().holds() {
             self.add_to_held_gauge(hold, -1);
         }

@@ -14,17 +14,15 @@
 //!                       └──────────┘                       └──────┘
 //! ```
 //!
-//! A hold is *certain* until its deadline, which is a little earlier than its expiry in the store. A hold that has ended
-//! never becomes valid again.
+//! A hold is *certain* until its deadline, which is a little earlier than its expiry in the store. A hold that has
+//! ended never becomes valid again.
 //!
 //! Only the hold of a mutex is *passed on*: the next task of this process gets it with the next fence, and the store is
-//! not asked. It is *offered* to a task that waits. If no task waits, the option `keep_for` lets the process *keep* it for
-//! a later task. Once another process has asked for the lock, the hold is *wanted*, and is no longer passed on.
+//! not asked. It is *offered* to a task that waits. If no task waits, the option `keep_for` lets the process *keep* it
+//! for a later task. Once another process has asked for the lock, the hold is *wanted*, and is no longer passed on.
 //!
-//! A *commit* is a write that the store only carries out while it has the hold. The option `max_hold` limits how long one task may
-//! have the hold, however often it is renewed. A hold with the option `keep_for` has `keep_for` as its first ttl.
-//! A *look* is a time at which the client's renewal task has to renew the hold or to end it.
-//! An [`Estimate`] is the measured speed of the store. The difference of two moments is zero if it would be negative.
+//! A *commit* is a write that the store only carries out while it has the hold. A *look* is a time at which the renewal
+//! task has to renew the hold or to end it.
 
 use std::time::Duration;
 
@@ -65,7 +63,8 @@ pub(super) struct State {
     broken_by: Option<Box<str>>,
 }
 
-/// The user of a hold. A hold is only renewed while a task uses it. An unused one is released unless a task accepts it in time.
+/// The user of a hold. A hold is only renewed while a task uses it. An unused one is released unless a task accepts it
+/// in time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum User {
     Task,
@@ -111,7 +110,8 @@ pub(crate) enum Event<'a> {
     Gone,
     /// A notification says that another process asks for the lock.
     Wanted,
-    /// A notification says that somebody broke the lock. It may be false, so only the answer to a renewal ends the hold.
+    /// A notification says that somebody broke the lock. It may be false, so only the answer to a renewal ends the
+    /// hold.
     Broken {
         by: &'a str,
     },
@@ -130,7 +130,7 @@ pub(crate) enum Event<'a> {
     TimePassed,
 }
 
-/// Who has asked for a renewal.
+/// The origin of a renewal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RenewalKind {
     /// The client renews the hold by itself.
@@ -217,12 +217,12 @@ impl State {
             is_wanted,
             broken_by: None,
         };
+
         state.plan_renewal(terms, now, estimate);
         let is_renewal_planned = state.renew_at < NEVER;
         if is_renewal_planned {
-            // A hold can begin with much less than its ttl, for example if it continues a lock that an earlier process has taken (a lease).
-            // The planned renewal could then come just before the deadline, and leave no time for a retry. So the first renewal comes
-            // after a third of the time that is left, at the latest.
+            // A hold can begin with much less than its ttl, for example as a resumed lease. The planned renewal could
+            // then come just before the deadline, and leave no time for a retry.
             let time_left = state.deadline - now;
             state.renew_at = state.renew_at.min(now + time_left / 3);
         }
@@ -232,13 +232,12 @@ impl State {
     /// Applies an event to the hold, and returns what the caller has to do, if anything. All changes begin here.
     pub(super) fn handle(&mut self, event: Event<'_>, terms: &Terms, now: Moment) -> Option<Decision> {
         match event {
-            // These three events count the renewals and commits that may still reach the store. The release needs that knowledge,
-            // so they are handled also after the hold has ended.
+            // These three events count the renewals and commits that may still reach the store. The release needs that
+            // knowledge, so they are handled also after the hold has ended.
             Event::RenewalBegun(kind) => return Some(self.begin_renewal(kind, terms, now)),
             Event::RenewalAnswered(attempt, answer) => return self.end_renewal(attempt, answer, terms, now),
             Event::CommitAnswered => self.open_commits -= 1,
 
-            // A hold that has ended ignores all other events.
             _ if self.end.is_some() => {}
 
             Event::RenewalDue => self.suspend_renewals_until_answer(),
@@ -263,7 +262,8 @@ impl State {
         None
     }
 
-    // -- renewing --------------------------------------------------------------------------------------------------------
+    // -- renewing
+    // --------------------------------------------------------------------------------------------------------
 
     /// Plans no further renewal while one is on its way. The answer to that renewal plans the next one.
     fn suspend_renewals_until_answer(&mut self) {
@@ -276,15 +276,14 @@ impl State {
         let wanted_ttl = if kind == RenewalKind::Manual {
             terms.ttl
         } else if terms.renewal == Renewal::Off {
-            // With renewals off, the client only sends one to check a notification that the lock was broken. That check must not
-            // extend the hold, so it asks for the shortest possible ttl.
+            // With renewals off, the client only sends one to check a notification that the lock was broken. That check
+            // must not extend the hold, so it asks for the shortest possible ttl.
             Duration::from_micros(1)
         } else {
             let age = sent - self.since;
-            // `ttl_at_age` returns `terms.ttl`, except at the start of a hold with the option `keep_for`, where it returns `keep_for`.
-            // In either case, a renewal must not ask for more than `terms.ttl`.
             terms.ttl_at_age(age).min(terms.ttl)
         };
+
         // The store should not have the hold for much longer than `max_hold`.
         let until_max_hold = terms.max_hold_end(self.since) - sent;
         let ttl = wanted_ttl.min(ttl_to_be_certain_for(until_max_hold));
@@ -301,9 +300,9 @@ impl State {
         if self.end.is_some() {
             return None;
         }
+
         match answer {
             Answer::Held { store_clock, is_wanted, estimate } => {
-                // A reply without the store's time does not replace the last reading.
                 if store_clock.is_some() {
                     self.store_clock = store_clock;
                 }
@@ -321,12 +320,14 @@ impl State {
         if now >= self.deadline {
             return None;
         }
+
         let renewed_until = certain_until(attempt.sent, attempt.ttl);
         let new_deadline = renewed_until.min(terms.max_hold_end(self.since));
         self.deadline = self.deadline.max(new_deadline);
         self.failures = 0;
-        // `renew_at` is usually `NEVER` here. But a notification of a break may have made the next renewal due while this one was on
-        // its way. A renewal that is due must not be postponed.
+
+        // `renew_at` is usually `NEVER` here. But a notification of a break may have made the next renewal due while
+        // this one was on its way. A renewal that is due must not be postponed.
         let is_next_renewal_due = self.renew_at <= now;
         if !is_next_renewal_due {
             self.plan_renewal(terms, attempt.sent, estimate);
@@ -336,19 +337,21 @@ impl State {
 
     /// Counts a renewal that has failed, and plans the next attempt.
     fn plan_retry(&mut self, attempt: Attempt, backoff: Duration, terms: &Terms, now: Moment) -> Option<Decision> {
-        // The failure does not matter if another renewal has moved the deadline since this one was sent.
         let has_another_succeeded = self.deadline > attempt.deadline;
         if has_another_succeeded {
             return None;
         }
+
         let time_left = self.deadline - now;
-        // The backoff counts from when the attempt was sent, so an attempt that took long to fail is repeated at once. If we
-        // paused for the whole backoff after such an attempt, we could miss a short time in which the store works.
+        // The backoff counts from when the attempt was sent, so an attempt that took long to fail is repeated at once.
+        // If we paused for the whole backoff after such an attempt, we could miss a short time in which the store
+        // works.
         let rest_of_backoff = backoff.saturating_sub(now - attempt.sent);
         // Most of the remaining time has to be left for further attempts.
         let longest_delay = time_left / 4;
         let delay = rest_of_backoff.min(longest_delay).max(MIN_RETRY_DELAY);
         self.renew_at = if terms.renewal == Renewal::Off { NEVER } else { now + delay };
+
         self.failures = self.failures.saturating_add(1);
         let is_first_failure = self.failures == 1;
         if is_first_failure { Some(Decision::Suspect(time_left)) } else { None }
@@ -360,9 +363,10 @@ impl State {
             self.renew_at = NEVER;
             return;
         }
+
         let age = sent - self.since;
         let ttl = terms.ttl_at_age(age);
-        // At the start of a hold with the option `keep_for`, `ttl` is `keep_for`, and may be shorter than the configured `terms.ttl`.
+        // With `keep_for`, a hold may begin with a shorter ttl.
         let has_configured_ttl = ttl == terms.ttl;
         let interval = match terms.renewal {
             // The program chose its interval for the configured ttl. The interval may be too long for a shorter ttl.
@@ -370,9 +374,9 @@ impl State {
             _ => estimate.renewal_interval(ttl, terms.op_timeout),
         };
         self.renew_at = sent + interval;
-        // The interval assumes that the last renewal has asked for all of `ttl`. But near the end of `max_hold`, a renewal asks for less,
-        // so the deadline comes earlier. If the hold was passed on during that renewal, `max_hold` has begun again, and the hold has to
-        // outlast that deadline. The interval may be too long for that, so we then renew after a third of the time up to the deadline.
+
+        // Near the end of `max_hold`, a renewal asks for less than `ttl`. If the hold was passed on during that
+        // renewal, `max_hold` has begun again, and the interval may be too long for the early deadline.
         let would_miss_deadline = self.renew_at >= self.deadline;
         if would_miss_deadline {
             self.renew_at = sent + (self.deadline - sent) / 3;
@@ -395,28 +399,29 @@ impl State {
         }
     }
 
-    // -- passing on ------------------------------------------------------------------------------------------------------
+    // -- passing on
+    // ------------------------------------------------------------------------------------------------------
 
-    /// Passes the hold on to `next` under the next fence. Returns `None`, and changes nothing, if the hold must not be passed on.
-    /// Then the caller releases it, and the store decides who is next.
+    /// Passes the hold on to `next` under the next fence. Returns `None`, and changes nothing, if the hold must not be
+    /// passed on. Then the caller releases it, and the store decides who is next.
     fn pass_on(&mut self, next: User, terms: &Terms, now: Moment) -> Option<Decision> {
         // The next task needs a hold that is still valid, and whose renewals work.
         let is_suspect = self.failures > 0;
         if is_suspect || now >= self.deadline || terms.renewal == Renewal::Off {
             return None;
         }
-        // A commit of the finished task may still be on its way. The store does not learn that the hold was passed on, so it would
-        // carry out that commit while the next task has the lock.
+
+        // A commit of the finished task may still be on its way. The store does not learn that the hold was passed on,
+        // so it would carry out that commit while the next task has the lock.
         if self.open_commits > 0 {
             return None;
         }
-        // Another process has asked for the lock, and must get its chance.
         if self.is_wanted {
             return None;
         }
-        // No renewal is planned for a hold whose deadline is the end of `max_hold`. But `max_hold` begins again for the next task, so
-        // the hold will need a renewal before that deadline. If the finished task has used more than half of `max_hold`, too little time
-        // may be left for that renewal. So the hold is then not passed on.
+
+        // No renewal is planned for a hold that ends by `max_hold`. But `max_hold` begins again for the next task,
+        // which needs a renewal before that deadline. After half of `max_hold`, too little time may be left for it.
         let ends_by_max_hold = self.ends_by_max_hold(terms);
         let time_used = now - self.since;
         let time_left = self.deadline - now;
@@ -424,11 +429,10 @@ impl State {
         if ends_by_max_hold && is_past_half {
             return None;
         }
-        // The hold is not passed on if no reply has told us the store's time, because the check of the fence below needs that time.
+
         let store_clock = self.store_clock?;
-        // The store takes its fences from its clock, in microseconds, and its next grant must get a higher fence than ours. So the
-        // next task has to wait until that clock has passed the new fence (see `fence_usable_at`).
-        // If the new fence is `MAX_FENCE_LEAD` or more ahead of that clock, the wait is too long, and the hold is not passed on.
+        // The store takes its fences from its clock, and its next grant must get a higher one than ours. So the next
+        // task waits until that clock has passed the new fence (see `fence_usable_at`), which must not take long.
         let store_time = store_clock.earliest_at(now);
         let fence = Fence::new(self.fence.get() + 1);
         if fence.get() >= store_time + MAX_FENCE_LEAD {
@@ -436,7 +440,6 @@ impl State {
         }
 
         if ends_by_max_hold {
-            // Plan the renewal that the next task needs.
             self.renew_at = now + time_left / 3;
         }
         self.fence = fence;
@@ -447,17 +450,19 @@ impl State {
 
     /// Keeps the hold for a later task. `None` if it has to be released instead.
     fn keep(&mut self, terms: &Terms, now: Moment) -> Option<Decision> {
-        // If this process dies, others must not wait for longer than `keep_for`. So the hold is not kept if it has more time left
-        // than that, or if an open renewal may still extend it to a whole ttl.
+        // If this process dies, others must not wait for longer than `keep_for`. So the hold is not kept if it has more
+        // time left than that, or if an open renewal may still extend it to a whole ttl.
         let time_left = self.deadline - now;
         if time_left > terms.keep_for || self.open_renewals > 0 {
             return None;
         }
+
         // The next task needs some time to renew the hold before the deadline.
         let reserve_for_renewal = terms.keep_for / 3;
         if time_left < reserve_for_renewal {
             return None;
         }
+
         let accept_within = time_left - reserve_for_renewal;
         self.pass_on(User::Kept { until: now + accept_within }, terms, now)
     }
@@ -467,6 +472,7 @@ impl State {
         if now >= self.deadline {
             return None;
         }
+
         // No task had the hold while it was kept, so the time of the next task begins only now.
         if self.is_kept() {
             self.since = now;
@@ -475,21 +481,22 @@ impl State {
         Some(Decision::Taken { since: self.since })
     }
 
-    /// Notes that another process asks for the lock, so the hold is no longer passed on. A kept hold becomes due for release.
+    /// Notes that another process asks for the lock, so the hold is no longer passed on. A kept hold becomes due for
+    /// release.
     fn mark_wanted(&mut self, now: Moment) {
         self.is_wanted = true;
         if self.is_kept() {
-            // The time for keeping the hold ends now.
             self.user = User::Kept { until: now };
         }
     }
 
-    // -- ending ----------------------------------------------------------------------------------------------------------
+    // -- ending
+    // ----------------------------------------------------------------------------------------------------------
 
     /// Releases a hold that was offered or kept, because no task is going to take it.
     fn decline(&mut self, terms: &Terms, now: Moment) -> Option<Decision> {
         if self.user == User::Task {
-            // A task has accepted the hold meanwhile. That task keeps the hold, unless the deadline has passed.
+            // A task has accepted the hold meanwhile.
             return self.end_if_expired(terms, now);
         }
         self.end_as_released(Decision::Unused)
@@ -506,9 +513,7 @@ impl State {
     /// A hold that no task has accepted in time is released. A hold that a task uses is lost at its deadline.
     fn end_if_expired(&mut self, terms: &Terms, now: Moment) -> Option<Decision> {
         match self.accept_by() {
-            // The hold waits for its next task.
             Some(accept_by) if accept_by.min(self.deadline) <= now => self.end_as_released(Decision::Unused),
-            // A task uses the hold.
             None if self.deadline <= now => self.lose(self.loss(terms)),
             _ => None,
         }
@@ -524,7 +529,8 @@ impl State {
         Some(Decision::Lost(loss))
     }
 
-    // -- questions -------------------------------------------------------------------------------------------------------
+    // -- questions
+    // -------------------------------------------------------------------------------------------------------
 
     /// The fence of the present user.
     pub(super) fn fence(&self) -> Fence {
@@ -574,7 +580,7 @@ impl State {
         self.store_clock
     }
 
-    /// Who broke the lock, if it was lost in that way.
+    /// The name of the party that broke the lock, if it was lost in that way.
     pub(super) fn broken_by(&self) -> Option<&str> {
         let is_gone = self.end == Some(End::Lost(Loss::Gone));
         if is_gone { self.broken_by.as_deref() } else { None }
@@ -613,9 +619,9 @@ impl State {
     /// When the store's clock is certainly later than the fence.
     pub(super) fn fence_usable_at(&self) -> Moment {
         let Some(clock) = self.store_clock else { return NEVER };
-        // A fence is a time in microseconds. This is how far the clock still had to go when it was read, to be a step past the fence.
+        // A fence is a time in microseconds.
         let fence_lead = Duration::from_micros((self.fence.get() + CLOCK_STEP).saturating_sub(clock.now));
-        // The store's clock may run a little slower than ours, so this adds 2 %.
+        // The store's clock may run a little slower than ours.
         clock.at + fence_lead.mul_f64(1.02)
     }
 
@@ -657,8 +663,7 @@ impl ClockReading {
 
 /// A ttl with which a hold is certain for at least `time`.
 fn ttl_to_be_certain_for(time: Duration) -> Duration {
-    // `certain_until` takes 1 % and 2 ms off a ttl, for clock drift. It also takes 1 % off whatever we add here, so adding the same
-    // margin would be too little. We add 2 % and 4 ms.
+    // This is twice the margin of `certain_until`, which also takes its 1 % off the time that we add.
     let margin = (time / 50).saturating_add(Duration::from_millis(4));
     time.saturating_add(margin)
 }

@@ -39,10 +39,12 @@ impl Terms {
         self.ttl_at_age(age_of_new_hold)
     }
 
-    /// The ttl that the store is asked for when the lock has been held for `age`. Without `keep_for` it is the whole ttl.
+    /// The ttl that the store is asked for when the lock has been held for `age`. Without `keep_for` it is the whole
+    /// ttl.
     ///
-    /// With `keep_for`, the process may die while it keeps a lock that no task uses. Others must then wait for no longer than
-    /// `keep_for`. So such a hold begins with `keep_for` as its ttl, and gets its whole ttl with its first renewal.
+    /// With `keep_for`, the process may die while it keeps a lock that no task uses. Others must then wait for no
+    /// longer than `keep_for`. So such a hold begins with `keep_for` as its ttl, and gets its whole ttl with its first
+    /// renewal.
     pub(crate) fn ttl_at_age(&self, age: Duration) -> Duration {
         // The first renewal usually comes after a third of `keep_for`, and may be sent a little early.
         let is_before_first_renewal = age < self.keep_for / 4;

@@ -1,8 +1,7 @@
 //! Passing on: the hold of a mutex goes from one task of this process to the next, which accepts or declines it.
 //!
-//! With the option `keep_for`, a hold is also passed on to a task that has not come yet. Such a *kept* hold is not
-//! renewed, and is released as soon as another process wants the lock. The store has it for no longer than `keep_for`
-//! (see `Terms::ttl_at_age`), in case this process dies.
+//! A kept hold is not renewed, and is released as soon as another process wants the lock. The store has it for no
+//! longer than `keep_for` (see `Terms::ttl_at_age`), in case this process dies.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,29 +33,30 @@ pub(crate) fn try_keep(holds: &Arc<Holds>, hold: &Hold) -> bool {
     pass_on(holds, hold, Event::Kept)
 }
 
-/// Passes the hold on with `Event::Offered` or `Event::Kept`, and reports that. False if the hold has to be released instead.
+/// Passes the hold on with `Event::Offered` or `Event::Kept`, and reports that. False if the hold has to be released
+/// instead.
 fn pass_on(holds: &Arc<Holds>, hold: &Hold, event: Event<'_>) -> bool {
-    // Each pass adds one to the fence, and the store's next grant must still get a higher fence. Some stores can only promise that
-    // for up to `max_passes` passes. Other stores have no such limit.
+    // Each pass adds one to the fence. Some stores can only promise a higher fence for their next grant for up to
+    // `max_passes` passes.
     let are_passes_used_up = holds.store.properties.max_passes.is_some_and(|max_passes| hold.passes() >= max_passes);
-    // A hold may only be passed on until the time `pass_until`. Then it goes back to the store, so that other processes get a chance.
+    // After `pass_until` the hold goes back to the store, so that other processes get a chance.
     if are_passes_used_up || holds.store.env.now() >= hold.shared.pass_until {
         return false;
     }
+
     let decision = holds.handle(&hold.shared, event);
     let Some(Decision::PassedOn { fence, since: passed_at }) = decision else { return false };
     holds.report(&hold.shared, &hold.shared.end_span(), EventKind::PassedOn { held: passed_at - hold.since, fence });
     true
 }
 
-/// Renews a hold that was passed on, so that the next guard starts with nearly its whole ttl. If that fails, the hold is
-/// declined, which releases it.
+/// Renews a hold that was passed on, so that the next guard starts with nearly its whole ttl. If that fails, the hold
+/// is declined, which releases it.
 pub(crate) async fn restore_ttl(holds: &Arc<Holds>, hold: &Hold) {
     let Terms { ttl, max_hold, keep_for, .. } = *hold.shared.terms;
-    // A fresh hold is valid for its ttl less the margin for clock drift, or for `max_hold` if that is shorter.
     let whole_time = certain_for(ttl).min(max_hold.unwrap_or(ttl));
-    // The next guard has to get at least 95 % of that time.
     let enough_time = whole_time - whole_time / 20;
+
     let before_renewal = holds.store.env.now();
     let time_left = hold.remaining(before_renewal);
     // A hold without any time left is over, and cannot be renewed.
@@ -67,19 +67,18 @@ pub(crate) async fn restore_ttl(holds: &Arc<Holds>, hold: &Hold) {
         return;
     }
 
-    // The renewal is spawned, so that it goes on if the caller gives up. Then it serves the task that gets the hold next.
+    // The renewal is spawned, so that it goes on if the caller gives up. Then it serves the task that gets the hold
+    // next.
     let renewal = renew(holds.clone(), vec![hold.shared.clone()]);
     if let Some(task) = holds.store.executor().spawn(renewal) {
         let _ = task.await;
     }
 
-    // A fence is a time on the store's clock. The next task may only use the hold once that clock has passed the hold's fence. The
-    // renewal has just read the clock again. If the clock was set back, the task's wait could use up much of the hold's time, so we
-    // decline the hold then.
+    // The next task has to wait until the store's clock has passed the fence. If the renewal has shown that the clock
+    // was set back, that wait could use up much of the hold's time.
     let longest_wait_for_clock = whole_time / 10;
     let is_fence_far_ahead = hold.shared.fence_usable_at() > holds.store.env.now() + longest_wait_for_clock;
-    // We also decline the hold if it still has too little time, for example because the renewal has failed. That time is measured from
-    // before the renewal, so that the renewal's own round trip does not count against the hold.
+    // The time is measured from before the renewal, so that its round trip does not count against the hold.
     if is_fence_far_ahead || hold.remaining(before_renewal) < enough_time {
         decline(holds, hold);
     }

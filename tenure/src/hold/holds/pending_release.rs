@@ -18,16 +18,19 @@ pub(crate) struct PendingRelease {
     pub(crate) op: Release,
     /// When the request expires in the store without this release.
     pub(crate) expires: Moment,
-    /// When the request has expired even if one of its operations arrives late. After this time the release is not repeated.
+    /// When the request has expired even if one of its operations arrives late. After this time the release is not
+    /// repeated.
     pub(crate) retry_until: Moment,
     /// For how long the lock was held. `None` if the release is not to be reported.
     pub(crate) held_for: Option<Duration>,
     /// The span of the hold or the acquisition, from which the span of the release follows.
     pub(crate) span: Trace,
     pub(crate) backoff: Backoff,
-    /// It is set until the first attempt has ended. Meanwhile, the client's requests for the same lock wait for the release.
+    /// It is set until the first attempt has ended. Meanwhile, the client's requests for the same lock wait for the
+    /// release.
     pub(crate) under_way: Option<ReleaseUnderWay>,
-    /// The hold, whose limit on the exit stays until the store has answered. `None` for a request that has not become one.
+    /// The hold, whose limit on the exit stays until the store has answered. `None` for a request that has not become
+    /// one.
     pub(crate) hold: Option<Arc<SharedHold>>,
 }
 

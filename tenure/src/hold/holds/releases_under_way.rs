@@ -49,30 +49,33 @@ impl ReleasesUnderWay {
         releases.last_number += 1;
         let id = ReleaseId { key: key.clone(), number: releases.last_number };
         releases.ids.insert(id.clone());
-        // A process that exits only waits for releases on tenure's own thread. The caller's runtime may have ended by then.
+
+        // A process that exits only waits for releases on tenure's own thread. The caller's runtime may have ended by
+        // then.
         let delays_exit = if executor == Executor::OwnThread { Some(DelaysExit::new()) } else { None };
         ReleaseUnderWay { all: self.clone(), id, _delays_exit: delays_exit }
     }
 
-    /// Completes when the releases of this lock that are under way now have succeeded or failed. It does not wait for later
-    /// ones. `None` if no release of this lock is under way.
+    /// Completes when the releases of this lock that are under way now have succeeded or failed. It does not wait for
+    /// later ones. `None` if no release of this lock is under way.
     pub(crate) fn until_answered(self: &Arc<Self>, key: &Key) -> Option<impl Future<Output = ()> + Send + use<>> {
         let releases = self.releases.lock();
         // This shortcut saves cloning the key.
         if releases.ids.is_empty() {
             return None;
         }
-        // This range has the ids of all releases of this lock that have begun so far.
+
         let first = ReleaseId { key: key.clone(), number: 0 };
         let last = ReleaseId { key: key.clone(), number: releases.last_number };
         let awaited = first..=last;
         if !releases.has_any(&awaited) {
             return None;
         }
+
         let all = self.clone();
         Some(async move {
             loop {
-                // The future listens before it checks, so that it cannot miss the end of a release in between.
+                // Listen before the check, so that no wake-up is missed.
                 let answered = all.answered.notified();
                 if !all.releases.lock().has_any(&awaited) {
                     return;

@@ -1,9 +1,6 @@
 //! Releasing in the background: holds whose guards were dropped, and requests that nobody waits for any more.
 //!
 //! A release is repeated until the store has answered it, or until what it releases has expired.
-//!
-//! The *renewal task* is the client's background task, and the *schedule* is its timetable. The *deadline* of a hold is a little
-//! before its expiry in the store. A process that exits waits a moment for its releases, but not beyond the *exit limit* of any hold.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,14 +27,17 @@ pub(crate) fn release_hold(holds: &Arc<Holds>, hold: &Hold, held_for: Option<Dur
     let terms = hold.shared.terms.clone();
     let now = holds.store.env.now();
     let (deadline, has_open_renewals) = hold.shared.read(|state| (state.deadline(), state.has_open_renewals()));
-    // We estimate when the hold expires in the store. The deadline is usually a little before the expiry, as a margin for clock
-    // drift. Adding 2 % of the ttl to the deadline covers that margin.
+
+    // This covers the margin by which the deadline is earlier than the expiry in the store.
     let drift_margin = terms.ttl / 50;
-    // The store may have the hold for a whole ttl if a renewal got no reply, or if the option `max_hold` has cut the deadline short.
+    // The store may have the hold for a whole ttl if a renewal got no reply, or if the option `max_hold` has cut the
+    // deadline short.
     let may_outlast_deadline = has_open_renewals || terms.max_hold.is_some();
     let expires = if may_outlast_deadline { now + terms.ttl } else { deadline + drift_margin };
-    // A renewal may still be on its way, and extend the hold by a ttl when it arrives. So the retries go on for that long.
+    // A renewal may still be on its way, and extend the hold by a ttl when it arrives. So the retries go on for that
+    // long.
     let retry_until = now.max(deadline) + terms.ttl + terms.op_timeout;
+
     let pending = PendingRelease {
         terms,
         op: hold.release_op(),
@@ -57,22 +57,23 @@ pub(super) fn release_without_report(holds: &Arc<Holds>, hold: &Hold) {
     release_hold(holds, hold, None, Trace::default());
 }
 
-/// Begins a release. Usually it is sent before this returns, so that the lock becomes free even if the caller then blocks the
-/// runtime of the renewal task. If that is not possible, or many releases are pending, the renewal task sends it.
+/// Begins a release. Usually it is sent before this returns, so that the lock becomes free even if the caller then
+/// blocks the runtime of the renewal task. If that is not possible, or many releases are pending, the renewal task
+/// sends it.
 pub(crate) fn release(holds: &Arc<Holds>, mut release: PendingRelease) {
     // In the child of a fork, the request belongs to the parent process.
     if holds.store.process.has_forked() {
         return;
     }
-    // From here on, the client's new requests for this lock know of the release, and may wait for its first attempt.
+
     release.under_way = Some(holds.releases_under_way.begin(&release.terms.key, holds.store.executor()));
     let mut schedule = holds.schedule();
     let now = holds.store.env.now();
     schedule.pending_releases += 1;
-    // A closing client waits for this release until `expires`, when the store frees the lock by itself. But `expires` is only an
-    // estimate, and may be too early. So the client waits at least for the time of one attempt.
+    // `expires` is only an estimate, and may be too early. So a closing client waits for at least one attempt.
     let worth_waiting_until = release.expires.max(now + release.terms.op_timeout);
     schedule.wait_for_releases_until = schedule.wait_for_releases_until.max(worth_waiting_until);
+
     holds.ensure_task_runs(&mut schedule);
     match runtime_to_send_at_once(&schedule) {
         Some(runtime) => {
@@ -86,16 +87,18 @@ pub(crate) fn release(holds: &Arc<Holds>, mut release: PendingRelease) {
     }
 }
 
-/// The runtime of the renewal task, if the caller can begin a release in it. `None` if the release has to wait for that task.
+/// The runtime of the renewal task, if the caller can begin a release in it. `None` if the release has to wait for that
+/// task.
 fn runtime_to_send_at_once(schedule: &Schedule) -> Option<Handle> {
     let task = schedule.task.as_ref()?;
-    // A runtime that is about to end finishes a new renewal task at once. Sending a request in that runtime would panic.
+    // A runtime that is about to end finishes a new renewal task at once. Sending a request in that runtime would
+    // panic.
     let is_usable = !task.handle.is_finished() && env::can_spawn_on(task.executor);
     if is_usable && schedule.pending_releases <= MAX_SENT_BY_CALLERS { Some(task.runtime.clone()) } else { None }
 }
 
-/// Sends a release on the caller's thread. The reply is awaited in `runtime`, because the caller's runtime may be blocked, or
-/// end before the reply comes.
+/// Sends a release on the caller's thread. The reply is awaited in `runtime`, because the caller's runtime may be
+/// blocked, or end before the reply comes.
 fn send_at_once(holds: &Arc<Holds>, release: PendingRelease, runtime: &Handle) {
     let _entered = runtime.enter();
     let holds = holds.clone();
@@ -107,14 +110,14 @@ fn send_at_once(holds: &Arc<Holds>, release: PendingRelease, runtime: &Handle) {
         let due = schedule.next_due();
         holds.wake_task_no_later_than(due, schedule);
     };
-    // The first poll, on this thread, sends the release.
     env::poll_once_and_spawn(span.instrument(sending));
 }
 
-/// Waits until the store has answered all pending releases, or until the holds and requests that they are for have expired.
+/// Waits until the store has answered all pending releases, or until the holds and requests that they are for have
+/// expired.
 pub(crate) async fn all_released(holds: &Arc<Holds>) {
     loop {
-        // This listens before it checks, so that it cannot miss the last answer in between.
+        // Listen before the check, so that no wake-up is missed.
         let released = holds.all_released.notified();
         let left = {
             let mut schedule = holds.schedule();
@@ -125,31 +128,32 @@ pub(crate) async fn all_released(holds: &Arc<Holds>) {
             holds.ensure_task_runs(&mut schedule);
             left
         };
-        // The runtime of the renewal task may end meanwhile. So this looks each second, and starts that task again if needed.
+
+        // The runtime of the renewal task may end meanwhile, and the task then has to be started again.
         holds.store.env.timeout(left.min(Duration::from_secs(1)), released).await;
     }
 }
 
-/// Makes one attempt for each of these releases, which are all for one node. The client limits its load on a node, so the batch
-/// may be sent in several parts.
+/// Makes one attempt for each of these releases, which are all for one node. The client limits its load on a node, so
+/// the batch may be sent in several parts.
 pub(super) async fn send(holds: &Holds, batch: Vec<PendingRelease>) {
     let time_limit = batch.iter().map(|release| release.terms.op_timeout).max().unwrap_or_default();
     let store = &holds.store;
     let mut unanswered = Unanswered { holds, batch };
+
     while let Some(first) = unanswered.batch.first() {
         let remaining_count = unanswered.batch.len();
         // All keys of the batch are at the same node, so the first one stands for all.
         let key = Some(&first.terms.key);
         let plan = Plan { purpose: Purpose::Release, key, operations: remaining_count, limit: time_limit };
-        // `carry_out` waits until the node has room. Then it calls `send_some` with the number of releases that fit.
         let mut sent_count = None;
         let send_some = |count: usize| {
             sent_count = Some(count);
             let ops = unanswered.batch[..count].iter().map(PendingRelease::key_and_op).collect();
             store.apply_many(ops)
         };
-        // An answer that has missed its time limit becomes an error.
         let result = attempt::carry_out(store, plan, send_some).await.into_timely_result(store);
+
         // If `carry_out` has failed before it sent anything, its error applies to all releases.
         let attempted_count = sent_count.unwrap_or(remaining_count);
         let replies = match result {
@@ -160,8 +164,9 @@ pub(super) async fn send(holds: &Holds, batch: Vec<PendingRelease>) {
             handle_reply(holds, release, reply);
         }
     }
-    // A task may stop waiting, or drop its guard, after the client was closed. Its release has then opened a connection again, so
-    // the last release closes the store once more.
+
+    // A task may stop waiting, or drop its guard, after the client was closed. Its release has then opened a connection
+    // again, so the last release closes the store once more.
     if holds.is_closed() && holds.schedule().pending_releases == 0 {
         Box::pin(store.close()).await;
     }
@@ -171,38 +176,38 @@ pub(super) async fn send(holds: &Holds, batch: Vec<PendingRelease>) {
 pub(super) fn handle_reply(holds: &Holds, mut release: PendingRelease, reply: Result<Reply>) {
     let store = &holds.store;
     let now = store.env.now();
-    // The client's new requests for the lock only wait for the first attempt. Clearing `under_way` lets them go ahead.
+    // The client's new requests for the lock only wait for the first attempt.
     release.under_way = None;
-    // A denied login, right or certificate is also retried, because somebody may be replacing it just now.
+
+    // A denial is also retried, because somebody may be replacing the login or the certificate just now.
     let may_succeed_later = reply.as_ref().is_err_and(|error| error.is_transient() || error.is_denial());
     if may_succeed_later && now < release.retry_until {
         let retry_at = now + release.backoff.next_jittered_delay(&store.env);
         holds.schedule().add_release(retry_at, release);
         return;
     }
-    // The release is over, with or without success. Its reply says whether the request still held the lock.
+
     let was_ours = reply.is_ok_and(|reply| reply.outcome == Outcome::NotHeld { was: Role::Holder });
-    // An exit limit that is dropped near its deadline, or after it, counts its hold as lost. After such a loss, an exiting process waits
-    // for no release at all. To prevent that, we remove the deadline.
-    // We do so even if `was_ours` is false, because an earlier attempt of this release may have ended the hold.
+    // An exit limit that is dropped near its deadline would count as a loss, after which an exiting process waits for
+    // no release. This is also done if `was_ours` is false, because an earlier attempt may have ended the hold.
     if let Some(hold) = &release.hold {
         hold.exit_limit.remove_deadline();
     }
-    // Without `held_for`, the release is not to be reported.
     if let Some(held) = release.held_for {
         let event = EventKind::Released { held, was_ours };
         store.telemetry.report(&release.terms.key, release.terms.permits, &release.span, event);
     }
+
     let mut schedule = holds.schedule();
     schedule.pending_releases -= 1;
     if schedule.pending_releases == 0 {
-        // Nothing is left that `all_released` would have to wait for.
         schedule.wait_for_releases_until = now;
         holds.all_released.notify_waiters();
     }
 }
 
-/// Releases that were sent. If the runtime ends before the replies come, they go back to the schedule for the next renewal task.
+/// Releases that were sent. If the runtime ends before the replies come, they go back to the schedule for the next
+/// renewal task.
 struct Unanswered<'a> {
     holds: &'a Holds,
     batch: Vec<PendingRelease>,

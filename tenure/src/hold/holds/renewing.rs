@@ -5,11 +5,9 @@
 //!               up to 100 together           up to 10             alone
 //! ```
 //!
-//! Three attempts fit in even if each one times out. Attempts that fail sooner are repeated until the deadline. An answer that
-//! comes after its time limit still counts, because the new deadline is measured from when the attempt was sent.
-//!
-//! An attempt is *overdue* when its time limit has passed. It then counts as failed, and an answer that still comes is *late*.
-//! An [`Estimate`] is the measured speed of the store.
+//! Three attempts fit in even if each one times out. Attempts that fail sooner are repeated until the deadline. An
+//! answer that comes after its time limit still counts, because the new deadline is measured from when the attempt was
+//! sent.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -30,12 +28,14 @@ use crate::store::ClientStore;
 use crate::store::attempt::{self, Ending, Late, Plan, Purpose};
 use crate::telemetry::event::EventKind;
 
-/// How many attempts of one hold await their late answers at once. One is not enough: it may have gone to a dead connection.
+/// How many attempts of one hold await their late answers at once. One is not enough: it may have gone to a dead
+/// connection.
 const LATE_ATTEMPTS: u8 = 2;
-/// The wait for a late answer keeps a connection open. So it checks at least this often whether a hold still needs the answer.
+/// The wait for a late answer keeps a connection open. So it checks at least this often whether a hold still needs the
+/// answer.
 const LONGEST_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// The delays after attempts without an answer. They are no longer than a quorum waits for its nodes, so that a renewal is usually under
-/// way when the store answers again.
+/// The delays after attempts without an answer. They are no longer than a quorum waits for its nodes, so that a renewal
+/// is usually under way when the store answers again.
 const AFTER_SILENCE: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(250));
 /// How many renewals are sent together after one failure.
 const RETRY_BATCH: usize = 10;
@@ -65,8 +65,9 @@ fn time_limit_of_batch(holds: &Holds, batch: &[Arc<SharedHold>], estimate: Estim
     let now = holds.store.env.now();
     let usual_limit = batch.iter().map(|hold| time_limit_of_hold(hold, estimate, now)).min().unwrap_or_default();
     let time_left = batch.iter().map(|hold| hold.deadline() - now).min().unwrap_or_default();
-    // On a store that is known to be slow, an early second attempt would only get in the way of the first. So the limit grows
-    // there, up to half of the time that is left.
+
+    // On a store that is known to be slow, an early second attempt would only get in the way of the first. So the limit
+    // grows there, up to half of the time that is left.
     let grown_limit = holds.store.health.grown_limit(usual_limit, now).min(time_left / 2);
     grown_limit.max(usual_limit)
 }
@@ -87,13 +88,12 @@ pub(crate) async fn refresh(holds: &Arc<Holds>, hold: &Arc<SharedHold>) -> Resul
 /// Sends a batch, and gives each of its holds the result. `limit` is the time limit for the answer.
 async fn renew(holds: Arc<Holds>, batch: Vec<Renewal>, limit: Duration) -> Result<()> {
     let store = &holds.store;
-    // An attempt with a `key` may have to wait while the client has too many operations under way. Renewals never wait, so they give none.
+    // Renewals never wait for room, so they need no key, and the whole batch is sent.
     let plan = Plan { purpose: Purpose::Renewal, key: None, operations: batch.len(), limit };
-    // `carry_out` tells `send` how many operations it may send now. For an attempt that does not wait, that is always the whole batch.
     let send = |_allowed_count| call_store(store, &batch);
+
     match attempt::carry_out(store, plan, send).await {
         Ending::Answered(answer) => {
-            // `first_send_error` is set if the batch was sent again after a hang-up, and its first copy got no reply.
             if answer.first_send_error.is_some() {
                 count_as_sent_twice(&holds, &batch);
             }
@@ -118,10 +118,8 @@ async fn renew(holds: Arc<Holds>, batch: Vec<Renewal>, limit: Duration) -> Resul
     }
 }
 
-/// Calls the store with the operations of a batch.
 fn call_store(store: &ClientStore, batch: &[Renewal]) -> impl Future<Output = Result<Replies>> + use<> {
-    // A batch of one renewal uses `apply`, and not `apply_many`. With `apply`, the store may send the renewal in one round trip with the
-    // operations of other callers. The renewal still gets a reply of its own.
+    // With `apply`, the store may batch a single renewal with the operations of other callers.
     if let [renewal] = batch {
         let store = store.inner.clone();
         let key = renewal.hold.terms.key.clone();
@@ -131,19 +129,20 @@ fn call_store(store: &ClientStore, batch: &[Renewal]) -> impl Future<Output = Re
             Ok(vec![Ok(reply)])
         });
     }
+
     let ops = batch.iter().map(|renewal| (renewal.hold.terms.key.clone(), renewal.op())).collect();
     Either::Right(store.apply_many(ops))
 }
 
-/// Notes that a first copy of the batch may still reach the store. Each hold counts one more open renewal, which is never answered.
-/// So the hold knows from now on that the store may have it for longer than its deadline says. Nothing is sent here.
+/// Notes that a first copy of the batch may still reach the store. Each hold counts one more open renewal, which is
+/// never answered. So the hold knows from now on that the store may have it for longer than its deadline says. Nothing
+/// is sent here.
 fn count_as_sent_twice(holds: &Arc<Holds>, batch: &[Renewal]) {
     for renewal in batch {
         begin(holds, &renewal.hold, RenewalKind::Automatic);
     }
 }
 
-/// Passes the error on to each hold.
 fn fail_all(holds: &Arc<Holds>, batch: &[Renewal], error: &Error) {
     let reply = Err(error.clone());
     for renewal in batch {
@@ -167,8 +166,8 @@ impl Renewal {
     }
 }
 
-/// Renewals that have counted as failures, and whose answers may still come. Each counts as a late attempt of its hold until this
-/// is dropped.
+/// Renewals that have counted as failures, and whose answers may still come. Each counts as a late attempt of its hold
+/// until this is dropped.
 struct Overdue {
     batch: Vec<Renewal>,
 }
@@ -184,7 +183,6 @@ impl Overdue {
     /// Waits for the answer for as long as it could save a hold. `limit` is the time limit that the batch has missed.
     async fn use_late_answer(self, holds: Arc<Holds>, mut late: Late<Replies>, limit: Duration) {
         let env = &holds.store.env;
-        // The wait is cut into intervals, so that it ends soon after no hold needs the answer any more.
         let check_interval = limit.clamp(Duration::from_millis(1), LONGEST_CHECK_INTERVAL);
         let answer = loop {
             let is_needed = self.batch.iter().any(|renewal| renewal.is_needed(env));
@@ -195,11 +193,10 @@ impl Overdue {
                 Some(Ok(answer)) => break answer,
                 // The holds have counted these renewals as failures already.
                 Some(Err(_)) => return,
-                // No answer has come yet.
                 None => {}
             }
         };
-        // `first_send_error` is set if the batch was sent again after a hang-up, and its first copy got no reply.
+
         if answer.first_send_error.is_some() {
             count_as_sent_twice(&holds, &self.batch);
         }
@@ -228,10 +225,12 @@ pub(crate) fn begin(holds: &Arc<Holds>, hold: &Arc<SharedHold>, kind: RenewalKin
     }
 }
 
-/// Gives a hold the reply to its renewal, which may extend or end the hold. Reports if the hold was renewed or became suspect.
+/// Gives a hold the reply to its renewal, which may extend or end the hold. Reports if the hold was renewed or became
+/// suspect.
 pub(crate) fn handle_reply(holds: &Arc<Holds>, hold: &Arc<SharedHold>, attempt: Attempt, reply: &Result<Reply>) {
     let answer = answer_from(reply, hold, &holds.store);
     let decision = holds.handle(hold, Event::RenewalAnswered(attempt, answer));
+
     let event = match (decision, reply) {
         (Some(Decision::Renewed(remaining)), _) => EventKind::Renewed { remaining },
         (Some(Decision::Suspect(remaining)), Err(error)) => EventKind::Suspect { remaining, error: error.to_string() },
@@ -240,7 +239,7 @@ pub(crate) fn handle_reply(holds: &Arc<Holds>, hold: &Arc<SharedHold>, attempt: 
     holds.report(hold, &hold.span(), event);
 }
 
-/// What the reply to a renewal means for its hold.
+/// Translates the reply to a renewal for its hold.
 fn answer_from(reply: &Result<Reply>, hold: &SharedHold, store: &ClientStore) -> Answer {
     match reply {
         Ok(reply) => match reply.outcome {
@@ -249,7 +248,6 @@ fn answer_from(reply: &Result<Reply>, hold: &SharedHold, store: &ClientStore) ->
                 is_wanted: waiting > 0,
                 estimate: store.health.estimate(),
             },
-            // With any other outcome, the store no longer has the hold.
             _ => Answer::Gone,
         },
         // Another program has overwritten the lock's record with its own data.
@@ -269,11 +267,11 @@ fn time_limit_of_hold(hold: &SharedHold, estimate: Estimate, now: Moment) -> Dur
     hold.read(|state| estimate.attempt_limit(state.deadline() - now, state.failures(), hold.terms.op_timeout))
 }
 
-/// Groups renewals into batches, and keeps their order. The renewals of a batch share its shortest time limit. So a renewal starts
-/// a new batch if its own limit is more than twice that of the batch's first renewal, or if it needs another batch size.
+/// Groups renewals into batches, and keeps their order. The renewals of a batch share its shortest time limit. So a
+/// renewal starts a new batch if its own limit is more than twice that of the batch's first renewal, or if it needs
+/// another batch size.
 pub(super) fn batches(holds: Vec<Arc<SharedHold>>, estimate: Estimate, now: Moment) -> Vec<Vec<Arc<SharedHold>>> {
     let mut batches: Vec<Vec<Arc<SharedHold>>> = Vec::new();
-    // These two values belong to the last batch, and are set whenever a batch begins.
     let mut batch_max_size = 0;
     let mut batch_max_limit = Duration::ZERO;
     for hold in holds {
@@ -292,8 +290,8 @@ pub(super) fn batches(holds: Vec<Arc<SharedHold>>, estimate: Estimate, now: Mome
     batches
 }
 
-/// How many renewals may be sent together after so many failures in a row. The batches shrink, because another renewal of the batch
-/// may be the reason for the failure.
+/// How many renewals may be sent together after so many failures in a row. The batches shrink, because another renewal
+/// of the batch may be the reason for the failure.
 fn batch_size(failures: u8) -> usize {
     match failures {
         0 => BATCH,

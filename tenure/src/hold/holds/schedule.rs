@@ -1,8 +1,6 @@
-//! What the renewal task has to do, by time, and what is under way at each node of the store.
+//! The timetable of the renewal task, and its operations in flight at each node of the store.
 //!
-//! A *look* is a time at which the renewal task has to renew a hold or to end it. A *retry* is the renewal of a *suspect* hold, whose
-//! last renewal has failed. An operation that is due first waits in the lists of its [`Node`]. It is sent when the node has *room*:
-//! fewer operations of its kind are under way there than the *window* allows.
+//! An operation that is due waits in the lists of its [`Node`] until the window of its [`Kind`] has room there.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
@@ -18,7 +16,7 @@ use crate::hold::hold::SharedHold;
 use crate::hold::state::{Decision, Event, State};
 use crate::record::RequestId;
 
-/// What is due within this time may be done together with what is due now.
+/// Renewals that are due within this time may be sent together with those that are due now.
 const TOGETHER: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Default)]
@@ -29,7 +27,7 @@ pub(crate) struct Schedule {
     by_request: HashMap<RequestId, Arc<SharedHold>>,
     /// The releases that wait for the renewal task, by when to send them.
     releases: BTreeMap<ByTime, PendingRelease>,
-    /// What is due at each node, by [`Store::node_of`](crate::store::Store::node_of).
+    /// The operations that are due at each node, by [`Store::node_of`](crate::store::Store::node_of).
     nodes: BTreeMap<usize, Node>,
     last_serial: u64,
     /// The last request that was wanted before its hold was known here: the notification can overtake the grant.
@@ -89,7 +87,7 @@ pub(super) enum Kind {
     Releases,
 }
 
-/// What to send to one node now.
+/// The operations to send to one node now.
 pub(crate) struct Work {
     pub(crate) node: usize,
     pub(crate) retries: Vec<Arc<SharedHold>>,
@@ -104,7 +102,7 @@ pub(super) struct Handled {
     pub(super) due: Moment,
 }
 
-/// What the renewal task does when it has sent all that is due.
+/// The next step of the renewal task when it has sent all that is due.
 pub(crate) enum NextStep {
     SleepUntil(Moment),
     /// It will never have anything to do again.
@@ -132,6 +130,7 @@ impl Schedule {
             let decision = state.handle(event, &hold.terms, now);
             (old_look, decision, state.next_look())
         });
+
         // A hold without an `old_look` had ended before, and has left the schedule already.
         if old_look != new_look
             && let Some(old_look) = old_look
@@ -144,7 +143,7 @@ impl Schedule {
     /// Moves a hold to another time. Without a `new_look` the hold has ended, and leaves the schedule.
     fn move_hold(&mut self, hold: &SharedHold, old_look: Moment, new_look: Option<Moment>) {
         let entry = self.holds.remove(&ByTime { time: old_look, serial: hold.serial });
-        // A guard without a lock, which a fallback handler may return, has a hold that is not in the schedule.
+        // The hold of a guard without a lock is not in the schedule.
         let Some(entry) = entry else { return };
         if let Some(new_look) = new_look {
             self.holds.insert(ByTime { time: new_look, serial: hold.serial }, entry);
@@ -172,6 +171,7 @@ impl Schedule {
             let node = self.nodes.entry(node_of(&release.terms.key)).or_default();
             node.releases.push_back(release);
         }
+
         let mut expired = Vec::new();
         for hold in self.due_holds(now) {
             let is_time_over = !hold.read(|state| state.is_renewable_at(now));
@@ -179,6 +179,7 @@ impl Schedule {
                 expired.push(hold);
                 continue;
             }
+
             // The hold stays in `holds`, and this event moves its next look to its deadline.
             self.handle(&hold, Event::RenewalDue, now);
             let (failures, deadline) = hold.read(|state| (state.failures(), state.deadline()));
@@ -190,17 +191,16 @@ impl Schedule {
         expired
     }
 
-    /// The holds that need a look now. If there are any, the holds whose renewal is due soon are added, so that renewals are sent
-    /// in large batches.
+    /// The holds that need a look now. If there are any, the holds whose renewal is due soon are added, so that
+    /// renewals are sent in large batches.
     fn due_holds(&self, now: Moment) -> Vec<Arc<SharedHold>> {
         let mut due = Vec::new();
-        // If no hold is due yet, we renew no hold early. Otherwise the task would send a tiny batch whenever it wakes, for example
-        // for a reply.
+        // Without this check, the task would send a tiny batch whenever it wakes, for example for a reply.
         let is_any_hold_due = first_time(&self.holds) <= now;
         if !is_any_hold_due {
             return due;
         }
-        // With the highest serial number, the range includes every hold at that time.
+
         let soon = ByTime { time: now + TOGETHER, serial: u64::MAX };
         for (look, hold) in self.holds.range(..=soon) {
             if look.time <= now || may_be_early(hold, look.time, now) {
@@ -213,8 +213,8 @@ impl Schedule {
     /// Takes the most urgent operations that are due at each node, until `window` of each kind are under way there.
     /// They count as under way from here on.
     pub(crate) fn take_work_and_reserve_room(&mut self, window: usize) -> Vec<Work> {
-        // Idle nodes are forgotten.
         self.nodes.retain(|_, node| node.has_work_under_way() || node.has_work_due());
+
         let mut all_work = Vec::new();
         for (number, node) in &mut self.nodes {
             let work = node.take_work(*number, window);
@@ -233,7 +233,8 @@ impl Schedule {
             Kind::Renewals => &mut node.under_way.renewals,
             Kind::Releases => &mut node.under_way.releases,
         };
-        // The count may be lower than `operations`: `recover_from_ended_task` resets it, and the old task's operations may end later.
+        // The count may be lower than `operations`: `recover_from_ended_task` resets it, and the old task's operations
+        // may end later.
         *under_way = under_way.saturating_sub(operations);
     }
 
@@ -261,13 +262,13 @@ impl Schedule {
     /// Decides until when the renewal task sleeps, or that it ends. `is_task_idle` says that the task awaits no reply.
     pub(crate) fn plan_sleep(&mut self, is_task_idle: bool, now: Moment) -> NextStep {
         if self.client_is_gone && is_task_idle && self.is_empty() {
-            // The task is about to end, so it must no longer count as running.
             self.task = None;
             return NextStep::End;
         }
+
         let due = self.next_due();
-        // A new hold has to wake the task if the hold is due before `wakes_at`. The earlier `wakes_at` is, the fewer holds have to do
-        // that. So we never postpone a `wakes_at` that is still ahead, even if nothing is due at that time any more.
+        // A `wakes_at` that is still ahead is never postponed: the earlier it is, the fewer new holds have to wake the
+        // task.
         let is_planned_time_ahead = self.wakes_at > now;
         self.wakes_at = if is_planned_time_ahead { due.min(self.wakes_at) } else { due };
         NextStep::SleepUntil(self.wakes_at)
@@ -286,12 +287,13 @@ impl Schedule {
         self.by_request.get(&id.without_attempt()).cloned()
     }
 
-    /// Forgets the operations that were under way, and makes their renewals due again. Call it when the renewal task that would
-    /// have seen the replies has ended or panicked.
+    /// Forgets the operations that were under way, and makes their renewals due again. Call it when the renewal task
+    /// that would have seen the replies has ended or panicked.
     pub(crate) fn recover_from_ended_task(&mut self, now: Moment) {
         for node in self.nodes.values_mut() {
             node.under_way = UnderWay::default();
         }
+
         let holds: Vec<_> = self.holds.values().cloned().collect();
         for hold in &holds {
             self.handle(hold, Event::Interrupted, now);
@@ -315,8 +317,8 @@ impl Node {
         time_left < hold.terms.ttl * 3 / 5
     }
 
-    /// Takes as many operations of each kind as the `window` has room for, and counts them as under way. `number` is the number
-    /// of this node.
+    /// Takes as many operations of each kind as the `window` has room for, and counts them as under way. `number` is
+    /// the number of this node.
     fn take_work(&mut self, number: usize, window: usize) -> Work {
         let retries = take_most_urgent(&mut self.retries, window.saturating_sub(self.under_way.retries));
         self.under_way.retries += retries.len();

@@ -9,9 +9,6 @@
 //!
 //! Nothing is spawned for a single hold. The task starts with the first hold, and ends when the client and all guards
 //! are gone and everything is released. It runs on tenure's own thread, unless the store needs the caller's runtime.
-//!
-//! The schedule limits how many operations are under way at each node of the store. A batch takes *room* within that limit, see
-//! [`Room`]. A *retry* is the renewal of a *suspect* hold, whose last renewal has failed.
 
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;
@@ -32,15 +29,15 @@ use crate::telemetry::span;
 
 /// The pause after a panic, which may come again at once.
 const PAUSE_AFTER_PANIC: Duration = Duration::from_millis(100);
-/// For how long a retry that has failed keeps its room at most. A dead node refuses at once, so the retries of its holds would
-/// take all the time of the thread, and holds at other nodes would be lost.
+/// For how long a retry that has failed keeps its room at most. A dead node refuses at once, so the retries of its
+/// holds would take all the time of the thread, and holds at other nodes would be lost.
 const PAUSE_AFTER_FAILED_RETRY: Duration = Duration::from_secs(1);
 
 /// The batches that the task has sent, and whose replies it awaits.
 type UnderWay<'a> = FuturesUnordered<BoxFuture<'a, ()>>;
 
-/// The renewal task. It starts again after a panic, because the holds must be renewed even if the program's own store, `tracing`
-/// subscriber or metrics recorder panics.
+/// The renewal task. It starts again after a panic, because the holds must be renewed even if the program's own store,
+/// `tracing` subscriber or metrics recorder panics.
 pub(super) async fn run(holds: Arc<Holds>) {
     let env = &holds.store.env;
     loop {
@@ -48,6 +45,7 @@ pub(super) async fn run(holds: Arc<Holds>) {
         if !has_panicked {
             return;
         }
+
         env.sleep(PAUSE_AFTER_PANIC).await;
         holds.schedule().recover_from_ended_task(env.now());
     }
@@ -58,38 +56,33 @@ async fn send_what_is_due(holds: &Arc<Holds>) {
     let store = &holds.store;
     let mut under_way = UnderWay::new();
     loop {
-        // This moves the renewals and releases that are due into one waiting list for each node, and sends nothing yet. It also
-        // returns the holds whose time is over. The event `TimePassed` ends those.
         let expired = holds.schedule().queue_due_work_and_take_expired(store.env.now(), |key| store.inner.node_of(key));
         for hold in &expired {
             holds.handle(hold, Event::TimePassed);
         }
 
         let max_under_way = store.properties.load.renewals;
-        // This takes from the waiting lists as much as each node has room for. Each batch frees its part of that room later.
         let work_to_send = holds.schedule().take_work_and_reserve_room(max_under_way);
-        // The estimate says how fast and how reliably the store answers, judging by its recent replies.
         let estimate = store.health.estimate();
-        // A node that cannot keep up with the renewals gets no new requests for locks for a while. That pause is twice as long as
-        // a working node may be silent.
+
+        // A node that cannot keep up with the renewals gets no new requests for a while.
         let nodes_behind = holds.schedule().nodes_behind(store.env.now());
         for node in nodes_behind {
             store.pause_requests(node, 2 * estimate.allowed_silence);
         }
+
         for work in work_to_send {
             add_batches(holds, work, estimate, &mut under_way);
         }
 
         let next_step = holds.schedule().plan_sleep(under_way.is_empty(), store.env.now());
-        // The only other step is `End`.
         let NextStep::SleepUntil(wakes_at) = next_step else { return };
         tokio::select! {
             biased;
-            // A batch has ended, which frees room. Polling `under_way` is also what sends the new batches.
+            // Polling `under_way` also sends the new batches.
             Some(()) = under_way.next() => {}
             // Something has become due sooner than planned, or a batch at a silent node has freed its room early.
             () = holds.wake.notified() => {}
-            // The next entry of the schedule is due.
             () = store.env.sleep_until(wakes_at), if wakes_at < NEVER => {}
         }
     }
@@ -104,6 +97,7 @@ fn add_batches<'a>(holds: &'a Arc<Holds>, work: Work, estimate: Estimate, under_
             under_way.push(Box::pin(room.renew(batch, estimate)));
         }
     }
+
     while !releases.is_empty() {
         let operations = releases.len().min(BATCH);
         let batch: Vec<_> = releases.drain(..operations).collect();
@@ -114,8 +108,9 @@ fn add_batches<'a>(holds: &'a Arc<Holds>, work: Work, estimate: Estimate, under_
     }
 }
 
-/// The room that one batch takes among the operations under way at its node. The room is free again when this is dropped, or
-/// when the node has sent no reply for some time: operations that hang must not keep others from being sent.
+/// The room that one batch takes among the operations under way at its node. The room is free again when this is
+/// dropped, or when the node has sent no reply for some time: operations that hang must not keep others from being
+/// sent.
 struct Room<'a> {
     holds: &'a Arc<Holds>,
     node: usize,
@@ -127,14 +122,13 @@ struct Room<'a> {
 impl Room<'_> {
     /// Renews a batch, which takes this room until the function returns.
     async fn renew(mut self, batch: Vec<Arc<SharedHold>>, estimate: Estimate) {
-        // We read the ttls now, because sending consumes the batch. They limit the pause after a failure below.
         let shortest_ttl = batch.iter().map(|hold| hold.terms.ttl).min().unwrap_or(Duration::MAX);
         let pause_after_failure = PAUSE_AFTER_FAILED_RETRY.min(shortest_ttl / 10);
+
         let span = span::renewals(batch.iter().map(|hold| hold.span()));
         let sending = span.instrument(renewing::send(self.holds, batch, estimate));
         let result = self.await_batch(sending, estimate.allowed_silence).await;
-        // A retry that has failed keeps its room for a moment. Otherwise the retries at a dead node would follow each other without a
-        // pause, and leave no time for other nodes.
+
         let is_failed_retry = result.is_err() && self.kind == Kind::Retries;
         // If the node was silent, `await_batch` has freed the room already.
         let still_occupies_room = self.operations > 0;
@@ -143,15 +137,14 @@ impl Room<'_> {
         }
     }
 
-    /// Awaits a batch. If no operation at its node ends for as long as `silence`, this frees the batch's room early, and goes on
-    /// waiting.
+    /// Awaits a batch. If no operation at its node ends for as long as `silence`, this frees the batch's room early,
+    /// and goes on waiting.
     async fn await_batch<T>(&mut self, batch: impl Future<Output = T>, silence: Duration) -> T {
         let holds = self.holds;
         let env = &holds.store.env;
         let mut batch = pin!(batch);
         let sent = env.now();
         loop {
-            // Each operation that ends at the node starts the time of silence anew.
             let silent_since = holds.schedule().last_ended_at(self.node).max(sent);
             let time_left = (silent_since + silence) - env.now();
             if time_left.is_zero() {
@@ -161,11 +154,10 @@ impl Room<'_> {
                 return result;
             }
         }
-        // The node is silent, so we free the room now.
+
         holds.schedule().free_room(self.node, self.kind, self.operations);
         // This keeps `drop` from freeing the room a second time.
         self.operations = 0;
-        // The renewal task can now send more batches.
         holds.wake.notify_one();
         batch.await
     }
