@@ -15,8 +15,9 @@ use crate::store::{Capabilities, HoldListener, Memory, Note, NoteStore, NoteWatc
 /// The seed of the clients' random numbers.
 const SEED: u64 = 0;
 
-/// A builder for clients of a new memory store. They follow the clock of the present tokio runtime, so a paused test covers
-/// hours in a moment. Their wall clock begins at 2025-01-01 00:00 UTC, and their random numbers are the same in each run.
+/// A builder for clients of a new memory store. They follow the clock of the present tokio runtime, so a paused test
+/// covers hours in a moment. Their wall clock begins at 2025-01-01 00:00 UTC, and their random numbers are the same in
+/// each run.
 ///
 /// Each clone of the builder makes another client of the same store, as another machine would have it.
 ///
@@ -56,14 +57,13 @@ pub struct TestStore {
 impl TestStore {
     /// An empty store that is up.
     pub fn new() -> Self {
-        // The store and its clients share clocks that follow the tokio runtime, and random numbers from a fixed seed.
         let env = Env::steady(SEED);
         let store = Arc::new(Switched { memory: Memory::on(env.clone()), is_down: AtomicBool::new(false) });
+
         let mut builder = Client::builder(store.clone());
         builder.env = env;
-        // Jobs keep their state in small values of the store, called notes. An idle job waits on a `NoteWatch` for a note to change.
-        // Usually the watch polls the store, so a simulated month would take long. If all clients share one watch, it learns of each
-        // write directly, and need not poll.
+        // Idle jobs usually poll the store for changes, so a simulated month would take long. A shared watch need not
+        // poll.
         builder.note_watch = Some(Arc::new(NoteWatch::shared_by_all()));
         Self { builder, store }
     }
@@ -73,8 +73,8 @@ impl TestStore {
         self.builder.clone()
     }
 
-    /// Begins or ends an outage, in which every request of every client fails with [`ErrorKind::Unavailable`]. The store keeps its
-    /// data, and its locks still expire.
+    /// Begins or ends an outage, in which every request of every client fails with [`ErrorKind::Unavailable`]. The
+    /// store keeps its data, and its locks still expire.
     pub fn set_down(&self, is_down: bool) {
         self.store.is_down.store(is_down, Relaxed);
     }

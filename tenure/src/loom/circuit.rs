@@ -1,7 +1,7 @@
 //! Requests that arrive at an open circuit when the next trial is due. See `sync/modelled.rs`.
 //!
-//! The models find these bugs: the circuit reads and changes its status under two locks; the next trial waits for one that was
-//! cancelled.
+//! The models find these bugs: the circuit reads and changes its status under two locks; the next trial waits for one
+//! that was cancelled.
 
 use std::sync::Arc;
 use std::time::Duration;

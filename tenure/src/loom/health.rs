@@ -1,7 +1,7 @@
 //! Failures and answers that arrive at the same time. See `sync/modelled.rs`.
 //!
-//! The models find these bugs: the check whether a failure was counted already is outside of the lock; an answer to a request that
-//! was sent before the last failure does not count.
+//! The models find these bugs: the check whether a failure was counted already is outside of the lock; an answer to a
+//! request that was sent before the last failure does not count.
 
 use std::sync::Arc;
 

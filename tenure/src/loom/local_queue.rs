@@ -1,5 +1,5 @@
-//! Tasks that join and leave the local queue, and pass a hold on, in any order, also during renewals. See `sync/modelled.rs`. The renewal task
-//! does not run: a thread of the model does its work.
+//! Tasks that join and leave the local queue, and pass a hold on, in any order, also during renewals. See
+//! `sync/modelled.rs`. The renewal task does not run: a thread of the model does its work.
 //!
 //! A lost turn leaves all threads blocked, which loom reports.
 

@@ -1,7 +1,7 @@
 //! Notifications that arrive while a waiter begins or stops to watch. See `sync/modelled.rs`.
 //!
-//! A lost notification leaves all threads blocked, which loom reports. The models find these bugs: a watch reads its slot before it
-//! registers its waker; `wake_all` overwrites a grant.
+//! A lost notification leaves all threads blocked, which loom reports. The models find these bugs: a watch reads its
+//! slot before it registers its waker; `wake_all` overwrites a grant.
 
 use std::future::poll_fn;
 use std::pin::pin;

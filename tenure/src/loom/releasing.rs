@@ -1,5 +1,5 @@
-//! Releases that arrive while the renewal task goes to sleep, and tasks that wait for the last release. See `sync/modelled.rs`. The renewal
-//! task does not run: a thread of the model does its work.
+//! Releases that arrive while the renewal task goes to sleep, and tasks that wait for the last release. See
+//! `sync/modelled.rs`. The renewal task does not run: a thread of the model does its work.
 
 use std::time::Duration;
 
