@@ -1,11 +1,10 @@
 //! Carries out an operation on a lock: chooses its commands, sends them, and reads the reply.
 //!
-//! The *long way* calls the Lua script `LOCK`, waits for a connection, and follows a cluster's redirections. It works for each operation.
-//! A *short way* makes one try on the connection that is open now, the *session*. It takes a free lock with `SET NX`, or it renews or
-//! releases a lock. Several renewals and releases can be *joined* into one call of the script.
+//! The *long way* calls the Lua script `LOCK`, waits for a connection, and follows a cluster's redirections. It works
+//! for each operation. A *short way* makes one try on the present session. It takes a free lock with `SET NX`, or it
+//! renews or releases a lock.
 //!
-//! In this file, `key` is the name of a lock, and `lock` is the Redis key of its record. `clock` is the key of the Redis stream whose
-//! entry ids give the fences. With `names=plain`, a store may also use a *common clock*, which clients of all prefixes share.
+//! In this file, `key` is the name of a lock, `lock` is the Redis key of its record, and `clock` that of its clock.
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering::Relaxed;
@@ -44,7 +43,6 @@ pub(super) struct Answers {
 }
 
 impl Answers {
-    /// Takes the answer to the next call.
     pub(super) fn take_next(&mut self) -> Value {
         self.values.pop_front().unwrap_or_default()
     }
@@ -75,11 +73,13 @@ enum ShortWay {
 }
 
 impl Redis {
-    /// Carries out an operation. It tries a short way if there is one, and otherwise, or if that has not worked, the long way.
+    /// Carries out an operation. It tries a short way if there is one, and otherwise, or if that has not worked, the
+    /// long way.
     pub(super) async fn apply_one(&self, key: &Key, op: &Op, release_by: ReleaseBy) -> Result<Reply> {
         let Inner { servers, keys, inbox, replicas, .. } = &*self.0;
         let lock = keys.encode(key);
         let clock = keys.clock_key(&lock);
+
         // With `replicas=k`, the command `WAIT` has to follow each write, and only the long way sends it.
         let master_for_short_way = if replicas.is_none() { servers.master_of(&lock) } else { None };
         let mut is_taken_without_fence = false;
@@ -107,16 +107,16 @@ impl Redis {
                         self.subscribe_if_needed(key, op, reply);
                         return Ok(reply);
                     }
-                    // The request holds the lock now, but still needs a fence, which the script below gives it.
                     TakeOutcome::WithoutFence => is_taken_without_fence = true,
                     TakeOutcome::NotTaken => {}
                 }
             }
         }
+
         // The future of the long way is large. The box keeps it out of this future, which mostly ends on a short way.
         match Box::pin(self.apply_by_script(key, op, &lock, &clock)).await {
-            // The script has failed, but `SET NX` has taken the lock before. The caller has to learn that the request may hold the
-            // lock despite the error, and only the kind `NoReply` says that.
+            // The script has failed, but `SET NX` has taken the lock before. The caller has to learn that the request
+            // may hold the lock despite the error, and only the kind `NoReply` says that.
             Err(error) if is_taken_without_fence => Err(error.with_kind(ErrorKind::NoReply)),
             result => result,
         }
@@ -125,8 +125,8 @@ impl Redis {
     /// The long way, which is possible for each operation.
     async fn apply_by_script(&self, key: &Key, op: &Op, lock: &str, clock: &str) -> Result<Reply> {
         let mut answers = self.run(lock, &LOCK, &[self.command(lock, clock, op)]).await?;
-        // While a cluster moves the slot, it may refuse a call that has two keys, the lock and the clock. Without the clock, the script
-        // can still serve the present holders and waiters.
+        // While a cluster moves the slot, it may refuse a call that has two keys, the lock and the clock. Without the
+        // clock, the script can still serve the present holders and waiters.
         if errors::has_code(&answers.values[0], "TRYAGAIN") {
             answers = self.run(lock, &LOCK, &[self.command_without_clock(lock, op)]).await?;
         }
@@ -142,15 +142,15 @@ impl Redis {
 
     /// Whether the operation may share a call of the script with others; see `joined.lua`.
     fn is_joinable(&self, op: &Op) -> bool {
-        // The script needs the command `GETRANGE` for joined calls. `may_use_ranges` says whether our Redis user has the right to it.
+        // The script needs `GETRANGE` for joined calls.
         if !self.0.probed.may_use_ranges {
             return false;
         }
+
         match op {
             Op::Acquire(_) => false,
             Op::Renew(_) => true,
-            // A release may tell the store a newer fence. It may also leave a tombstone, which refuses a late `Acquire` of its request.
-            // A joined call has no arguments for either. Zero means that the release has no fence, or no tombstone.
+            // A joined call has no arguments for a release's fence or tombstone.
             Op::Release(release) => release.fence == 0 && release.tombstone.is_zero(),
         }
     }
@@ -173,6 +173,7 @@ impl Redis {
         if is_not_run(&answer) {
             return Ok(ShortWay::NotRun);
         }
+
         // These errors come from a node that is down, is restarting, or has become a replica.
         let may_have_new_master =
             ["CLUSTERDOWN", "LOADING", "READONLY", "MASTERDOWN"].iter().any(|code| errors::has_code(&answer, code));
@@ -182,8 +183,7 @@ impl Redis {
         Ok(ShortWay::Answered(answer))
     }
 
-    /// Sends a joinable operation, and returns the answer. A release may first try a *conditional delete*. That is a command of newer
-    /// servers, which deletes the key only if the key still has the value that the session has remembered.
+    /// Sends a joinable operation, and returns the answer. A release may first try a conditional delete.
     async fn delete_or_call_script(
         &self,
         session: &Ready<'_>,
@@ -200,10 +200,10 @@ impl Redis {
                 return Ok(Value::Int(1));
             }
         }
+
         // The script may change the lock's value. A later conditional delete with the remembered value would then fail.
         session.forget_value_for_release(op.id());
         let commands = [self.command(lock, clock, op)];
-        // The session may join our call with the calls of other tasks whose locks are in the same cluster slot.
         let joining = Joining::InSlot(self.0.keys.slot(lock));
         let mut replies = session.write(joining, Part::Call(commands)).await?;
         Ok(replies.pop().unwrap_or_default())
@@ -214,18 +214,20 @@ impl Redis {
         if !session.has_conditional_delete() {
             return false;
         }
-        // A delete between the commands of other tasks would keep those commands from being joined. That does not matter with shards,
-        // where commands are seldom joined anyway, or if the session has little else to send.
+        // A delete between the commands of other tasks would keep those commands from being joined. That does not
+        // matter with shards, where commands are seldom joined anyway, or if the session has little else to send.
         self.0.keys.is_sharded || session.is_quiet()
     }
 
     /// Carries out operations that the caller sends together.
     pub(super) async fn apply_all(&self, ops: &[(Key, Op)]) -> Vec<Result<Reply>> {
-        // No release in this function uses a conditional delete, because a delete that fails needs a second command. A dropped guard
-        // releases its lock through this function, and its program may end or block before that second command is sent.
+        // No release in this function uses a conditional delete, because a delete that fails needs a second command. A
+        // dropped guard releases its lock through this function, and its program may end or block before that second
+        // command is sent.
         if let [(key, op)] = ops {
             return vec![self.apply_one(key, op, ReleaseBy::Script).await];
         }
+
         match &self.0.servers {
             Servers::One { .. } => self.apply_in_one_write(ops).await,
             Servers::Cluster(_) => self.apply_in_cluster(ops).await,
@@ -240,18 +242,20 @@ impl Redis {
             let operations = owned_ops.iter().map(|(key, op)| store.apply_one(key, op, ReleaseBy::Script));
             Ok(join_all(operations).await)
         };
-        // The executor will run the operations in a task of its own. If our caller has a timer for them, that task must not add a
-        // second time limit.
+        // The executor will run the operations in a task of its own. If our caller has a timer for them, that task must
+        // not add a second time limit.
         let apply_each = under_same_timer(apply_each);
-        // The executor's thread also writes to the sockets, and it cannot write while it polls `apply_each`. So all operations are
-        // queued before the first one is written, and they can be joined.
+
+        // The executor's thread also writes to the sockets, and it cannot write while it polls `apply_each`. So all
+        // operations are queued before the first one is written, and they can be joined.
         match self.0.executor.run(apply_each).await {
             Ok(replies) => replies,
             Err(error) => vec![Err(error); ops.len()],
         }
     }
 
-    /// Carries out operations on a single server, in their order. Renewals and releases that follow each other share calls.
+    /// Carries out operations on a single server, in their order. Renewals and releases that follow each other share
+    /// calls.
     async fn apply_in_one_write(&self, ops: &[(Key, Op)]) -> Vec<Result<Reply>> {
         let calls: Vec<Call> = ops.iter().map(|(key, op)| self.call(key, op)).collect();
         let Answers { values: answers, acknowledged } = match self.run_joined(&calls).await {
@@ -259,7 +263,8 @@ impl Redis {
             Err(error) => return vec![Err(error); ops.len()],
         };
 
-        // The answer `Nil` means that the server has not run that operation of a joined call. It is sent again as a call of its own.
+        // The answer `Nil` means that the server has not run that operation of a joined call. It is sent again as a
+        // call of its own.
         let mut not_run = Vec::new();
         for (call, answer) in calls.iter().zip(&answers) {
             if *answer == Value::Nil {
@@ -288,10 +293,9 @@ impl Redis {
         replies
     }
 
-    /// Sends calls to a single server in one write, and joins neighbours where that is possible. Each call gets its own answer,
-    /// which is `Nil` if the call has to be sent again, alone.
+    /// Sends calls to a single server in one write, and joins neighbours where that is possible. Each call gets its own
+    /// answer, which is `Nil` if the call has to be sent again, alone.
     async fn run_joined(&self, calls: &[Call]) -> Result<Answers> {
-        // Each group becomes one command. It has neighbours that may be joined, but at most `LOCKS_PER_CALL` of them.
         let joinable_neighbours = calls.chunk_by(Call::may_be_joined_with);
         let groups: Vec<&[Call]> =
             joinable_neighbours.flat_map(|neighbours| neighbours.chunks(join::LOCKS_PER_CALL)).collect();
@@ -303,7 +307,8 @@ impl Redis {
             if group.len() == 1 {
                 values.push_back(reply);
             } else if errors::has_code(&reply, "TRYAGAIN") {
-                // The server belongs to a cluster that is moving the slot of these locks, so it has refused the whole joined call.
+                // The server belongs to a cluster that is moving the slot of these locks, so it has refused the whole
+                // joined call.
                 values.extend(vec![Value::Nil; group.len()]);
             } else {
                 values.extend(join::split_reply(reply, group.len()));
@@ -335,7 +340,8 @@ impl Redis {
     fn command_with_clocks(&self, lock: &str, clocks: &[&str], op: &Op) -> Cmd {
         let mut command = lock_script::command_with_clocks(lock, clocks, op, &self.0.inbox);
         if !self.0.probed.may_use_ranges {
-            // The user may not call `GETRANGE` and `SETRANGE`. This argument makes the script read and write whole values.
+            // The user may not call `GETRANGE` and `SETRANGE`. This argument makes the script read and write whole
+            // values.
             command.arg("whole");
         }
         command
@@ -343,12 +349,13 @@ impl Redis {
 
     /// Runs a script at the master that has `lock`. With `replicas=k`, it then waits for the replicas.
     ///
-    /// If too few replicas acknowledge a grant, this only reports that, and leaves the lock held. The client asks again with the same
-    /// request id, and releases the lock when it gives up. A release from here could arrive late, and end a hold that was confirmed
-    /// meanwhile.
+    /// If too few replicas acknowledge a grant, this only reports that, and leaves the lock held. The client asks again
+    /// with the same request id, and releases the lock when it gives up. A release from here could arrive late, and end
+    /// a hold that was confirmed meanwhile.
     pub(super) async fn run(&self, lock: &str, script: &Script, commands: &[Cmd]) -> Result<Answers> {
         let wait_command = self.0.replicas.as_ref().map(|replicas| &replicas.wait);
         let mut values = self.0.servers.run(lock, ScriptCalls { script, commands, wait: wait_command }).await?;
+
         let mut acknowledged = Acknowledged::ByEnough;
         if let Some(replicas) = &self.0.replicas {
             let reply_to_wait = values.pop().unwrap_or_default();
@@ -368,11 +375,12 @@ impl Redis {
         Ok(Answers { values: VecDeque::from(values), acknowledged })
     }
 
-    /// Turns the script's answer into the reply to an operation. It also remembers that the server is a master and whether the lock
-    /// is contended, and subscribes to notifications if the request may get one.
+    /// Turns the script's answer into the reply to an operation. It also remembers that the server is a master and
+    /// whether the lock is contended, and subscribes to notifications if the request may get one.
     fn process_answer(&self, key: &Key, op: &Op, answer: Value, acknowledged: &Acknowledged) -> Result<Reply> {
         let is_refused_by_replica = matches!(&answer, Value::ServerError(error) if error.code() == "READONLY");
-        // If the server has been a replica since the store was opened, the URL is wrong, and trying again would not help.
+        // If the server has been a replica since the store was opened, the URL is wrong, and trying again would not
+        // help.
         if is_refused_by_replica && self.0.has_never_been_master.load(Relaxed) {
             let message = format!(
                 "lock {key:?}: Redis at {} is a replica and cannot grant locks. Connect to its master, or use redis-sentinel://",
@@ -380,10 +388,12 @@ impl Redis {
             );
             return Err(Error::new(ErrorKind::Unsupported, message));
         }
+
         let answer = self.check(key, answer)?;
         let reply = lock_script::reply(op, &answer).map_err(|error| self.explain(key, &error))?;
-        // The server has carried out an operation, so it is a master. The flag is only written when it changes, because a write on
-        // each reply would make the threads compete for this memory.
+
+        // The server has carried out an operation, so it is a master. The flag is only written when it changes, because
+        // a write on each reply would make the threads compete for this memory.
         if self.0.has_never_been_master.load(Relaxed) {
             self.0.has_never_been_master.store(false, Relaxed);
         }
@@ -393,6 +403,7 @@ impl Redis {
             let is_contended = !is_granted_without_waiters;
             self.0.contended.set(key, is_contended);
         }
+
         // A grant or a renewal only counts if enough replicas have it.
         if let Outcome::Held { .. } = reply.outcome {
             acknowledged.check()?;
@@ -404,6 +415,7 @@ impl Redis {
     /// The server's answer about a lock, unless it is an error.
     pub(super) fn check(&self, key: &Key, value: Value) -> Result<Value> {
         let Value::ServerError(error) = value else { return Ok(value) };
+
         // In a cluster, the operator has to know which node refuses.
         let master = self.0.servers.master_of(&self.0.keys.encode(key));
         let server = match &master {
@@ -413,7 +425,6 @@ impl Redis {
         Err(errors::failed(server, &format!("lock {key:?}"), &error))
     }
 
-    /// Adds the lock and the server to the message of an error.
     pub(super) fn explain(&self, key: &Key, error: &Error) -> Error {
         Error::new(error.kind(), format!("lock {key:?}: Redis at {}: {error}", self.0.server))
     }
@@ -428,6 +439,7 @@ impl Redis {
             Outcome::Busy { .. } => !acquire.queue_ttl.is_zero(),
             _ => false,
         };
+
         if may_be_notified
             && self.has_notifications()
             && let Some(master) = self.0.servers.master_of(&self.0.keys.encode(key))

@@ -44,16 +44,16 @@ impl RedisBuilder {
         self
     }
 
-    /// Receives notifications over one more connection to the server of this client. Without them, tasks that wait for a lock ask
-    /// again every 5 to 100 ms. A store with a URL does not need this.
+    /// Receives notifications over one more connection to the server of this client. Without them, tasks that wait for
+    /// a lock ask again every 5 to 100 ms. A store with a URL does not need this.
     #[must_use]
     pub fn notifications(mut self, client: &redis::Client) -> Self {
         self.notification_client = Some(client.clone());
         self
     }
 
-    /// The password for the connections that the store makes itself, in place of the URL's. It is read for each of them. Sentinels
-    /// have their own: the option `sentinel_password_file`.
+    /// The password for the connections that the store makes itself, in place of the URL's. It is read for each of
+    /// them. Sentinels have their own: the option `sentinel_password_file`.
     #[must_use]
     pub fn password(mut self, password: Password) -> Self {
         self.password = Some(password);
@@ -96,11 +96,12 @@ impl RedisBuilder {
             (Source::Connection(_), Some(client)) => Config::of(client)?,
             (Source::Connection(_), None) => {
                 let server_name_in_messages = "the program's connection";
-                // Notifications need a connection of our own, and without a client we cannot open one. The store uses no notifications
-                // with the protocol RESP2, so we choose RESP2 to turn them off.
+                // Notifications need a connection of our own, and without a client we cannot open one. The store uses
+                // no notifications with the protocol RESP2, so we choose RESP2 to turn them off.
                 Config { is_resp2: true, ..Config::new(server_name_in_messages) }
             }
         };
+
         if let Some(prefix) = &self.prefix {
             config.prefix = url::check_prefix(prefix.clone())?;
         }

@@ -1,4 +1,5 @@
-//! Plain commands and scripts on one Redis server, for `tenure-transactions`, which stores its journals and shares there.
+//! Plain commands and scripts on one Redis server, for `tenure-transactions`, which stores its journals and shares
+//! there.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -132,11 +133,13 @@ impl RedisCommands {
         for word in keys.iter().chain(args) {
             call.arg(word);
         }
+
         let mut replies = scripts::run(&self.connection, ScriptCalls::new(script, &[call])).await?;
         errors::check_reply(&self.server, || what.to_owned(), replies.pop().unwrap_or_default())
     }
 
-    /// Checks that the server keeps everything that it acknowledges. `kept` names the data in the error message, such as "a decision".
+    /// Checks that the server keeps everything that it acknowledges. `kept` names the data in the error message, such
+    /// as "a decision".
     ///
     /// # Errors
     ///
@@ -148,6 +151,7 @@ impl RedisCommands {
     pub async fn require_durable(&self, kept: &str) -> Result<()> {
         let settings = self.settings_for_durability().await?;
         let is_set = |name: &str, value: &str| settings.get(name).is_some_and(|set_to| set_to == value);
+
         let mut settings_to_change = Vec::new();
         // With these settings, the server syncs each write to its disk before it replies.
         for (name, value) in [("appendonly", "yes"), ("appendfsync", "always"), ("no-appendfsync-on-rewrite", "no")] {
@@ -155,13 +159,16 @@ impl RedisCommands {
                 settings_to_change.push(format!("{name} {value}"));
             }
         }
+
         // `maxmemory 0` means no limit.
         let has_memory_limit = !is_set("maxmemory", "0");
-        // The policies `allkeys-…` also evict keys without an expiry. If the server does not tell its policy, we assume the worst.
+        // The policies `allkeys-…` also evict keys without an expiry. If the server does not tell its policy, we assume
+        // the worst.
         let may_evict_any_key = settings.get("maxmemory-policy").is_none_or(|policy| policy.starts_with("allkeys"));
         if has_memory_limit && may_evict_any_key {
             settings_to_change.push("maxmemory-policy noeviction".to_owned());
         }
+
         if settings_to_change.is_empty() {
             return Ok(());
         }
@@ -181,6 +188,7 @@ impl RedisCommands {
         // Before Redis 7.0, `CONFIG GET` takes only one name.
         let questions = NAMES.map(|name| redis::cmd("CONFIG").arg("GET").arg(name).take());
         let answers = self.connection.send(&questions).await.map_err(errors::no_reply_as_unavailable)?;
+
         let mut settings = BTreeMap::new();
         for answer in answers {
             let answer = errors::fail_on_error_reply(&self.server, || what.to_owned(), answer)?;
@@ -213,6 +221,7 @@ fn url_without_login(config: &Config, url: &str) -> String {
     if config.prefix != DEFAULT_PREFIX {
         options.push(format!("prefix={}", config.prefix));
     }
+
     if options.is_empty() { base_url } else { format!("{base_url}?{}", options.join("&")) }
 }
 

@@ -1,4 +1,5 @@
-//! Errors of a Redis server or its connection, in this crate's kinds. Each message names the server, the cause and the way out.
+//! Errors of a Redis server or its connection, in this crate's kinds. Each message names the server, the cause and the
+//! way out.
 //!
 //! | cause | kind |
 //! | --- | --- |
@@ -46,6 +47,7 @@ pub(super) fn failed(server: &str, what: &str, error: &ServerError) -> Error {
     if recognise(error).is_some() {
         return refused(server, what, error);
     }
+
     let message = format!("{what}: Redis at {server} or its proxy has failed ({})", text_of(error));
     Error::new(ErrorKind::NoReply, message).with_ambiguity_hint(MAY_HAVE_RUN)
 }
@@ -66,8 +68,9 @@ pub(super) fn fail_on_error_reply(server: &str, what: impl FnOnce() -> String, v
     }
 }
 
-/// Before 7.0, Redis hides the code of a command's error in that of the script: `ERR Error running script (call to f_…):
-/// @user_script:23: WRONGTYPE …`. This replaces such a reply by `WRONGTYPE …`, which later versions answer.
+/// Before 7.0, Redis hides the code of a command's error in that of the script:
+/// `ERR Error running script (call to f_…): @user_script:23: WRONGTYPE …`. This replaces such a reply by `WRONGTYPE …`,
+/// which later versions answer.
 pub(super) fn unwrap_script_error(reply: &mut Value) {
     if let Value::ServerError(error) = reply
         && let Some(hidden) = hidden_error(error)
@@ -76,13 +79,15 @@ pub(super) fn unwrap_script_error(reply: &mut Value) {
     }
 }
 
-/// Extracts a command's error from a script's error of the form `Error running script (…): @user_script:23: WRONGTYPE …`. `None` if the
-/// error has another form, or if the inner error has no code that says more than `ERR`.
+/// Extracts a command's error from a script's error of the form
+/// `Error running script (…): @user_script:23: WRONGTYPE …`. `None` if the error has another form, or if the inner
+/// error has no code that says more than `ERR`.
 fn hidden_error(error: &ServerError) -> Option<Value> {
     let detail = error.details()?;
     if !detail.starts_with("Error running script") {
         return None;
     }
+
     let (_, line_number_and_error) = detail.rsplit_once("user_script:")?;
     let (_line_number, hidden) = line_number_and_error.split_once(": ")?;
     // In the Redis protocol an error begins with `-`, and the inner error may still have that sign.
@@ -92,7 +97,7 @@ fn hidden_error(error: &ServerError) -> Option<Value> {
     if !is_code || first_word == "ERR" {
         return None;
     }
-    // This builds the error value by parsing it in the form in which a server would send it.
+
     redis::parse_redis_value(format!("-{hidden}\r\n").as_bytes()).ok()
 }
 
@@ -108,7 +113,8 @@ fn cause(error: &ServerError) -> Cause {
         "WRONGPASS" => Cause::WrongLogin,
         "NOPERM" => Cause::NoRight,
         "DENIED" => Cause::Refused,
-        // A script has called a command that the user may not run. Redis up to 7.0 uses the first text, and later versions the second.
+        // A script has called a command that the user may not run. Redis up to 7.0 uses the first text, and later
+        // versions the second.
         _ if detail.contains("The user executing the script can't") || detail.contains("ACL failure in script") => {
             Cause::NoRight
         }
@@ -127,13 +133,14 @@ fn kind_and_problem(error: &ServerError) -> (ErrorKind, &'static str) {
     recognise(error).unwrap_or((ErrorKind::Unsupported, REFUSED))
 }
 
-/// The kind of a known error, and the words that follow "Redis at host" in its message: what is wrong, and what to do. The first
-/// arm that matches counts, so the more specific arms come first.
+/// The kind of a known error, and the words that follow "Redis at host" in its message: what is wrong, and what to do.
+/// The first arm that matches counts, so the more specific arms come first.
 fn recognise(error: &ServerError) -> Option<(ErrorKind, &'static str)> {
     use ErrorKind::{Corrupt, Denied, Foreign, NoReply, Unavailable, Unsupported};
     let detail = error.details().unwrap_or_default();
     let cause = cause(error);
     let is_from_script = detail.contains("script");
+
     Some(match error.code() {
         "READONLY" => {
             (Unavailable, "is a replica and cannot write. After a failover, try again. Otherwise connect to its master")
@@ -173,7 +180,8 @@ fn recognise(error: &ServerError) -> Option<(ErrorKind, &'static str)> {
         _ if detail.contains("SCRIPT KILL") => {
             (Unavailable, "ended the script before it wrote anything, as somebody called SCRIPT KILL. Try again")
         }
-        // The script could not decode the record. It reads the record before it writes anything, so it has changed nothing.
+        // The script could not decode the record. It reads the record before it writes anything, so it has changed
+        // nothing.
         _ if is_from_script && DAMAGED_RECORD_PHRASES.iter().any(|phrase| detail.contains(phrase)) => {
             (Corrupt, "has a damaged record there, and did not change it. Wait until it expires, or delete the key")
         }
@@ -184,7 +192,8 @@ fn recognise(error: &ServerError) -> Option<(ErrorKind, &'static str)> {
     })
 }
 
-/// Whether the server lacks or bars the command, or has put `ERR` before the code of a refusal, as Redis Enterprise does.
+/// Whether the server lacks or bars the command, or has put `ERR` before the code of a refusal, as Redis Enterprise
+/// does.
 fn is_lasting_refusal(error: &ServerError) -> bool {
     const BEGINNINGS: [&str; 11] = [
         "unknown command",
@@ -209,7 +218,7 @@ fn is_lasting_refusal(error: &ServerError) -> bool {
 /// Whether the detail of an error begins like `unknown command 'SCAN'`, with any kind of quotes.
 fn lacks_scan(detail: &str) -> bool {
     let Some(quoted_name) = detail.strip_prefix("unknown command ") else { return false };
-    // The first character is the opening quote.
+    // Skip the opening quote.
     quoted_name.get(1..).is_some_and(|name| name.starts_with("SCAN"))
 }
 
@@ -237,25 +246,27 @@ const NO_RIGHTS: &str =
 /// The error for a failed attempt to connect, with advice that fits the cause.
 pub(super) fn unreachable(config: &Config, error: io::Error) -> Error {
     let server = &config.server;
-    // A failure of TLS, such as a certificate that is not trusted, has a message of its own.
     if let Some(tls) = &config.tls
         && let Some(tls_error) = tls.explain(&format!("Redis at {server}"), &error)
     {
         return tls_error;
     }
+
     if error.kind() == io::ErrorKind::TimedOut {
         let limit = config.connect_timeout;
         let hint = if config.tls.is_some() { ". If it has no TLS, use redis:// instead of rediss://" } else { "" };
         let message = format!("Redis at {server} did not answer within {limit:?}{hint}");
         return Error::new(ErrorKind::Unavailable, message).with_cause(Cause::Silent);
     }
-    // Our socket reports a reply that it cannot parse as `InvalidData` without an inner error. TLS uses the same kind, but with an inner
-    // error.
+
+    // Our socket reports a reply that it cannot parse as `InvalidData` without an inner error. TLS uses the same kind,
+    // but with an inner error.
     if error.kind() == io::ErrorKind::InvalidData && error.get_ref().is_none() {
         let message =
             format!("the server at {server} does not answer like Redis. Correct the host and port in the URL");
         return Error::new(ErrorKind::Unavailable, message);
     }
+
     let advice = match error.kind() {
         // The file of a Unix socket is missing.
         io::ErrorKind::NotFound => ". Start it, or correct the socket's path",
@@ -277,6 +288,7 @@ pub(super) fn unreachable(config: &Config, error: io::Error) -> Error {
         }
         _ => "",
     };
+
     let message = format!("Redis at {server} cannot be reached: {error}{advice}");
     Error::with_source(ErrorKind::Unavailable, message, error)
 }
@@ -286,17 +298,18 @@ pub(super) fn unavailable(config: &Config, why: &str) -> Error {
     Error::new(ErrorKind::Unavailable, format!("Redis at {}: {why}", config.server))
 }
 
-/// Checks an answer to one of the first commands on a connection, such as `HELLO`, `AUTH` or `SELECT`. The error never contains the
-/// password.
+/// Checks an answer to one of the first commands on a connection, such as `HELLO`, `AUTH` or `SELECT`. The error never
+/// contains the password.
 pub(super) fn check_greeting(config: &Config, password: Option<&str>, answer: &Value) -> Result<()> {
     let Value::ServerError(error) = answer else { return Ok(()) };
     let server = &config.server;
     let detail = error.details().unwrap_or_default();
-    // `AUTH` answers with this error if it gets a password although the server needs none. `HELLO` and redis-cli accept such a password,
-    // so we ignore the error.
+    // `AUTH` answers with this error if it gets a password although the server needs none. `HELLO` and redis-cli accept
+    // such a password, so we ignore the error.
     if detail.contains("without any password configured") {
         return Ok(());
     }
+
     // The answer to an unknown command repeats the command's arguments, and so perhaps a part of the password.
     let is_unknown_command = detail.contains("unknown command");
     let contains_password = password.is_some_and(|password| !password.is_empty() && detail.contains(password));
@@ -304,7 +317,7 @@ pub(super) fn check_greeting(config: &Config, password: Option<&str>, answer: &V
     if !may_reveal_password {
         return Err(refused(server, "connecting", error));
     }
-    // The answer may contain the password, so this message does not quote it.
+
     let (kind, problem) = if is_unknown_command {
         (ErrorKind::Unsupported, "lacks AUTH or SELECT. Remove the password or the database from the URL")
     } else {
@@ -316,8 +329,8 @@ pub(super) fn check_greeting(config: &Config, password: Option<&str>, answer: &V
 /// Whether the answer to `HELLO 3` says that the server only speaks RESP2. `password` is the one that `HELLO` had.
 pub(super) fn lacks_resp3(answer: &Value, password: Option<&str>) -> bool {
     let Value::ServerError(error) = answer else { return false };
-    // A server without `HELLO` answers "unknown command", and then repeats our user and password. Those may contain any word, which
-    // could mislead `kind_of`. So we look at the beginning of the answer ourselves.
+    // A server without `HELLO` answers "unknown command", and then repeats our user and password. Those may contain any
+    // word, which could mislead `kind_of`. So we look at the beginning of the answer ourselves.
     let lacks_hello = error.details().is_some_and(|detail| detail.starts_with("unknown command"));
     // Some proxies want `AUTH` before all else.
     let wants_auth_first = password.is_some() && error.code() == "NOAUTH";
@@ -331,7 +344,6 @@ pub(super) fn refuses_connection(answer: &Value) -> bool {
     kind_of(error) == ErrorKind::Unavailable || has_code(answer, "NOAUTH") || has_code(answer, "DENIED")
 }
 
-/// Whether the reply is an error with that code.
 pub(super) fn has_code(reply: &Value, code: &str) -> bool {
     let Value::ServerError(error) = reply else { return false };
     // Redis Enterprise puts `ERR` before some codes. Then the code is the beginning of the details.
@@ -345,6 +357,7 @@ pub(super) fn no_reply(server: &str, error: &io::Error) -> Error {
         return Error::new(ErrorKind::Unavailable, format!("the connection to Redis at {server} was lost. Try again"))
             .with_cause(Cause::HungUp);
     }
+
     let (cause, problem) = match error.kind() {
         io::ErrorKind::TimedOut => (Cause::Silent, format!("Redis at {server} sent no reply in time")),
         _ => (Cause::HungUp, format!("the connection to Redis at {server} was lost before the reply")),

@@ -36,13 +36,14 @@ pub(crate) fn find(url: &str) -> Result<Found> {
         config: Config { login: login.clone(), ..config.at(address) },
         store: store.clone(),
     };
+
     Ok(match &config.topology {
         Topology::Server(_) => Found::Server(Server { config, store }),
         Topology::Sentinel { sentinels, login, master } => Found::Sentinels {
             sentinels: sentinels.iter().map(|address| server_at(address, login)).collect(),
             master: master.clone(),
-            // `data` carries the login for the master and its replicas. Their addresses are not known yet, so the first Sentinel's
-            // address stands in until the caller replaces it with `Server::at`.
+            // `data` carries the login for the master and its replicas. Their addresses are not known yet, so the first
+            // Sentinel's address stands in until the caller replaces it with `Server::at`.
             data: server_at(&sentinels[0], &config.login),
         },
         Topology::Cluster { seeds } => {
@@ -56,8 +57,8 @@ pub(crate) fn find(url: &str) -> Result<Found> {
 pub struct LackingRights {
     /// The user may not call `GETRANGE` and `SETRANGE`, which make long queues cheaper.
     pub lacks_ranges: bool,
-    /// The store has `names=plain`, and the user may not use the key `tenure:clock`, from which clients of all prefixes then take
-    /// their fences.
+    /// The store has `names=plain`, and the user may not use the key `tenure:clock`, from which clients of all prefixes
+    /// then take their fences.
     pub lacks_common_clock: bool,
 }
 
@@ -127,9 +128,7 @@ impl Server {
             rights.push("+select");
         }
         if store.has_plain_names {
-            // Every user needs the right to the keys that begin with the prefix. With `names=plain`, the store also uses other keys:
-            // the locks themselves, and `tenure:clock`, which gives the fences for clients of all prefixes. `LOCK-NAMES` is a
-            // placeholder, which the operator replaces.
+            // These keys do not begin with the prefix. `LOCK-NAMES` is a placeholder, which the operator replaces.
             rights.push("~tenure:clock* ~LOCK-NAMES*");
         }
         rights
@@ -265,7 +264,6 @@ impl RedisValue {
             Value::ServerError(error) => {
                 Self::Refused(format!("{} {}", error.code(), error.details().unwrap_or_default()))
             }
-            // All other types, such as a status or a double, become their text, or an empty text if they have none.
             other => Self::Text(redis::from_redis_value::<String>(other).unwrap_or_default().into_bytes()),
         }
     }

@@ -9,11 +9,12 @@
 //! | `prefix:inbox:id` | the channel for a client's notifications |
 //! | `prefix:quorum` | the marker of a quorum's node; see `connection/data_loss.rs` |
 //!
-//! A cluster hashes only the part in braces, so all keys of a lock are in one slot. Braces, control characters and `%` in a
-//! name are percent-encoded.
+//! A cluster hashes only the part in braces, so all keys of a lock are in one slot. Braces, control characters and `%`
+//! in a name are percent-encoded.
 //!
-//! A *clock* is a Redis stream, whose rising entry ids give the fences. *Plain names* are the option `names=plain`. A store is *sharded*
-//! if its keys are spread over slots, in a cluster or behind a proxy.
+//! A *clock* is a Redis stream, whose rising entry ids give the fences. *Plain names* are the option `names=plain`. A
+//! store is *sharded* if its keys are spread over slots, in a cluster or behind a proxy. A client's *inbox* is its
+//! channel.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -75,13 +76,14 @@ impl Keys {
         let encoded_name = in_braces.strip_prefix(":{")?.strip_suffix('}')?;
         let name = percent_decode_str(encoded_name).decode_utf8().ok()?;
         let key = Key::new(name.into_owned()).ok()?;
+
         // A name can be encoded in several ways, but only ours is the key of its lock.
         let is_our_encoding = self.prefixed_key(&key).as_bytes() == encoded;
         is_our_encoding.then_some(key)
     }
 
-    /// The name of the lock that would have this key. `None` if no lock can have the key. With plain names, that is only so for a key
-    /// that is no valid name, so `Some` does not show that the key belongs to a lock.
+    /// The name of the lock that would have this key. `None` if no lock can have the key. With plain names, that is
+    /// only so for a key that is no valid name, so `Some` does not show that the key belongs to a lock.
     pub(super) fn decode_as_lock(&self, encoded: &[u8]) -> Option<Key> {
         if self.is_plain { Key::new(std::str::from_utf8(encoded).ok()?).ok() } else { self.decode(encoded) }
     }
@@ -98,15 +100,14 @@ impl Keys {
         (!self.is_plain).then(|| format!("{}:{{*}}", self.prefix))
     }
 
-    /// The keys of the notes.
     pub(super) fn notes(&self) -> Self {
         Self::new(format!("{}:note", self.prefix))
     }
 
-    /// The keys for a second clock, which all prefixes have in common. `None` if this store needs no second clock.
+    /// The keys for the *common clock*, a second clock that all prefixes share. `None` if this store needs none.
     ///
-    /// With plain names, clients of all prefixes share their locks, so their fences have to come from one clock: that of the default
-    /// prefix. They keep their own clock too, because older clients use only that.
+    /// With plain names, clients of all prefixes share their locks, so their fences have to come from one clock: that
+    /// of the default prefix. They keep their own clock too, because older clients use only that.
     pub(super) fn for_common_clock(&self) -> Option<Self> {
         if !self.is_plain || self.prefix == DEFAULT_PREFIX {
             return None;
@@ -149,25 +150,30 @@ impl Keys {
             }
             numbers
         });
+
         format!("{}:clock:{{{}}}", self.prefix, NUMBER_OF_SLOT[usize::from(slot)])
     }
 
-    /// Checks that all keys of a commit are in one slot. `keys[0]` stores the outcome of the commit, and `keys[1]` is its first lock.
+    /// Checks that all keys of a commit are in one slot. `keys[0]` stores the outcome of the commit, and `keys[1]` is
+    /// its first lock.
     ///
     /// # Errors
     ///
-    /// [`Invalid`](crate::ErrorKind::Invalid) if a cluster cannot write these keys together, because they are in several slots.
+    /// [`Invalid`](crate::ErrorKind::Invalid) if a cluster cannot write these keys together, because they are in
+    /// several slots.
     pub(super) fn check_slots(&self, keys: &[Bytes]) -> Result<()> {
         if !self.is_sharded {
             return Ok(());
         }
+
         let outcome_key = &keys[0];
         let required_slot = slot_of(outcome_key);
         let Some(stray_key) = keys.iter().find(|key| slot_of(key) != required_slot) else {
-            // All keys are in one slot.
             return Ok(());
         };
-        // The user does not know the key of the outcome. So the message names the first lock, which is in the same slot.
+
+        // The user does not know the key of the outcome. So the message names the first lock, which is in the same
+        // slot.
         let first_lock = &keys[1];
         let key = KeyForMessage(stray_key);
         let lock = KeyForMessage(first_lock);
@@ -177,7 +183,6 @@ impl Keys {
         )))
     }
 
-    /// The key of the marker of a quorum's node.
     pub(super) fn marker_key(&self) -> String {
         format!("{}:quorum", self.prefix)
     }
@@ -191,7 +196,6 @@ impl Keys {
             || after_prefix.starts_with(b":clock")
     }
 
-    /// The channel for a client's notifications.
     pub(super) fn inbox(&self, bits: u128) -> String {
         format!("{}:inbox:{bits:032x}", self.prefix)
     }
@@ -205,6 +209,7 @@ fn push_percent_encoded(encoded: &mut String, name: &str) {
         encoded.push_str(name);
         return;
     }
+
     for character in name.chars() {
         if character.is_control() || matches!(character, '{' | '}' | '%') {
             let mut utf8_buffer = [0; 4];
@@ -239,11 +244,11 @@ fn tag_of(key: &[u8]) -> Option<&[u8]> {
 fn crc16(bytes: &[u8]) -> u16 {
     const POLYNOMIAL: u16 = 0x1021;
     const HIGHEST_BIT: u16 = 0x8000;
+
     let mut crc = 0;
     for &byte in bytes {
         crc ^= u16::from(byte) << 8;
         for _bit in 0..8 {
-            // This is one step of a polynomial division, in which XOR is the subtraction.
             let subtracted = if crc & HIGHEST_BIT == 0 { 0 } else { POLYNOMIAL };
             crc = (crc << 1) ^ subtracted;
         }

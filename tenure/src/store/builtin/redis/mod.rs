@@ -1,5 +1,5 @@
-//! Redis and Valkey. `SET NX` takes a free lock, and on newer servers a conditional delete releases it. A Lua script in the server
-//! carries out all other operations.
+//! Redis and Valkey. `SET NX` takes a free lock, and on newer servers a conditional delete releases it. A Lua script in
+//! the server carries out all other operations.
 //!
 //! ```text
 //!   apply ──▶ locks/ ───────────▶ topologies/ ─────▶ connection/ ──▶ the server, which runs scripts/
@@ -7,11 +7,8 @@
 //!   watch ◀── Hub ◀────────────── topologies/ ◀───── connection/ ◀── PUBLISH
 //! ```
 //!
-//! `apply.rs` chooses the way of each operation, and `keys.rs` names the keys and channels. `open.rs` connects, and has `probe.rs` check
-//! the servers.
-//!
-//! The *hub* passes notifications on to the waiters and holders in this process. A *clock* is the Redis stream whose entry ids give the
-//! fences. A store *has shards* if its keys are spread over slots, in a cluster or behind a proxy.
+//! `apply.rs` chooses the way of each operation, and `keys.rs` names the keys and channels. `open.rs` connects, and has
+//! `probe.rs` check the servers.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -97,52 +94,55 @@ use self::url::Config;
 /// | `password_file`, `sentinel_password_file` | a file with the password, which is read for each connection | |
 /// | `protocol` | `2`: do not ask for RESP3; then waiters poll | `3`, if the server has it |
 ///
-/// `valkey` may stand for `redis`, and `unix` for `redis+unix`. `#insecure` at the end turns the check of certificates off.
+/// `valkey` may stand for `redis`, and `unix` for `redis+unix`. `#insecure` at the end turns the check of certificates
+/// off.
 ///
-/// URLs of other clients also work. tenure understands `username`, `pass`, `socket_connect_timeout`, `socket_timeout`, `ssl`,
-/// `ssl_ca_certs`, `ssl_certfile`, `ssl_keyfile`, and `ssl_check_hostname=false` together with `ca`. `ssl_cert_reqs=none` and
-/// `skip_verify=true` mean `#insecure`. It ignores `client_name`, `decode_responses`, `dial_timeout`, `encoding`,
-/// `encoding_errors`, `family`, `health_check_interval`, `max_connections`, `max_retries`, `min_idle_conns`, `pool_size`,
-/// `read_timeout`, `retry_on_error`, `retry_on_timeout`, `socket_keepalive`, `timeout` and `write_timeout`, and refuses any
-/// other option.
+/// URLs of other clients also work. tenure understands `username`, `pass`, `socket_connect_timeout`, `socket_timeout`,
+/// `ssl`, `ssl_ca_certs`, `ssl_certfile`, `ssl_keyfile`, and `ssl_check_hostname=false` together with `ca`.
+/// `ssl_cert_reqs=none` and `skip_verify=true` mean `#insecure`. It ignores `client_name`, `decode_responses`,
+/// `dial_timeout`, `encoding`, `encoding_errors`, `family`, `health_check_interval`, `max_connections`, `max_retries`,
+/// `min_idle_conns`, `pool_size`, `read_timeout`, `retry_on_error`, `retry_on_timeout`, `socket_keepalive`, `timeout`
+/// and `write_timeout`, and refuses any other option.
 ///
 /// # Sentinels
 ///
-/// List all of them. The master is the one that a majority of the listed Sentinels agrees on. The store asks for it at each
-/// attempt to connect. It leaves the master as soon as a Sentinel names another one, or the server refuses to write. With
-/// `rediss-sentinel` the Sentinels use TLS as well, with the same authority. They must announce addresses that the certificates
-/// are valid for.
+/// List all of them. The master is the one that a majority of the listed Sentinels agrees on. The store asks for it at
+/// each attempt to connect. It leaves the master as soon as a Sentinel names another one, or the server refuses to
+/// write. With `rediss-sentinel` the Sentinels use TLS as well, with the same authority. They must announce addresses
+/// that the certificates are valid for.
 ///
 /// # Clusters
 ///
-/// The store learns all nodes from one of those in the URL. User, password and options are valid for all of them. The name of a
-/// lock decides its slot, and the slot's master has the lock. A slot can move to another node while its locks are held and waited
-/// for. If a node fails, a replica takes over, which may lack the last writes; see `docs/stores/redis.md`. Tested with 7.0 and newer.
+/// The store learns all nodes from one of those in the URL. User, password and options are valid for all of them. The
+/// name of a lock decides its slot, and the slot's master has the lock. A slot can move to another node while its locks
+/// are held and waited for. If a node fails, a replica takes over, which may lack the last writes; see
+/// `docs/stores/redis.md`. Tested with 7.0 and newer.
 ///
 /// # Replicas
 ///
-/// If a master dies, the writes that no replica had are lost. With `replicas=k` a grant counts only after k replicas acknowledged
-/// it, within half of `response_timeout` and at most 500 ms. If fewer do, the operation fails as
-/// [`NoReply`](ErrorKind::NoReply): the client asks again, and releases the lock when it gives up. After a renewal that fewer
-/// acknowledged the hold is in doubt. Also set `min-replicas-to-write` on the servers, so that a master without replicas refuses
-/// at once.
+/// If a master dies, the writes that no replica had are lost. With `replicas=k` a grant counts only after k replicas
+/// acknowledged it, within half of `response_timeout` and at most 500 ms. If fewer do, the operation fails as
+/// [`NoReply`](ErrorKind::NoReply): the client asks again, and releases the lock when it gives up. After a renewal that
+/// fewer acknowledged the hold is in doubt. Also set `min-replicas-to-write` on the servers, so that a master without
+/// replicas refuses at once.
 ///
-/// With `read=replica`, [`read`](Store::read) and [`scan`](Store::scan) ask a replica, which may lag, and use its clock. If no
-/// replica is fit, or it does not answer soon, they ask the master.
+/// With `read=replica`, [`read`](Store::read) and [`scan`](Store::scan) ask a replica, which may lag, and use its
+/// clock. If no replica is fit, or it does not answer soon, they ask the master.
 ///
 /// # Keys
 ///
-/// A lock has the key `prefix:{name}`, always with an expiry, and none while it is free. While one holder has it alone, the
-/// value is what `SET key value NX PX ttl` stores. So other libraries that use this command exclude tenure, and the other way
-/// round. Braces, control characters and `%` in the name are percent-encoded.
+/// A lock has the key `prefix:{name}`, always with an expiry, and none while it is free. While one holder has it alone,
+/// the value is what `SET key value NX PX ttl` stores. So other libraries that use this command exclude tenure, and the
+/// other way round. Braces, control characters and `%` in the name are percent-encoded.
 ///
-/// With `names=plain` the key is the name itself, as in redsync, redis-py, node-redlock, rslock and redislock. So the services of a
-/// team can move to tenure one by one; see `docs/migrate.md`. Then [`scan`](Store::scan) looks at all keys, and names with braces are not
-/// supported on a cluster.
+/// With `names=plain` the key is the name itself, as in redsync, redis-py, node-redlock, rslock and redislock. So the
+/// services of a team can move to tenure one by one; see `docs/migrate.md`. Then [`scan`](Store::scan) looks at all
+/// keys, and names with braces are not supported on a cluster.
 ///
-/// Fences come from the key `prefix:clock`, a stream with the latest grants; in a cluster from `prefix:clock:{n}`, one for each slot.
-/// Notifications are published to `prefix:inbox:…`, one channel for each client. A node of a quorum also has the key `prefix:quorum`. If it is missing, the server has lost its data. These keys
-/// do not expire, nor do the notes of jobs, `prefix:note:{name}`.
+/// Fences come from the key `prefix:clock`, a stream with the latest grants; in a cluster from `prefix:clock:{n}`, one
+/// for each slot. Notifications are published to `prefix:inbox:…`, one channel for each client. A node of a quorum also
+/// has the key `prefix:quorum`. If it is missing, the server has lost its data. These keys do not expire, nor do the
+/// notes of jobs, `prefix:note:{name}`.
 ///
 /// # Rights
 ///
@@ -153,21 +153,22 @@ use self::url::Config;
 ///     +scan +ping +time +get +set +del +pttl +pexpire +xadd +xrange +mget +type
 /// ```
 ///
-/// Add `+getrange +setrange`: without them, each operation costs the server more the longer the lock's queue is.
-/// With `+delex` on Redis 8.4 or `+delifeq` on Valkey 9, a release costs the server less.
-/// `replicas=k` also needs `+wait`. A cluster also needs `+asking +cluster|slots +cluster|info`, and `+readonly` for `read=replica`.
-/// Redis 6.0 also needs `+hello`, and has no permissions for channels: leave out `resetchannels` and `&tenure:inbox:*`.
-/// At the Sentinels these are sufficient:
+/// Add `+getrange +setrange`: without them, each operation costs the server more the longer the lock's queue is. With
+/// `+delex` on Redis 8.4 or `+delifeq` on Valkey 9, a release costs the server less. `replicas=k` also needs `+wait`. A
+/// cluster also needs `+asking +cluster|slots +cluster|info`, and `+readonly` for `read=replica`. Redis 6.0 also needs
+/// `+hello`, and has no permissions for channels: leave out `resetchannels` and `&tenure:inbox:*`. At the Sentinels
+/// these are sufficient:
 ///
 /// ```text
-/// ACL SETUSER watcher on >password resetchannels &+switch-master +subscribe +sentinel|get-master-addr-by-name +sentinel|master
-///     +sentinel|replicas
+/// ACL SETUSER watcher on >password resetchannels &+switch-master +subscribe +sentinel|get-master-addr-by-name
+///     +sentinel|master +sentinel|replicas
 /// ```
 ///
 /// # Durability
 ///
-/// An acknowledged grant is in the memory of one server, and of k more with `replicas=k`. After a crash the server has what its
-/// persistence kept, and a replica that takes over may lack the last writes. `docs/stores/redis.md` explains the consequences.
+/// An acknowledged grant is in the memory of one server, and of k more with `replicas=k`. After a crash the server has
+/// what its persistence kept, and a replica that takes over may lack the last writes. `docs/stores/redis.md` explains
+/// the consequences.
 ///
 /// Do not use an active-active database: each of its regions grants the same lock.
 #[derive(Clone)]
@@ -202,17 +203,19 @@ struct Replicas {
 }
 
 impl Redis {
-    /// Connects to the server, and checks its version and the user's rights. Of a cluster, one master that can be reached is enough.
+    /// Connects to the server, and checks its version and the user's rights. Of a cluster, one master that can be
+    /// reached is enough.
     ///
-    /// It takes no longer than `connect_timeout` and `response_timeout` together, with Sentinels twice the former. Later the
-    /// store reconnects by itself. Meanwhile operations fail as [`Unavailable`](ErrorKind::Unavailable) within about two seconds.
+    /// It takes no longer than `connect_timeout` and `response_timeout` together, with Sentinels twice the former.
+    /// Later the store reconnects by itself. Meanwhile operations fail as [`Unavailable`](ErrorKind::Unavailable)
+    /// within about two seconds.
     ///
     /// # Errors
     ///
-    /// [`Invalid`](ErrorKind::Invalid) for an invalid URL, [`Unavailable`](ErrorKind::Unavailable) if the server cannot be reached
-    /// or cannot serve now, [`Denied`](ErrorKind::Denied) for a wrong login or missing rights,
-    /// [`Unsupported`](ErrorKind::Unsupported) for a server older than 6.0, and for a proxy that hangs up on commands that it
-    /// does not know.
+    /// [`Invalid`](ErrorKind::Invalid) for an invalid URL, [`Unavailable`](ErrorKind::Unavailable) if the server cannot
+    /// be reached or cannot serve now, [`Denied`](ErrorKind::Denied) for a wrong login or missing rights,
+    /// [`Unsupported`](ErrorKind::Unsupported) for a server older than 6.0, and for a proxy that hangs up on commands
+    /// that it does not know.
     ///
     /// # Cancel safety
     ///
@@ -222,7 +225,8 @@ impl Redis {
         Self::open(Config::parse(url)?, user_connection).await
     }
 
-    /// A store on a connection that the program has, such as a `ConnectionManager` of the `redis` crate, or one of a pool.
+    /// A store on a connection that the program has, such as a `ConnectionManager` of the `redis` crate, or one of a
+    /// pool.
     ///
     /// ```no_run
     /// # async fn example(manager: redis::aio::ConnectionManager, redis: redis::Client) -> tenure::Result<()> {
@@ -232,11 +236,11 @@ impl Redis {
     /// # }
     /// ```
     ///
-    /// A store that connects by its [URL](Self::connect) is faster: it takes a free lock with plain commands instead of a script. And
-    /// only such a store can be a node of a quorum.
+    /// A store that connects by its [URL](Self::connect) is faster: it takes a free lock with plain commands instead of
+    /// a script. And only such a store can be a node of a quorum.
     ///
-    /// **Locks over your connection are only renewed while its runtime runs.** If the program blocks that runtime for a ttl, it loses
-    /// them. A store with a URL renews on tenure's own thread instead.
+    /// **Locks over your connection are only renewed while its runtime runs.** If the program blocks that runtime for a
+    /// ttl, it loses them. A store with a URL renews on tenure's own thread instead.
     pub fn over(connection: impl RedisConnection) -> RedisBuilder {
         RedisBuilder::new(Source::Connection(Arc::new(connection)))
     }
@@ -303,7 +307,7 @@ impl Store for Redis {
     }
 
     async fn notify(&self, key: &Key, notification: Notification) {
-        // The inbox is the channel of the client to notify. It is empty if that client gets no notifications.
+        // The inbox is empty if its client gets no notifications.
         if !notification.inbox.is_empty()
             && let Some(master) = self.0.servers.master_of(&self.0.keys.encode(key))
         {
@@ -319,17 +323,12 @@ impl Store for Redis {
     }
 
     async fn read_many(&self, keys: &[Key]) -> Vec<Result<Snapshot>> {
-        // We read the locks batch by batch, and split each batch into groups. The commands of a group are sent together, and all groups
-        // of a batch are read at the same time.
-        //
-        // Without shards, the whole batch is one group. With shards, each lock is a group of its own, because the locks share no clock,
-        // and each lock may be moving to another node.
+        // With shards, each lock is read alone, because the locks share no clock, and each may be moving to another
+        // node.
         let group_size = if self.0.keys.is_sharded { 1 } else { locks::read::BATCH };
+
         let mut snapshots = Vec::with_capacity(keys.len());
         for batch in keys.chunks(locks::read::BATCH) {
-            // If a holder has taken a free lock with `SET NX` and has not renewed yet, the lock's record lacks its fence. The read then
-            // looks for the fence in the clock. To save work, `NearTheGrants` only searches the entries around the time of the grant.
-            // If the server's time was set back, that search misses the fence, and the snapshot shows the fence 0.
             let reads = batch.chunks(group_size).map(|group| locks::read::read(self, group, Search::NearTheGrants));
             let results = join_all(reads).await;
             for (group, result) in batch.chunks(group_size).zip(results) {
@@ -366,8 +365,7 @@ impl Store for Redis {
     async fn mark(&self, is_new: bool) -> Result<()> {
         match &self.0.servers {
             Servers::One { master, .. } => master.mark(is_new).await,
-            // The marker is a key by whose absence a quorum notices that a node has lost its data. A cluster gets no marker, so its
-            // data only counts as complete since this client has connected.
+            // A cluster gets no marker, so its data only counts as complete since this client has connected.
             Servers::Cluster(_) => Ok(()),
         }
     }

@@ -1,5 +1,4 @@
-//! Notes, which are small values with a version, such as the state of a job. Each is a string without an expiry: `n:`, the version in
-//! 32 hex digits, a space, and the value.
+//! Stores each note as a string without an expiry: `n:`, the version in 32 hex digits, a space, and the value.
 
 use async_trait::async_trait;
 use futures_util::future::try_join_all;
@@ -12,7 +11,6 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
 use crate::store::shared::{Note, NoteStore};
 
-/// How many hex digits the version has.
 const VERSION_DIGITS: usize = 32;
 
 #[async_trait]
@@ -28,14 +26,15 @@ impl NoteStore for Redis {
         }
     }
 
-    /// Stores the note, unless the stored one has the same or a higher version. Returns the note that is stored afterwards.
+    /// Stores the note, unless the stored one has the same or a higher version. Returns the note that is stored
+    /// afterwards.
     async fn raise(&self, key: &Key, note: &Note) -> Result<Note> {
         let redis_key = self.0.keys.notes().encode(key);
         let value = [format!("n:{:032x} ", note.version).as_bytes(), &note.value].concat();
-        // With `replicas=k`, the command `WAIT` follows the script. `WAIT` only waits until the replicas have the writes of this
-        // connection. If the script wrote nothing, `WAIT` would not show that the replicas have the stored note. So the script has to
-        // write the note even if the note does not change.
+        // `WAIT` only waits for the writes of this connection. To show that the replicas have the stored note, the
+        // script has to write it even if it does not change.
         let always_writes = self.0.replicas.is_some();
+
         let key_count = 1;
         let mut command = redis::cmd("EVALSHA");
         command.arg(&NOTE.sha).arg(key_count).arg(&redis_key).arg(value).arg(always_writes);
@@ -46,12 +45,14 @@ impl NoteStore for Redis {
     async fn list(&self) -> Result<Vec<Key>> {
         let note_keys = self.0.keys.notes();
         let masters = self.0.servers.current_masters().await?;
-        // The keys of notes have the store's prefix, even with `names=plain`. For keys with a prefix, `scan_pattern` is never `None`.
+        // The keys of notes have the store's prefix, even with `names=plain`. For keys with a prefix, `scan_pattern` is
+        // never `None`.
         let pattern = note_keys.scan_pattern().unwrap_or_default();
         let found = try_join_all(masters.iter().map(|master| master.scan("listing the notes", &pattern))).await;
         if found.is_err() {
             self.0.servers.look_for_new_master();
         }
+
         let redis_keys = found?.into_iter().flatten().collect();
         Ok(note_keys.decode_all(redis_keys))
     }
@@ -75,13 +76,13 @@ fn check(store: &Redis, redis_key: &str, value: Value) -> Result<Value> {
     errors::check_reply(&store.0.server, || format!("note {redis_key:?}"), value)
 }
 
-/// The note in the server's answer.
 fn decode(store: &Redis, redis_key: &str, answer: Value) -> Result<Note> {
     let answer = check(store, redis_key, answer)?;
     let text: Vec<u8> = redis::from_redis_value(answer).unwrap_or_default();
     if let Some(note) = parse(&text) {
         return Ok(note);
     }
+
     // A value that begins like a note is a damaged note. Any other value belongs to another program.
     let kind = if text.starts_with(b"n:") { ErrorKind::Corrupt } else { ErrorKind::Foreign };
     let server = &store.0.server;

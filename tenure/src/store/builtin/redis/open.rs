@@ -1,8 +1,4 @@
 //! Connects to the servers of a configuration, and finds out what they support.
-//!
-//! A server *has shards* if it spreads its keys over slots, as a cluster does. With *plain names* (`names=plain`), the key of a lock is
-//! its name, without the prefix. Clients of all prefixes then share their locks, so they take their fences from one *common clock*,
-//! the stream `tenure:clock`.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -22,7 +18,8 @@ use crate::base::env::{self, Env, Executor};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::store::shared::Hub;
 
-/// The longest wait for replicas. Slower replicas count as gone, because the connection's other commands wait for them too.
+/// The longest wait for replicas. Slower replicas count as gone, because the connection's other commands wait for them
+/// too.
 const LONGEST_WAIT: Duration = Duration::from_millis(500);
 
 impl Redis {
@@ -32,8 +29,10 @@ impl Redis {
             Ok(store) => return Ok(store),
             Err(error) => error,
         };
-        // Some providers put all shards behind one address, and do not offer the command `CLUSTER`. A cluster URL with that address then
-        // fails with a permanent error. So after such an error, we try the address as a single server.
+
+        // Some providers put all shards behind one address, and do not offer the command `CLUSTER`. A cluster URL with
+        // that address then fails with a permanent error. So after such an error, we try the address as a single
+        // server.
         if let Topology::Cluster { seeds } = &config.topology
             && let [address] = &seeds[..]
             && !error.is_transient()
@@ -64,9 +63,8 @@ impl Redis {
             let mut keys = Keys::of(&config);
             // A connection of the program works on the program's runtime. Our own connections work on tenure's thread.
             let executor = if user_connection.is_some() { Executor::Caller } else { Executor::OwnThread };
-            // The inbox is the channel on which this client gets its notifications. Random bits make its name unique.
             let inbox = Arc::<str>::from(keys.inbox(env.random_bits()));
-            // `Servers::open` gets this closure, and calls it to create the connection to each master.
+
             let connect_to_master = {
                 let env = env.clone();
                 let hub = hub.clone();
@@ -84,16 +82,16 @@ impl Redis {
                 }
             };
             let servers = Servers::open(&config, env, connect_to_master).await?;
+
             let probed = probe(&servers, &config, &keys, &inbox).await.map_err(errors::no_reply_as_unavailable)?;
             keys.is_sharded = probed.is_sharded;
             // A user who may only read gets no fences, and so needs no warning about them.
             let may_take_locks = probed.read_only_reason.is_none();
             if probed.lacks_common_clock && may_take_locks {
-                // Without the common clock, the fences of clients with different prefixes are not ordered. The warning names the ACL
-                // rule that lets the user write to the common clock.
                 let warning = "with names=plain, fences only rise among clients of one prefix until this Redis user gets ~tenure:clock*";
                 env::log(Level::WARN, move || tracing::warn!("{warning}"));
             }
+
             let replicas = replicas(&config);
             Ok(Self(Arc::new(Inner {
                 server: config.server,
@@ -101,17 +99,12 @@ impl Redis {
                 contended: Contended::new(),
                 keys,
                 hub,
-                // An empty inbox means that the store has no notifications, because the connection has no pushes.
                 inbox: if probed.has_pushes { inbox } else { Arc::from("") },
-                // `Store::listen` sets this when a client asks for notifications about the locks that it holds.
                 notifies_holders: AtomicBool::new(false),
                 servers,
                 replicas,
-                // If the server is a replica from the start, the URL is wrong. While this flag is set, the error for a refused operation
-                // says so. The flag is cleared as soon as the server carries out an operation on a lock.
                 has_never_been_master: AtomicBool::new(probed.is_replica),
                 probed,
-                // With `read=replica`, reads go to a replica, which may lag behind its master.
                 stale_reads: config.read_replica,
                 executor,
             })))
@@ -119,12 +112,12 @@ impl Redis {
     }
 }
 
-/// With the option `replicas=k`, `k` replicas must acknowledge a write. This returns `k`, and the `WAIT` command that makes the server
-/// wait for them. It returns `None` if `k` is 0.
+/// `None` without the option `replicas=k`, or if `k` is 0.
 fn replicas(config: &Config) -> Option<Replicas> {
     if config.replicas == 0 {
         return None;
     }
+
     // The server has to end its wait well before this client gives up on the reply.
     let limit = LONGEST_WAIT.min(config.response_timeout / 2);
     // With a limit of zero, the server would wait for ever.

@@ -1,8 +1,4 @@
 //! Checks the servers when a store is opened: their version, their role, and the rights of the user.
-//!
-//! A server *has shards* if it spreads its keys over slots. It may be a node of a cluster, or a proxy that hides its shards behind one
-//! address. A *clock* is the Redis stream whose entry ids give the fences. With `names=plain`, clients of all prefixes also write to a
-//! *common clock*.
 
 use futures_util::future::join_all;
 use redis::{Cmd, Value};
@@ -54,22 +50,23 @@ struct Rights {
     read_only_reason: Option<Error>,
 }
 
-/// Checks that all masters can store locks, and that the user may either run all commands for locks, or only read. In a cluster, one
-/// master that can be reached is enough. `channel` is the channel of this client's notifications.
+/// Checks that all masters can store locks, and that the user may either run all commands for locks, or only read. In a
+/// cluster, one master that can be reached is enough. `channel` is the channel of this client's notifications.
 pub(super) async fn probe(servers: &Servers, config: &Config, keys: &Keys, channel: &str) -> Result<Probed> {
     // Rights depend on the key, so the check uses the key of an example lock. Nothing is written to it.
     let example_name = Key::new("rights")?;
     let example_key = keys.prefixed_key(&example_name);
-    // We list the commands that the user needs. The script `probe.lua` only asks whether the user may run them, and runs none.
+    // `probe.lua` only asks whether the user may run these commands, and runs none.
     let mut commands = commands_of_locks(&example_key, channel);
     if config.replicas > 0 {
         commands += ", WAIT 0 1";
     }
+
     let mut shards = Vec::new();
     match servers {
         Servers::One { master, .. } => {
-            // The example lock and the clock are in different slots. A server with shards refuses a script with both keys, and
-            // `probe_one` recognises such a server by that refusal.
+            // The example lock and the clock are in different slots. A server with shards refuses a script with both
+            // keys, and `probe_one` recognises such a server by that refusal.
             let script_keys = vec![example_key.clone(), keys.clock_key(&example_key).into_owned()];
             shards.push(Shard { master: master.clone(), script_keys });
         }
@@ -84,20 +81,20 @@ pub(super) async fn probe(servers: &Servers, config: &Config, keys: &Keys, chann
             }
         }
     }
+
     let results = join_all(shards.iter().map(|shard| probe_one(shard, keys, &commands))).await;
     results.into_iter().reduce(combine).unwrap_or_else(|| {
         Err(Error::new(ErrorKind::Unavailable, "no node of the cluster has slots. See CLUSTER INFO"))
     })
 }
 
-/// The result for two masters together. A lasting failure of either master is the result. A transient failure is the result only if both
-/// masters have failed.
+/// The result for two masters together. A lasting failure of either master is the result. A transient failure is the
+/// result only if both masters have failed.
 fn combine(first: Result<Probed>, second: Result<Probed>) -> Result<Probed> {
     match (first, second) {
         (Ok(first), Ok(second)) => Ok(Probed {
             may_use_ranges: first.may_use_ranges && second.may_use_ranges,
             lacks_common_clock: first.lacks_common_clock || second.lacks_common_clock,
-            // The other facts are taken from the first master.
             ..first
         }),
         (Err(error), _) if !error.is_transient() => Err(error),
@@ -120,6 +117,7 @@ async fn probe_one(shard: &Shard, keys: &Keys, commands: &str) -> Result<Probed>
     let server = &shard.master;
     let (identity, has_pushes) = server.identity().await?;
     identity.check_can_store_locks(server.server())?;
+
     let mut commands: Vec<&str> = commands.split(", ").collect();
     // Without pushes there are no notifications, so the user needs no rights for them.
     if !has_pushes {
@@ -129,9 +127,11 @@ async fn probe_one(shard: &Shard, keys: &Keys, commands: &str) -> Result<Probed>
     let mut keys = keys.clone();
     // So far, `is_sharded` only says what the URL names. The server may turn out to have shards anyway.
     let is_cluster_url = keys.is_sharded;
-    // The checks that need a single key use this one. It is the key of the example lock, or in a cluster that of a clock.
+    // The checks that need a single key use this one. It is the key of the example lock, or in a cluster that of a
+    // clock.
     let key = &shard.script_keys[0];
     let mut answer = ask_rights(server, &shard.script_keys, &commands).await?;
+
     let does_not_serve_slot = ["MOVED", "ASK", "CLUSTERDOWN"].iter().any(|code| has_code(&answer, code));
     let has_shards = has_code(&answer, "CROSSSLOT") || identity.mode == "cluster";
     if is_cluster_url && does_not_serve_slot {
@@ -142,7 +142,6 @@ async fn probe_one(shard: &Shard, keys: &Keys, commands: &str) -> Result<Probed>
         // The URL names a single server, but that one has shards. So the store needs a clock in each slot.
         check_serves_all_slots(server, &keys).await?;
         keys.is_sharded = true;
-        // With `is_sharded`, `clock_key` gives the clock in the slot of `key`. So the server accepts both keys when we ask again.
         let clock_in_same_slot = keys.clock_key(key).into_owned();
         answer = ask_rights(server, &[key.clone(), clock_in_same_slot], &commands).await?;
     }
@@ -151,13 +150,15 @@ async fn probe_one(shard: &Shard, keys: &Keys, commands: &str) -> Result<Probed>
     let mut lacks_common_clock = false;
     if let Some(common_keys) = keys.for_common_clock() {
         let common_clock = common_keys.clock_key(key);
-        // `may_run` inserts the key after `XADD`. The id is invalid, so the command only tests the right, and adds no entry.
+        // The id is invalid, so the command only tests the right, and adds no entry.
         let invalid_xadd: &[&str] = &["XADD", INVALID_ENTRY_ID, ANY_FIELD, ANY_VALUE];
         let [may_add] = may_run(server, &common_clock, [invalid_xadd]).await?;
         lacks_common_clock = !may_add;
     }
+
     Ok(Probed {
-        // With shards, we have asked only one of several nodes. Even if that node is a replica, the store as a whole is not one.
+        // With shards, we have asked only one of several nodes. Even if that node is a replica, the store as a whole is
+        // not one.
         is_replica: identity.is_replica && !keys.is_sharded,
         is_sharded: keys.is_sharded,
         has_pushes,
@@ -171,7 +172,8 @@ fn is_for_notifications(command: &str) -> bool {
     command.starts_with("PUBLISH") || command.starts_with("SUBSCRIBE")
 }
 
-/// Checks with a sample of the slots that one address serves all of them. A node that has only some needs the URL of a cluster.
+/// Checks with a sample of the slots that one address serves all of them. A node that has only some needs the URL of a
+/// cluster.
 async fn check_serves_all_slots(server: &ServerConnection, keys: &Keys) -> Result<()> {
     let last_slot = SLOTS - 1;
     let slots = (0..SLOTS).step_by(1_024).chain([last_slot]);
@@ -188,7 +190,8 @@ async fn check_serves_all_slots(server: &ServerConnection, keys: &Keys) -> Resul
     Ok(())
 }
 
-/// Reads the answer of `probe.lua`. If the user lacks a right, this only succeeds for a user who may read `key`, but not write it.
+/// Reads the answer of `probe.lua`. If the user lacks a right, this only succeeds for a user who may read `key`, but
+/// not write it.
 async fn rights_in(answer: Value, server: &ServerConnection, key: &str) -> Result<Rights> {
     let refusal = match errors::fail_on_error_reply(server.server(), || "connecting".into(), answer) {
         // The script answers 1 if the user may also call `GETRANGE` and `SETRANGE`.
@@ -196,13 +199,14 @@ async fn rights_in(answer: Value, server: &ServerConnection, key: &str) -> Resul
         Err(error) if error.kind() == ErrorKind::Denied => error,
         Err(error) => return Err(error),
     };
-    // A right is missing, so we find out whether the user is one who may only read. `may_run` inserts the key after the name of each
-    // command. Both writes have an invalid expiry, so they change nothing.
+
+    // Both writes have an invalid expiry, so they change nothing.
     let get: &[&str] = &["GET"];
     let set: &[&str] = &["SET", ANY_VALUE, "PX", INVALID_EXPIRY];
     let expire: &[&str] = &["PEXPIRE", INVALID_EXPIRY];
     let get_range: &[&str] = &["GETRANGE", "0", "0"];
     let [may_get, may_set, may_expire, may_get_range] = may_run(server, key, [get, set, expire, get_range]).await?;
+
     let may_write = may_set || may_expire;
     if may_get && !may_write {
         Ok(Rights { may_use_ranges: may_get_range, read_only_reason: Some(refusal) })
@@ -213,7 +217,8 @@ async fn rights_in(answer: Value, server: &ServerConnection, key: &str) -> Resul
 
 /// Whether the user may run these commands on a key. Each has its name, and the arguments after the key.
 ///
-/// The commands are really sent. So give each write an invalid argument: the server checks the rights first, and writes nothing.
+/// The commands are really sent. So give each write an invalid argument: the server checks the rights first, and writes
+/// nothing.
 async fn may_run<const N: usize>(server: &ServerConnection, key: &str, commands: [&[&str]; N]) -> Result<[bool; N]> {
     let commands = commands.map(|words| redis::cmd(words[0]).arg(key).arg(&words[1..]).take());
     let answers = server.send(&commands).await?;
@@ -222,26 +227,28 @@ async fn may_run<const N: usize>(server: &ServerConnection, key: &str, commands:
 
 /// The answer of `probe.lua`, which checks that the user may run `commands`.
 ///
-/// This also loads the scripts for locks and commits. Otherwise the release at the end of a program might have to load one, and would
-/// have no time for that.
+/// This also loads the scripts for locks and commits. Otherwise the release at the end of a program might have to load
+/// one, and would have no time for that.
 async fn ask_rights(server: &ServerConnection, keys: &[String], commands: &[&str]) -> Result<Value> {
     let mut call = redis::cmd("EVALSHA");
     call.arg(&PROBE.sha).arg(keys.len()).arg(keys).arg(commands);
-    // One batch loads four scripts, and then calls the last of them.
     let mut answers = server.send(&[LOCK.load(), COMMIT.load(), RESOLVE.load(), PROBE.load(), call.clone()]).await?;
-    // The first answer shows whether the user may load scripts. The next two do not show that, because Redis before 7.0 refuses
-    // the scripts `COMMIT` and `RESOLVE` for every user.
+
+    // The first answer shows whether the user may load scripts. The next two do not show that, because Redis before 7.0
+    // refuses the scripts `COMMIT` and `RESOLVE` for every user.
     let answer_to_loading_lock = &answers[0];
     let may_load = !matches!(answer_to_loading_lock, Value::ServerError(_));
     let answer_to_call = answers.pop().unwrap_or_default();
     if may_load && !has_code(&answer_to_call, "NOSCRIPT") {
         return Ok(answer_to_call);
     }
-    // We have to call the script again. Either the user may not load scripts, or the loaded script was missing (`NOSCRIPT`). A proxy can
-    // cause that by loading the script into another shard than the one that gets the call.
+
+    // We have to call the script again. Either the user may not load scripts, or the loaded script was missing
+    // (`NOSCRIPT`). A proxy can cause that by loading the script into another shard than the one that gets the call.
     if !may_load {
-        // Without `SCRIPT LOAD`, the store has to send the text of a missing script with `EVAL`. So we add `EVAL` to the commands whose
-        // rights the probe checks. `-` and `0` are placeholders for the script and the number of keys.
+        // Without `SCRIPT LOAD`, the store has to send the text of a missing script with `EVAL`. So we add `EVAL` to
+        // the commands whose rights the probe checks. `-` and `0` are placeholders for the script and the number of
+        // keys.
         call.arg("EVAL - 0");
     }
     // Unlike the call above, `scripts::run` sends the text of the script if the server lacks it.

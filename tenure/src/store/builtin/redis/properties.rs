@@ -5,7 +5,8 @@ use std::time::Duration;
 use crate::base::env::Executor;
 use crate::store::shared::{CHECK_THE_FENCE, Load, Properties, Waiting, WallClock};
 
-/// A silent connection is usually replaced by then. It equals the default `op_timeout`, after which callers repeat anyway.
+/// A silent connection is usually replaced by then. It equals the default `op_timeout`, after which callers repeat
+/// anyway.
 const REPEAT_AFTER: Duration = Duration::from_secs(2);
 
 pub(super) const PROPERTIES: Properties = Properties {

@@ -93,7 +93,8 @@ const PORT: u16 = 6379;
 const SENTINEL_PORT: u16 = 26_379;
 /// The shortest and the longest time limit that an option may give.
 const TIMEOUT_RANGE: (Duration, Duration) = (Duration::from_millis(1), Duration::from_secs(3600));
-/// Options for the pools, retries and replies of other clients. None of them decides where a lock lives, or who is trusted.
+/// Options for the pools, retries and replies of other clients. None of them decides where a lock lives, or who is
+/// trusted.
 const IGNORED: [&str; 17] = [
     "client_name",
     "decode_responses",
@@ -154,6 +155,7 @@ impl Config {
                 return Err(Error::new(ErrorKind::Unsupported, message));
             }
         };
+
         let topology = Topology::Server(info.addr().clone());
         let settings = info.redis_settings();
         let login = Login {
@@ -179,10 +181,10 @@ impl Config {
         if matches!(config.topology, Topology::Cluster { .. }) && config.login.database != 0 {
             return Err(invalid("a cluster has only one database: remove its number from the URL"));
         }
-        // We accept the options of other clients, and discard their values.
+
         for name in IGNORED {
-            // `take_all` removes an option from the URL. It also adds the name to the list of valid options, which the error for an
-            // unknown option shows. We want to keep that list short, so we skip the names that the URL does not contain.
+            // `take_all` also adds the name to the valid options that the error for an unknown option lists. To keep
+            // that list short, we skip the names that the URL does not contain.
             if text.contains(name) {
                 url.options.take_all(name);
             }
@@ -199,23 +201,27 @@ impl Config {
         if let Some(is_plain) = options.take_choice("names", &[("prefixed", false), ("plain", true)])? {
             self.has_plain_names = is_plain;
         }
+
         if let Some(limit) = timeout(options, "connect_timeout", "socket_connect_timeout")? {
             self.connect_timeout = limit;
         }
         if let Some(limit) = timeout(options, "response_timeout", "socket_timeout")? {
             self.response_timeout = limit;
         }
+
         let parse_count = |text: &str| text.parse().ok().filter(|count| *count <= MAX_REPLICAS);
         if let Some(count) = options.take_parsed("replicas", &format!("0 to {MAX_REPLICAS}"), parse_count)? {
             self.replicas = count;
         }
-        // The URL of a single server names no replica. So there we do not take the option `read`, and `parse` refuses it as unknown.
+        // The URL of a single server names no replica. So there we do not take the option `read`, and `parse` refuses
+        // it as unknown.
         let knows_replicas = !matches!(self.topology, Topology::Server(_));
         if knows_replicas
             && let Some(is_replica) = options.take_choice("read", &[("master", false), ("replica", true)])?
         {
             self.read_replica = is_replica;
         }
+
         let is_resp2_by_value = [("2", true), ("3", false), ("resp2", true), ("resp3", false)];
         if let Some(is_resp2) = options.take_choice("protocol", &is_resp2_by_value)? {
             self.is_resp2 = is_resp2;
@@ -283,6 +289,7 @@ fn location_of_socket(url: &Url<'_>) -> Result<Location> {
     if !system::HAS_UNIX_SOCKETS {
         return Err(no_unix_sockets("redis://host:port"));
     }
+
     let path = decode(url.path, "path")?;
     // In `redis+unix://run/redis.sock`, with only two slashes, `run` would be a host.
     let is_local = matches!(url.hosts, None | Some("" | "localhost"));
@@ -290,6 +297,7 @@ fn location_of_socket(url: &Url<'_>) -> Result<Location> {
     if !is_local || !is_absolute_file {
         return Err(invalid("the URL of a socket needs three slashes: redis+unix:///run/redis.sock"));
     }
+
     let topology = Topology::Server(ConnectionAddr::Unix(PathBuf::from(&path)));
     Ok(Location { topology, server: path, database: None })
 }
@@ -305,13 +313,13 @@ fn location_behind_sentinels(url: &mut Url<'_>, path: &[&str]) -> Result<Locatio
             return Err(invalid(format!("the Redis URL needs the master's name after the Sentinels: {form}")));
         }
     };
+
     let master = decode(master, "master's name")?;
     let login = Box::new(sentinel_login(&mut url.options)?);
     let server = format!("{master} (Sentinels {})", join(&sentinels));
     Ok(Location { topology: Topology::Sentinel { sentinels, login, master }, server, database })
 }
 
-/// Takes the options for the login at the Sentinels.
 fn sentinel_login(options: &mut Options<'_>) -> Result<Login> {
     let text = options.take("sentinel_password")?;
     let file = options.take("sentinel_password_file")?;
@@ -352,24 +360,28 @@ fn agreed_value<T: PartialEq>(what: &str, values: impl IntoIterator<Item = Optio
     Ok(Some(first))
 }
 
-/// The login at the servers that store the locks. The URL may give each part of it in its usual position, or as an option.
+/// The login at the servers that store the locks. The URL may give each part of it in its usual position, or as an
+/// option.
 fn login(url: &mut Url<'_>, database_in_path: Option<String>) -> Result<Login> {
     let user = url.user()?;
     let password = url.password()?;
     let options = &mut url.options;
+
     let database_in_option = options.take("db")?;
     let database_text = agreed_value("the database", [database_in_path, database_in_option])?;
     let database: u16 = match database_text {
         Some(number) => number.parse().map_err(|_| invalid("invalid database number: expected 0 to 65535"))?,
         None => 0,
     };
+
     let user = agreed_value("the user", [user, options.take("user")?, options.take("username")?])?;
     let password = agreed_value("the password", [password, options.take("password")?, options.take("pass")?])?;
     // `Password::of_url` also takes the option `password_file`.
     Ok(Login { user, password: Password::of_url(password, options)?, database: i64::from(database) })
 }
 
-/// Takes the options for TLS: ours, and those of redis-py, redis-rs and go-redis. `None` if the URL does not ask for TLS.
+/// Takes the options for TLS: ours, and those of redis-py, redis-rs and go-redis. `None` if the URL does not ask for
+/// TLS.
 fn tls(url: &mut Url<'_>) -> Result<Option<Tls>> {
     // A scheme without TLS gives `None` instead of `Some(false)`, so that `redis://host?ssl=true` is no contradiction.
     let by_scheme = if url.scheme.is_tls { Some(true) } else { None };
@@ -392,8 +404,8 @@ fn tls(url: &mut Url<'_>) -> Result<Option<Tls>> {
     tls.verify = if skips_all_checks {
         Verify::Nothing
     } else if skips_host_name && tls.ca.is_some() {
-        // This checks who has signed the certificate, but not the name in it. That is only safe with the user's own authority (`ca`),
-        // because anybody can get a certificate for some name from a public one.
+        // This checks who has signed the certificate, but not the name in it. That is only safe with the user's own
+        // authority (`ca`), because anybody can get a certificate for some name from a public one.
         Verify::Authority
     } else {
         Verify::Full
@@ -417,8 +429,8 @@ fn skips_check_of_certificates(url: &mut Url<'_>) -> Result<bool> {
     Ok(skips.unwrap_or(false))
 }
 
-/// Whether the value of redis-py's option `ssl_cert_reqs` is `none`, which turns the check of certificates off. The value may also be
-/// written as `CERT_NONE`. Returns `None` for an invalid value.
+/// Whether the value of redis-py's option `ssl_cert_reqs` is `none`, which turns the check of certificates off. The
+/// value may also be written as `CERT_NONE`. Returns `None` for an invalid value.
 fn is_cert_reqs_none(value: &str) -> Option<bool> {
     match value.to_ascii_lowercase().trim_start_matches("cert_") {
         "none" => Some(true),
@@ -428,8 +440,8 @@ fn is_cert_reqs_none(value: &str) -> Option<bool> {
     }
 }
 
-/// Takes the option for a time limit. The option has two names: `our_name`, and redis-py's `their_name`, whose value may be a plain
-/// number of seconds. If the URL has both, ours wins.
+/// Takes the option for a time limit. The option has two names: `our_name`, and redis-py's `their_name`, whose value
+/// may be a plain number of seconds. If the URL has both, ours wins.
 fn timeout(options: &mut Options<'_>, our_name: &'static str, their_name: &'static str) -> Result<Option<Duration>> {
     let ours = options.take_duration(our_name, TIMEOUT_RANGE)?;
     let parse_time = |text: &str| match text.parse::<f64>() {

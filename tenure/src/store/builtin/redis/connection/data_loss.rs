@@ -1,5 +1,5 @@
-//! Since when has a server kept everything that it acknowledged? A quorum does not count the vote of a node that may have
-//! forgotten a lock.
+//! Since when has a server kept everything that it acknowledged? A quorum does not count the vote of a node that may
+//! have forgotten a lock.
 //!
 //! | event | how it is noticed | what may be lost |
 //! | --- | --- | --- |
@@ -7,8 +7,8 @@
 //! | start with an empty disk | the *marker* is missing, a key that each node of a quorum has | everything |
 //! | failover | the server was a replica, and has the marker of another one; or it started before this client's last connection | the last writes |
 //!
-//! A *run* is the life of one server process, from its start to its end. The marker's value says since when the server's data is
-//! complete, and which run wrote the marker.
+//! A *run* is the life of one server process, from its start to its end. The marker's value says since when the
+//! server's data is complete, and which run wrote the marker.
 //!
 //! A restart ends all connections, so the answers at the beginning of a connection are valid for all of it.
 
@@ -45,15 +45,16 @@ struct Marker {
 }
 
 impl ServerRun {
-    /// The commands whose answers describe the run, for [`of`](Self::of). With `marker_key`, the last one reads the marker.
+    /// The commands whose answers describe the run, for [`of`](Self::of). With `marker_key`, the last one reads the
+    /// marker.
     pub(crate) fn questions(marker_key: Option<&str>) -> Vec<Cmd> {
         let mut questions = vec![
             redis::cmd("TIME"),
             redis::cmd("INFO").arg("server").take(),
             redis::cmd("INFO").arg("persistence").take(),
             redis::cmd("INFO").arg("replication").take(),
-            // We need two settings, `appendfsync` and `no-appendfsync-on-rewrite`. Before Redis 7.0, `CONFIG GET` takes only one
-            // argument, so we give a pattern that matches both.
+            // We need two settings, `appendfsync` and `no-appendfsync-on-rewrite`. Before Redis 7.0, `CONFIG GET` takes
+            // only one argument, so we give a pattern that matches both.
             redis::cmd("CONFIG").arg("GET").arg("*appendfsync*").take(),
         ];
         if let Some(key) = marker_key {
@@ -62,27 +63,28 @@ impl ServerRun {
         questions
     }
 
-    /// Reads the answers of `server` to the [`questions`](Self::questions). An answer that is refused or missing gets a default, with
-    /// which the server counts as one that has just lost everything.
+    /// Reads the answers of `server` to the [`questions`](Self::questions). An answer that is refused or missing gets a
+    /// default, with which the server counts as one that has just lost everything.
     ///
     /// # Errors
     ///
     /// If the server is loading its data, or busy with a script. Then it refuses the questions.
     pub(crate) fn of(server: &str, answers: &[Value]) -> Result<Self> {
-        // A server that is loading its data still answers questions such as `INFO`, but refuses the `GET` of the marker. If we have
-        // sent that `GET`, it was the last question. So we look for the refusal in the last answer.
+        // A server that is loading its data still answers `INFO`, but refuses the `GET` of the marker, which is the
+        // last question.
         if let Some(Value::ServerError(error)) = answers.last()
             && matches!(error.code(), "LOADING" | "BUSY")
         {
             return Err(errors::refused(server, "connecting", error));
         }
+
         let Some((answers_about_server, answers_about_marker)) = answers.split_first_chunk::<5>() else {
             // Answers are missing, so we cannot tell what the server has kept.
             return Ok(Self::default());
         };
         let [time, server_info, persistence_info, replication_info, fsync_settings] = answers_about_server;
-        // Only some callers ask for the marker.
         let marker_answer = answers_about_marker.first();
+
         let (seconds, micros): (u64, u64) = redis::from_redis_value_ref(time).unwrap_or_default();
         let now = match time {
             // A proxy answers for a server that is down. The time 0 would say that this server has never lost anything.
@@ -93,8 +95,10 @@ impl ServerRun {
         let uptime: u64 = field(server_info, "uptime_in_seconds").and_then(|text| text.parse().ok()).unwrap_or(0);
         // The server counts whole seconds, so it may have run for up to a second less than it says.
         let certain_uptime = uptime.saturating_sub(1) * SECOND;
+
         let marker = marker_answer.and_then(Marker::read);
-        // A replica copies the marker of its master. So a former replica with the marker of another run has taken over in a failover.
+        // A replica copies the marker of its master. So a former replica with the marker of another run has taken over
+        // in a failover.
         let has_marker_of_other_run = marker.as_ref().is_some_and(|marker| marker.run_id != id);
         let has_taken_over = may_have_been_replica(replication_info) && has_marker_of_other_run;
         Ok(Self {
@@ -107,13 +111,15 @@ impl ServerRun {
         })
     }
 
-    /// Gives this run a new marker if it needs one, and returns the command that stores that marker under `key`. A marker is needed if
-    /// the server `is_new`, has no marker, or has one from before a failover. Otherwise this changes nothing, and returns `None`.
+    /// Gives this run a new marker if it needs one, and returns the command that stores that marker under `key`. A
+    /// marker is needed if the server `is_new`, has no marker, or has one from before a failover. Otherwise this
+    /// changes nothing, and returns `None`.
     ///
     /// `is_new` says that the server has never granted a lock.
     pub(crate) fn prepare_new_marker(&mut self, key: &str, is_new: bool) -> Option<Cmd> {
         let complete_since = if is_new {
-            // A new server has had no lock to lose, so its data has always been complete. The time 0 stands for "always".
+            // A new server has had no lock to lose, so its data has always been complete. The time 0 stands for
+            // "always".
             0
         } else {
             match (&self.marker, self.taken_over_at) {
@@ -121,10 +127,10 @@ impl ServerRun {
                 (None, _) => self.now,
                 // There was a failover after the time in the marker, and a failover may lose the last writes.
                 (Some(marker), Some(taken_over_at)) if marker.since < taken_over_at => taken_over_at,
-                // The marker is still right.
                 (Some(_), _) => return None,
             }
         };
+
         let marker = Marker { since: complete_since, run_id: self.id.clone() };
         let mut command = redis::cmd("SET");
         command.arg(key).arg(format!("{} {}", marker.since, marker.run_id));
@@ -132,6 +138,7 @@ impl ServerRun {
             // If another client has written the missing marker meanwhile, that marker stays.
             command.arg("NX");
         }
+
         self.marker = Some(marker);
         Some(command)
     }
@@ -147,19 +154,19 @@ impl ServerRun {
         !self.id.is_empty() && marker.run_id == self.id
     }
 
-    /// Whether both are the same run.
     pub(crate) fn is_same_as(&self, other: &Self) -> bool {
         self.id == other.id
     }
 
-    /// Returns this run, with the time of a failover if the comparison with `before` shows one. `before` is the run that the client's last
-    /// connection reached.
+    /// Returns this run, with the time of a failover if the comparison with `before` shows one. `before` is the run
+    /// that the client's last connection reached.
     pub(crate) fn with_failover_since(self, before: &Self) -> Self {
         if self.is_same_as(before) {
             return Self { taken_over_at: before.taken_over_at, ..self };
         }
-        // The client has reached another process. After a restart, that process would have started after the last connection began. If it
-        // started earlier, it is another server, which has taken over.
+
+        // The client has reached another process. After a restart, that process would have started after the last
+        // connection began. If it started earlier, it is another server, which has taken over.
         let is_last_run_known = !before.id.is_empty();
         let has_taken_over = is_last_run_known && self.started < before.now;
         if has_taken_over { Self { taken_over_at: Some(self.now), ..self } } else { self }
@@ -169,9 +176,10 @@ impl ServerRun {
     pub(crate) fn kept_since(&self) -> Micros {
         // Without a marker, the server may have lost everything just now.
         let Some(marker) = &self.marker else { return self.now };
-        // The marker names the run that wrote it. Unless we know that it was this run, the server may have restarted after that write.
+
+        // The marker names the run that wrote it. Unless we know that it was this run, the server may have restarted
+        // after that write.
         let may_have_restarted = !self.has_written(marker);
-        // A durable server syncs each write to its disk, and so loses nothing in a restart.
         let may_have_lost_writes_in_restart = may_have_restarted && !self.is_durable;
         let complete_since = if may_have_lost_writes_in_restart { self.started } else { marker.since };
         match self.taken_over_at {
@@ -193,14 +201,14 @@ impl Marker {
 
 /// Whether the server's process was a replica before, or does not tell.
 ///
-/// `master_replid2` names the master that the process followed until it became one itself. A restart with AOF sets it to zeros.
-/// After a restart from an RDB file, the server may count as one that has taken over, which errs on the safe side.
+/// `master_replid2` names the master that the process followed until it became one itself. A restart with AOF sets it
+/// to zeros. After a restart from an RDB file, the server may count as one that has taken over, which errs on the safe
+/// side.
 fn may_have_been_replica(replication_info: &Value) -> bool {
     let Some(former_master) = field(replication_info, "master_replid2") else { return true };
     former_master.chars().any(|digit| digit != '0')
 }
 
-/// Whether the server writes to disk before it replies.
 fn is_durable(persistence_info: &Value, fsync_settings: &Value) -> bool {
     let settings: Vec<(String, String)> = redis::from_redis_value_ref(fsync_settings).unwrap_or_default();
     let is_set = |name: &str, value: &str| settings.iter().any(|(key, set_to)| key == name && set_to == value);

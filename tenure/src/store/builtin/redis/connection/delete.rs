@@ -1,7 +1,9 @@
-//! Newer servers can delete a key only if it has a given value. That releases a lock without the script.
+//! The *conditional delete* of newer servers deletes a key only if it has a given value. That releases a lock without
+//! the script.
 //!
-//! The command needs the whole value, and a hold does not keep it. So a session remembers the values of the latest locks that it
-//! took, in a table of a fixed size. If the lock has another value by now, the command changes nothing, and the script follows.
+//! The command needs the whole value, and a hold does not keep it. So a session remembers the values of the latest
+//! locks that it took, in a table of a fixed size. If the lock has another value by now, the command changes nothing,
+//! and the script follows.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
@@ -34,12 +36,12 @@ struct Entry {
 }
 
 impl ConditionalDelete {
-    /// Finds out from the server's version whether it has a conditional delete.
     pub(crate) fn for_server(server: &Identity) -> Self {
         let version: Vec<u32> = server.version.split('.').map_while(|number| number.parse().ok()).collect();
-        // Valkey has `DELIFEQ` since 9.0, and Redis has `DELEX` since 8.4. Vectors compare number by number, as versions do.
+        // Valkey has `DELIFEQ` since 9.0, and Redis has `DELEX` since 8.4.
         let first_version_with_command = if server.is_valkey { vec![9, 0] } else { vec![8, 4] };
         let has_command = version >= first_version_with_command;
+
         let mut table = Vec::new();
         if has_command {
             table.resize_with(ENTRIES, Mutex::default);
@@ -60,7 +62,6 @@ impl ConditionalDelete {
         Some(self.table.get(usize::from(last_byte))?.lock())
     }
 
-    /// Remembers the value with which a request takes a lock.
     pub(crate) fn remember_value_of(&self, id: RequestId, value: &[u8]) {
         if value.len() > LONGEST_VALUE {
             return;
@@ -88,7 +89,7 @@ impl ConditionalDelete {
             return None;
         }
         entry.id = None;
-        // We allocate the command's buffers once, large enough for either of the two commands below.
+
         let max_words = 4;
         let max_keyword_bytes = 16;
         let mut command = Cmd::with_capacity(max_words, max_keyword_bytes + lock.len() + entry.value.len());

@@ -1,7 +1,7 @@
 //! Connects to a server and logs in.
 //!
-//! The *greeting* is the first commands on a new connection. They choose the protocol, log in, and select the database. Only the
-//! protocol RESP3 has *pushes*, the messages by which the server delivers notifications.
+//! The *greeting* is the first commands on a new connection. They choose the protocol, log in, and select the database.
+//! Only the protocol RESP3 has *pushes*, the messages by which the server delivers notifications.
 
 use std::io;
 use std::sync::Arc;
@@ -28,13 +28,13 @@ use crate::store::shared::net::server::KnownServer;
 pub(crate) fn connect(config: &Config, env: &Env, on_event: OnEvent) -> BoxFuture<'static, Result<(Socket, Identity)>> {
     let config = config.clone();
     let env = env.clone();
-    // A socket only works while the runtime that has opened it runs. So we open it on tenure's own thread, not on the caller's runtime.
+    // A socket only works while the runtime that has opened it runs. So we open it on tenure's own thread, not on the
+    // caller's runtime.
     Box::pin(Executor::OwnThread.run(async move {
         let limit = config.connect_timeout;
         let password = read_password(&config, &env).await?;
         let timeout_error = errors::unreachable(&config, io::Error::from(io::ErrorKind::TimedOut));
-        // The process remembers how slow each server has been. `server.connect` runs the attempt, lengthens the limit for a slow server,
-        // and returns `None` if the limit passes.
+        // The process remembers how slow each server has been, and lengthens the limit for a slow one.
         let server = KnownServer::find_or_create(&config.server);
         let attempt = Box::pin(open_and_log_in(config, env, password, on_event));
         server.connect(limit, attempt).await.unwrap_or(Err(timeout_error))
@@ -80,26 +80,29 @@ async fn open_and_log_in(
     // The server expects a password with each user name, even if the user has none.
     let password = if is_user_without_password { Some("") } else { password.as_deref() };
     let mut greeted = greet(&mut socket, &config, wanted_protocol, Credentials { user, password }).await;
+
     let is_login_refused = greeted.as_ref().is_err_and(|error| error.cause() == Cause::WrongLogin);
     if is_user_without_password && is_login_refused {
-        // The second greeting uses the protocol that the connection has now. It only has pushes if the first greeting has switched it to
-        // RESP3.
+        // The first greeting may have switched the connection to RESP3.
         let present_protocol = if socket.has_pushes { Protocol::Resp3 } else { Protocol::Resp2 };
-        // In `redis://word@host`, we read `word` as the user, but redis-cli reads it as the password. So we now try it as the password.
+        // In `redis://word@host`, we read `word` as the user, but redis-cli reads it as the password. So we now try it
+        // as the password.
         greeted = greet(&mut socket, &config, present_protocol, Credentials { user: None, password: user }).await;
     }
     Ok((socket, greeted?))
 }
 
-/// Improves an error of [`connect`] if the server is a proxy that hangs up on the greeting. Other errors stay as they are.
+/// Improves an error of [`connect`] if the server is a proxy that hangs up on the greeting. Other errors stay as they
+/// are.
 ///
-/// A server that expects TLS, or that is shutting down, also hangs up on the greeting. But only the proxy answers a `PING`. This function
-/// opens another connection to send that `PING`, so do not call it for each attempt to reconnect.
+/// A server that expects TLS, or that is shutting down, also hangs up on the greeting. But only the proxy answers a
+/// `PING`. This function opens another connection to send that `PING`, so do not call it for each attempt to reconnect.
 pub(crate) async fn explain(config: &Config, env: &Env, error: Error) -> Error {
     let io_error = std::error::Error::source(&error).and_then(|source| source.downcast_ref::<io::Error>());
     if !io_error.is_some_and(is_hang_up) {
         return error;
     }
+
     // The test sends only one command of the greeting. Every greeting has `INFO` in RESP2, and `HELLO` in RESP3.
     let greeting: &[&str] = if config.is_resp2 { &["INFO"] } else { &["HELLO", "3"] };
     let test_for_proxy = answers_ping_but_hangs_up_on(greeting, config, env);
@@ -107,6 +110,7 @@ pub(crate) async fn explain(config: &Config, env: &Env, error: Error) -> Error {
     if !is_proxy {
         return error;
     }
+
     let message = format!(
         "the server at {} answers PING, but hangs up on {}. It is a proxy such as twemproxy, which lacks commands that locks need. \
          Connect to Redis without the proxy",
@@ -118,14 +122,16 @@ pub(crate) async fn explain(config: &Config, env: &Env, error: Error) -> Error {
 async fn answers_ping_but_hangs_up_on(greeting: &[&str], config: &Config, env: &Env) -> bool {
     let Ok(stream) = open_stream(config, env).await else { return false };
     let socket = Socket::new(env.clone(), &config.server, stream, config.response_timeout, ignore_events());
+
     let Ok(mut replies) = socket.send(&[redis::cmd("PING")]).await else { return false };
     let Some(pong) = replies.pop() else { return false };
-    // `NOAUTH` counts as an answer to `PING`, because a proxy may want a password first. Any other error comes from a server that turns
-    // all clients away, and that would hang up on any command.
+    // `NOAUTH` counts as an answer to `PING`, because a proxy may want a password first. Any other error comes from a
+    // server that turns all clients away, and that would hang up on any command.
     let turns_clients_away = matches!(pong, Value::ServerError(_)) && !errors::has_code(&pong, "NOAUTH");
     if turns_clients_away {
         return false;
     }
+
     let greeted = socket.send(&[Cmd::new().arg(greeting).take()]).await;
     greeted.is_err_and(|error| is_hang_up(&error))
 }
@@ -134,8 +140,8 @@ fn is_hang_up(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset)
 }
 
-/// Chooses the protocol, logs in, and selects the database. If RESP3 is wanted but the server lacks it, this uses RESP2. It records in
-/// `socket.has_pushes` whether the server has switched to RESP3.
+/// Chooses the protocol, logs in, and selects the database. If RESP3 is wanted but the server lacks it, this uses
+/// RESP2. It records in `socket.has_pushes` whether the server has switched to RESP3.
 async fn greet(
     socket: &mut Socket,
     config: &Config,
@@ -146,16 +152,17 @@ async fn greet(
     if wanted == Protocol::Resp2 {
         return greet_with_resp2(socket, config, credentials).await;
     }
+
     let mut hello = redis::cmd("HELLO").arg(3).take();
     if let Some(password) = password {
         hello.arg("AUTH").arg(user.unwrap_or("default")).arg(password);
     }
     let mut commands = vec![hello];
     commands.extend(select_database(config));
-    // This names our library in the server's list of clients.
     commands.push(redis::cmd("CLIENT").arg("SETINFO").arg("LIB-NAME").arg("tenure").take());
     let mut replies = send_greeting(socket, config, password, &commands).await?;
-    // The last reply is ignored: an old server does not know `CLIENT SETINFO`, and this user may not be allowed to use it.
+    // The last reply is ignored: an old server does not know `CLIENT SETINFO`, and this user may not be allowed to use
+    // it.
     replies.pop();
 
     let reply_to_hello = &replies[0];
@@ -163,6 +170,7 @@ async fn greet(
         socket.has_pushes = false;
         return greet_with_resp2(socket, config, credentials).await;
     }
+
     // In RESP3, the reply to `HELLO` is a map. Any other reply means that the server has not switched to RESP3.
     socket.has_pushes = matches!(reply_to_hello, Value::Map(_));
     for reply in &replies {
@@ -176,7 +184,7 @@ async fn greet_with_resp2(socket: &Socket, config: &Config, credentials: Credent
     let Credentials { user, password } = credentials;
     let mut commands = Vec::new();
     if let Some(password) = password {
-        // Many proxies know no users, so we leave out the name of the default user. `arg(None)` adds no argument.
+        // Many proxies know no users, so we leave out the name of the default user.
         let user = user.filter(|user| *user != "default");
         commands.push(redis::cmd("AUTH").arg(user).arg(password).take());
     }
@@ -195,7 +203,6 @@ async fn greet_with_resp2(socket: &Socket, config: &Config, credentials: Credent
     Ok(Identity::of(&info))
 }
 
-/// The command that selects the database, unless that is the default one.
 fn select_database(config: &Config) -> Option<Cmd> {
     let database = config.login.database;
     (database != 0).then(|| redis::cmd("SELECT").arg(database).take())
@@ -212,23 +219,23 @@ async fn send_greeting(
         Ok(replies) => return Ok(replies),
         Err(error) => error,
     };
+
     // A server that turns a client away says why in a last reply, and then hangs up. The socket keeps that reply.
     let last_reply = socket.unclaimed_reply();
     if let Some(last_reply) = last_reply
         && let Err(refusal) = errors::check_greeting(config, password, &last_reply)
     {
-        // A refusal that we do not recognise has the kind `Unsupported`. The caller never tries again after an error of that kind. So we
-        // do not return such a refusal, and report below that the server cannot be reached.
+        // An unknown refusal has the kind `Unsupported`, after which the caller would never try again.
         let is_recognised = refusal.kind() != ErrorKind::Unsupported;
         if is_recognised {
             return Err(refusal);
         }
     }
+
     // An error of TLS says more than the end of the connection that follows it.
     Err(errors::unreachable(config, socket.tls_error().unwrap_or(socket_error)))
 }
 
-/// Opens a Unix or TCP connection, with TLS if the configuration asks for it.
 async fn open_stream(config: &Config, env: &Env) -> Result<Box<dyn Stream>> {
     let to_error = |error| errors::unreachable(config, error);
     let (host, port) = match config.address()? {
@@ -240,9 +247,11 @@ async fn open_stream(config: &Config, env: &Env) -> Result<Box<dyn Stream>> {
         // This is the address of a Unix socket on a system that has none.
         _ => return Err(net::no_unix_sockets("redis://host:port")),
     };
+
     let stream = net::dial::tcp(env, host, port).await.map_err(to_error)?;
     // The operating system then notices if the server's host is gone.
     system::keep_alive(&stream, config.response_timeout);
+
     let Some(tls) = &config.tls else { return Ok(Box::new(stream)) };
     let connector = TlsConnector::from(Arc::new(tls.load_config().await?));
     let name_in_certificate = tls.server_name_for(host)?;

@@ -5,12 +5,11 @@
 //!   EVALSHA renew c       EVALSHA release d      ──▶  EVALSHA joined c d
 //! ```
 //!
-//! The *clock* is a Redis stream. An `XADD` to it is a *tick*, and the id of the new entry gives the fence. A *part* is the commands of
-//! one operation: a *take* is the `SET` and the tick that take a free lock, and a *call* runs the script for a renewal or a release.
-//! `T` stands for the task that waits for the replies to an operation.
+//! An `XADD` to the clock is a *tick*. A *take* is the `SET` and the tick that take a free lock, and a *call* runs the
+//! script for a renewal or a release.
 //!
-//! Each operation gets the replies that it would get alone. `locks/` makes the single commands, and `scripts/joined.lua` answers
-//! a joined call.
+//! Each operation gets the replies that it would get alone. `locks/` makes the single commands, and
+//! `scripts/joined.lua` answers a joined call.
 
 use std::cell::RefCell;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -23,8 +22,8 @@ use crate::store::builtin::redis::errors;
 
 /// How many locks share a call of the script. The server does nothing else meanwhile.
 pub(crate) const LOCKS_PER_CALL: usize = 64;
-/// How many locks share a tick. Their number is small, because the tick's entry in the clock has all their ids, and a listing
-/// reads a hundred entries.
+/// How many locks share a tick. Their number is small, because the tick's entry in the clock has all their ids, and a
+/// listing reads a hundred entries.
 const LOCKS_PER_TICK: usize = 16;
 /// How many operations are sorted into calls and ticks at a time.
 const MAX_BATCH_SIZE: usize = 256;
@@ -53,7 +52,8 @@ pub(crate) type Replies = SmallVec<[Value; 2]>;
 pub(crate) enum Part {
     /// `SET lock …`, and `XADD clock … id`.
     Take([Cmd; 2]),
-    /// `EVALSHA sha count lock clocks… operation_name id fence ms`, for a renewal, or for a release without a fence and a tombstone.
+    /// `EVALSHA sha count lock clocks… operation_name id fence ms`, for a renewal, or for a release without a fence and
+    /// a tombstone.
     Call([Cmd; 1]),
 }
 
@@ -73,7 +73,6 @@ impl Part {
         }
     }
 
-    /// The hash of the key of the operation's lock.
     fn lock_hash(&self) -> u64 {
         let lock = match self {
             Self::Take([set, _tick]) => words(set).nth(1),
@@ -90,14 +89,13 @@ impl Drop for Part {
             Self::Take(commands) => commands,
             Self::Call(commands) => commands,
         };
+
         // `try_with` fails while the thread is ending. Then the memory is freed as usual.
         let _ = SPARE_COMMANDS.try_with(|spare| {
             let mut spare = spare.borrow_mut();
             for command in commands {
-                // The list keeps at most as many commands as a batch has operations.
                 if spare.len() < MAX_BATCH_SIZE {
                     command.clear();
-                    // The list gets the emptied command together with its buffers.
                     spare.push(command.take());
                 }
             }
@@ -159,8 +157,8 @@ impl<T> Batch<T> {
         self.operations.is_empty()
     }
 
-    /// Whether the part may be added before the batch is written. If the batch takes a lock, it must not get another operation on
-    /// that lock: a call would overtake the `SET`, and a second holder would get the same fence.
+    /// Whether the part may be added before the batch is written. If the batch takes a lock, it must not get another
+    /// operation on that lock: a call would overtake the `SET`, and a second holder would get the same fence.
     pub(super) fn has_room_for(&self, part: &Part) -> bool {
         self.operations.len() < MAX_BATCH_SIZE && !self.hashes_of_taken_locks.contains(&part.lock_hash())
     }
@@ -173,12 +171,13 @@ impl<T> Batch<T> {
         self.operations.push(Operation { slot, part, task });
     }
 
-    /// Empties the batch, and appends its encoded commands to `out`: first all calls, and then all takes. For each set of operations that
-    /// share their commands, it calls `expect_replies` with the number of replies to those commands, and the tasks that wait for them.
+    /// Empties the batch, and appends its encoded commands to `out`: first all calls, and then all takes. For each set
+    /// of operations that share their commands, it calls `expect_replies` with the number of replies to those commands,
+    /// and the tasks that wait for them.
     pub(super) fn write(&mut self, out: &mut Vec<u8>, mut expect_replies: impl FnMut(usize, Tasks<T>)) {
         self.hashes_of_taken_locks.clear();
-        // Sorting brings the operations together that may be joined: those of the same kind and slot.
         self.operations.sort_by_key(Operation::group);
+
         let mut operations = self.operations.drain(..).peekable();
         while let Some(first) = operations.next() {
             let group = first.group();
@@ -202,9 +201,9 @@ impl<T> Batch<T> {
             while let Some(operation) = next_to_join {
                 parts.push(operation.part);
                 tasks.push(operation.task);
-                // If the group is larger than the limit, its rest stays in `operations` for the next round of the outer loop.
                 next_to_join = if parts.len() < limit { operations.next_if(is_in_group) } else { None };
             }
+
             match group.kind {
                 Kind::Call => {
                     write_calls(&parts, out);
@@ -246,14 +245,12 @@ impl<T> Tasks<T> {
         match self {
             Self::One(task) => give(task, replies),
             Self::Tick(tasks) => {
-                // The replies are one for the `SET` of each task, and then that of the shared tick, which each task gets too.
                 let reply_to_tick = replies.pop().unwrap_or_default();
                 for (task, reply_to_set) in tasks.into_iter().zip(replies) {
                     give(task, smallvec![reply_to_set, reply_to_tick.clone()]);
                 }
             }
             Self::Call(tasks) => {
-                // The joined call has a single reply, which contains an answer for each task.
                 let answers = split_reply(replies.pop().unwrap_or_default(), tasks.len());
                 for (task, answer) in tasks.into_iter().zip(answers) {
                     give(task, smallvec![answer]);
@@ -263,7 +260,8 @@ impl<T> Tasks<T> {
     }
 }
 
-/// One `XADD` in place of several. They differ only in their last word, the request's id. The joined one has all ids in that word.
+/// One `XADD` in place of several. They differ only in their last word, the request's id. The joined one has all ids in
+/// that word.
 fn join_ticks(ticks: &[&Cmd]) -> Cmd {
     // The capacity is an estimate: the 8 words of an `XADD`, with 34 bytes for each id and 128 for the rest.
     let mut joined = Cmd::with_capacity(8, 128 + 34 * ticks.len());
@@ -271,6 +269,7 @@ fn join_ticks(ticks: &[&Cmd]) -> Cmd {
     for word in words(ticks[0]).take(index_of_id) {
         joined.arg(word);
     }
+
     let ids = ticks.iter().filter_map(|tick| words(tick).last());
     add_concatenated(&mut joined, ids);
     joined
@@ -282,18 +281,21 @@ fn join_ticks(ticks: &[&Cmd]) -> Cmd {
 ///   EVALSHA sha key_count locks… clocks… joined lock_count heads… ttls…
 /// ```
 ///
-/// If an exclusive holder is alone, the lock's value usually begins with that holder's id and fence (see `scripts/lock.lua`). The *head*
-/// of an operation is the beginning that the operation expects: `id fence ` for a renewal, and `id ` for a release. The script tells a
-/// renewal from a release by the length of the head. Only renewals have a ttl.
+/// If an exclusive holder is alone, the lock's value usually begins with that holder's id and fence (see
+/// `scripts/lock.lua`). The *head* of an operation is the beginning that the operation expects: `id fence ` for a
+/// renewal, and `id ` for a release. The script tells a renewal from a release by the length of the head. Only renewals
+/// have a ttl.
 pub(crate) fn join_calls(calls: &[&Cmd]) -> Cmd {
     let first_call: Vec<&[u8]> = words(calls[0]).collect();
     let [evalsha, sha, _key_count, _lock, ref clocks @ .., _operation_name, _id, _fence, _ttl] = first_call[..] else {
         unreachable!("a call has the form of `Part::Call`")
     };
-    // All calls share about 8 words with 128 bytes. Each call adds up to 3 words with about 96 bytes: its lock, its head and its ttl.
+
+    // Each call adds up to 3 words: its lock, its head and its ttl.
     let estimated_words = 8 + 3 * calls.len();
     let estimated_bytes = 128 + 96 * calls.len();
     let mut joined = Cmd::with_capacity(estimated_words, estimated_bytes);
+
     let key_count = calls.len() + clocks.len();
     joined.arg(evalsha).arg(sha).arg(key_count);
     for lock in calls.iter().filter_map(|call| lock_of_call(call)) {
@@ -303,7 +305,7 @@ pub(crate) fn join_calls(calls: &[&Cmd]) -> Cmd {
         joined.arg(clock);
     }
     joined.arg(JOINED_OPERATION_NAME).arg(calls.len());
-    // Each call has its own lock and the clocks as its keys.
+
     let keys_per_call = 1 + clocks.len();
     let mut ttls = Vec::new();
     for call in calls {
@@ -319,6 +321,7 @@ pub(crate) fn join_calls(calls: &[&Cmd]) -> Cmd {
             add_concatenated(&mut joined, [id, b" "]);
         }
     }
+
     for ttl in ttls {
         joined.arg(ttl);
     }
@@ -337,19 +340,20 @@ fn lock_of_call(call: &Cmd) -> Option<&[u8]> {
 
 /// The answer for each of the `count` operations of a joined call.
 ///
-/// An answer is `Nil` if the server has not run the operation, which then has to be sent alone. All answers are `Nil` if the user may
-/// not use one of the keys (`NOPERM`), or if the keys are in different slots (`CROSSSLOT`). The script also answers `Nil` for a lock whose
-/// key is missing, because behind a proxy another shard may have that key.
+/// An answer is `Nil` if the server has not run the operation, which then has to be sent alone. All answers are `Nil`
+/// if the user may not use one of the keys (`NOPERM`), or if the keys are in different slots (`CROSSSLOT`). The script
+/// also answers `Nil` for a lock whose key is missing, because behind a proxy another shard may have that key.
 pub(crate) fn split_reply(reply: Value, count: usize) -> Vec<Value> {
     let is_refused_for_keys = errors::has_code(&reply, "NOPERM") || errors::has_code(&reply, "CROSSSLOT");
     if is_refused_for_keys {
         return vec![Value::Nil; count];
     }
+
     match reply {
         Value::Array(answers) if answers.len() == count => answers.into_iter().map(restore_error).collect(),
-        // The whole call has failed, so each operation gets that error.
         Value::ServerError(_) => vec![reply; count],
-        // The reply is unexpected. Each operation gets an empty array, which is no valid answer, so that it fails as `Corrupt`.
+        // The reply is unexpected. Each operation gets an empty array, which is no valid answer, so that it fails as
+        // `Corrupt`.
         _ => vec![Value::Array(Vec::new()); count],
     }
 }

@@ -1,9 +1,9 @@
 //! One connection to one Redis server. `topologies/` decides where to connect, and when to connect again.
 //!
 //! `dial.rs` opens a `socket.rs`, which parses replies with `resp.rs`, and notices missing ones with `silence.rs`.
-//! `user_connection.rs` uses a connection of the program instead. `transport.rs` is the trait for sending commands. `role.rs` and
-//! `data_loss.rs` find out whether the server may grant locks. `join.rs` joins the commands of several operations, and `delete.rs`
-//! releases a lock without the script.
+//! `user_connection.rs` uses a connection of the program instead. `transport.rs` is the trait for sending commands.
+//! `role.rs` and `data_loss.rs` find out whether the server may grant locks. `join.rs` joins the commands of several
+//! operations, and `delete.rs` releases a lock without the script.
 
 pub(super) mod data_loss;
 pub(super) mod delete;

@@ -11,7 +11,9 @@ const LINE_END: &[u8] = b"\r\n";
 /// The first value in `bytes` and its length; `None` if it is incomplete.
 pub(super) fn parse(bytes: &[u8]) -> io::Result<Option<(Value, usize)>> {
     let Some(lengths) = measure(bytes) else { return Ok(None) };
-    // The most frequent types are read here, because the parser of the `redis` crate takes several times as long for them.
+
+    // The most frequent types are read here, because the parser of the `redis` crate takes several times as long for
+    // them.
     let type_byte = bytes[0];
     let value = match (type_byte, number(&bytes[..lengths.first_line])) {
         // A string. A negative length means that the string is missing, which the last arm handles.
@@ -19,9 +21,7 @@ pub(super) fn parse(bytes: &[u8]) -> io::Result<Option<(Value, usize)>> {
             let end_of_string = lengths.whole - LINE_END.len();
             Value::BulkString(bytes[lengths.first_line..end_of_string].to_vec())
         }
-        // An integer.
         (b':', Some(number)) => Value::Int(number),
-        // The status `OK`.
         (b'+', _) if bytes.starts_with(b"+OK\r\n") => Value::Okay,
         _ => redis::parse_redis_value(&bytes[..lengths.whole])
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?,
@@ -39,8 +39,9 @@ struct Lengths {
 fn measure(bytes: &[u8]) -> Option<Lengths> {
     let newline_at = bytes.iter().position(|byte| *byte == b'\n')?;
     let first_line = newline_at + 1;
-    // `count` is `None` if the line has no number, or a negative one. RESP2 sends -1 for a missing string or array.
+    // RESP2 sends the count -1 for a missing string or array.
     let count = number(&bytes[..first_line]).and_then(|count| usize::try_from(count).ok());
+
     let type_byte = bytes[0];
     let nested_values = match (type_byte, count) {
         // A string, an error, or a text with a format: the count is that of its bytes.
@@ -57,6 +58,7 @@ fn measure(bytes: &[u8]) -> Option<Lengths> {
         // All other values, also a missing string or array, consist of their first line.
         _ => 0,
     };
+
     let mut whole = first_line;
     for _ in 0..nested_values {
         let nested = measure(bytes.get(whole..)?)?;

@@ -1,5 +1,6 @@
-//! Only a master may grant. A replica with `replica-read-only no` would carry out our writes, and a master becomes a replica
-//! without closing its connections. So a question for the role follows a write from time to time, in the same round trip.
+//! Only a master may grant. A replica with `replica-read-only no` would carry out our writes, and a master becomes a
+//! replica without closing its connections. So a question for the role follows a write from time to time, in the same
+//! round trip.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -9,8 +10,8 @@ use redis::{Cmd, Value};
 use crate::base::env::Moment;
 use crate::base::error::{Cause, Error, ErrorKind, Result};
 
-/// How long we trust that a server is the master, if it would refuse writes as a replica. We still ask again, because somebody may
-/// change that setting.
+/// How long we trust that a server is the master, if it would refuse writes as a replica. We still ask again, because
+/// somebody may change that setting.
 const PERIOD_IF_READ_ONLY: Duration = Duration::from_secs(1);
 /// The same if the server does not tell that setting.
 const PERIOD_IF_UNKNOWN: Duration = Duration::from_millis(100);
@@ -58,6 +59,7 @@ impl Identity {
             }
             ""
         };
+
         Self {
             version: field(&["redis_version"]).to_owned(),
             is_valkey: false,
@@ -70,7 +72,7 @@ impl Identity {
     /// Refuses a server that can store no locks. `name` is its address.
     pub(crate) fn check_can_store_locks(&self, name: &str) -> Result<()> {
         let Self { version, mode, .. } = self;
-        // Some proxies report no version. `major_version` is then `None`, and the server is accepted.
+        // Some proxies report no version, and are accepted.
         let major_version: Option<u32> = version.split('.').next().and_then(|major| major.parse().ok());
         let (cause, problem) = if mode == "sentinel" {
             (Cause::Other, format!("is a Sentinel, which grants no locks. Use redis-sentinel://{name}/master-name"))
@@ -82,13 +84,14 @@ impl Identity {
         Err(Error::new(ErrorKind::Unsupported, format!("Redis at {name} {problem}")).with_cause(cause))
     }
 
-    /// Refuses a server that has joined a cluster since it said `first`, because the store has chosen its keys for a server without
-    /// slots.
+    /// Refuses a server that has joined a cluster since it said `first`, because the store has chosen its keys for a
+    /// server without slots.
     pub(crate) fn check_has_joined_no_cluster(&self, first: &Self, name: &str) -> Result<()> {
         let has_joined_cluster = first.mode == "standalone" && self.mode == "cluster";
         if !has_joined_cluster {
             return Ok(());
         }
+
         let message =
             format!("Redis at {name} has become a node of a cluster. Start this program again with redis-cluster://");
         Err(Error::new(ErrorKind::Unsupported, message))
@@ -102,7 +105,8 @@ fn is_replica(role: &str) -> bool {
 /// The role of the server behind one connection.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Role {
-    /// The server was a master when we asked at `since`. We trust that for `period`, and then ask again with the next write.
+    /// The server was a master when we asked at `since`. We trust that for `period`, and then ask again with the next
+    /// write.
     Master {
         since: Moment,
         period: Duration,
@@ -113,20 +117,22 @@ pub(crate) enum Role {
 }
 
 impl Role {
-    /// Asks whether the server would refuse writes as a replica. The answer is the `read_only_setting` of [`new`](Self::new).
+    /// Asks whether the server would refuse writes as a replica. The answer is the `read_only_setting` of
+    /// [`new`](Self::new).
     pub(crate) fn read_only_question() -> Cmd {
         redis::cmd("CONFIG").arg("GET").arg("replica-read-only").take()
     }
 
-    /// The role of a server that was asked at `since`. `read_only_setting` is its answer to `CONFIG GET replica-read-only`.
+    /// The role of a server that was asked at `since`. `read_only_setting` is its answer to
+    /// `CONFIG GET replica-read-only`.
     pub(crate) fn new(identity: &Identity, read_only_setting: &Value, since: Moment) -> Self {
-        // A server without a version has told nothing about itself. In a cluster no check is needed, because replicas redirect writes.
         if identity.version.is_empty() || identity.mode == "cluster" {
             return Self::Unchecked;
         }
         if identity.is_replica {
             return Self::Replica;
         }
+
         let setting: HashMap<String, String> = redis::from_redis_value_ref(read_only_setting).unwrap_or_default();
         // The map has the one setting that we have asked for, or is empty if the server has refused to tell it.
         let period = match setting.values().next() {

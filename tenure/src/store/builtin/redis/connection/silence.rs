@@ -4,15 +4,13 @@
 //!   a reply is due ├─── SILENT ───┤ look for another connection
 //!                  ├─── response_timeout, or longer on a slow server ───┤ overdue
 //! ```
-//!
-//! The *standing* of a connection is one of three states: answering, silent, or overdue. This file also measures the round trip of one
-//! request at a time, the *timed* request.
 
 use std::time::Duration;
 
 use crate::base::env::Moment;
 
-/// After this time, or after a shorter `response_timeout`, the connection may be dead. No option and no slowness lengthens it.
+/// After this time, or after a shorter `response_timeout`, the connection may be dead. No option and no slowness
+/// lengthens it.
 const SILENT: Duration = Duration::from_millis(1_500);
 
 /// Whether a connection gives the replies that it owes.
@@ -37,7 +35,7 @@ pub(super) struct Silence {
     timed: Option<TimedRequest>,
 }
 
-/// One request at a time is timed.
+/// The one request at a time whose round trip is measured.
 #[derive(Clone, Copy, Debug)]
 struct TimedRequest {
     sent: Moment,
@@ -59,26 +57,27 @@ impl Silence {
         self.under_way
     }
 
-    /// Counts a request that a task has sent, and times it unless another request is being timed. `now` is a function, because most calls
-    /// do not need the time.
+    /// Counts a request that a task has sent, and times it unless another request is being timed. `now` is a function,
+    /// because most calls do not need the time.
     pub(super) fn record_request(&mut self, now: impl FnOnce() -> Moment) {
         self.under_way += 1;
         if self.timed.is_none() {
             let sent = now();
             self.timed = Some(TimedRequest { sent, position: self.under_way });
-            // If this is the only request under way, no reply was due before it. So the wait for the server begins now. Such a request
-            // always gets here, because no other request is left that could be timed.
+            // If this is the only request under way, no reply was due before it. So the wait for the server begins now.
+            // Such a request always gets here, because no other request is left that could be timed.
             if self.under_way == 1 {
                 self.quiet_since = sent;
             }
         }
     }
 
-    /// Records that the server has sent something, which has completed the replies of `answered_tasks` tasks. Returns the round trip of
-    /// the timed request, if that is among them.
+    /// Records that the server has sent something, which has completed the replies of `answered_tasks` tasks. Returns
+    /// the round trip of the timed request, if that is among them.
     pub(super) fn record_replies(&mut self, answered_tasks: usize, now: Moment) -> Option<Duration> {
-        // When the server has been quiet for `silent_after`, a timer calls `update_standing`, which ends the standing `Answering`. If
-        // the standing is unchanged after twice that time, the timer has not run. So this process must have been suspended.
+        // When the server has been quiet for `silent_after`, a timer calls `update_standing`, which ends the standing
+        // `Answering`. If the standing is unchanged after twice that time, the timer has not run. So this process must
+        // have been suspended.
         let was_process_suspended =
             self.standing == Standing::Answering && now - self.quiet_since > 2 * self.silent_after;
         self.standing = Standing::Answering;
@@ -91,12 +90,14 @@ impl Silence {
             self.timed = None;
             return None;
         }
-        // Replies come in the order of the requests, so the timed request moves up by the number of answered tasks.
+
+        // Replies come in the order of the requests.
         let is_still_unanswered = timed.position > answered_tasks;
         if is_still_unanswered {
             self.timed = Some(TimedRequest { position: timed.position - answered_tasks, ..timed });
             return None;
         }
+
         self.timed = None;
         Some(now - timed.sent)
     }
@@ -106,15 +107,18 @@ impl Silence {
         if self.under_way == 0 {
             return None;
         }
+
         let silent_at = self.quiet_since + self.silent_after;
         let overdue_at = self.quiet_since + overdue_after;
         if now < silent_at {
             return Some(silent_at);
         }
-        // The server is silent now. It may answer at any moment and then fall silent again, and an answer does not wake the timer. So the
-        // next check has to come within `silent_after`, to notice such a new silence in time.
+
+        // The server is silent now. It may answer at any moment and then fall silent again, and an answer does not wake
+        // the timer. So the next check has to come within `silent_after`, to notice such a new silence in time.
         let next_check_by = now + self.silent_after;
-        // `overdue_after` may have grown since the last call, but an overdue connection stays overdue until the server answers.
+        // `overdue_after` may have grown since the last call, but an overdue connection stays overdue until the server
+        // answers.
         let is_overdue = now >= overdue_at || self.standing == Standing::Overdue;
         if is_overdue {
             self.standing = Standing::Overdue;

@@ -6,13 +6,13 @@
 //!   task ──┘                     └──── replies, in the order of the commands; messages that the server pushes
 //! ```
 //!
-//! A *request* is the commands of one calling task, and is *under way* until that task has all its replies. The *socket's task* runs in
-//! the background. It reads all replies, and writes what the calling tasks have not written themselves. The *standing* says whether the
-//! server is answering, has been silent for a while, or is overdue with a reply.
+//! A *request* is the commands of one calling task, and is *under way* until that task has all its replies. The
+//! *socket's task* runs in the background. It reads all replies, and writes what the calling tasks have not written
+//! themselves.
 //!
-//! The `redis` crate encodes the commands and decodes rare replies, but its connection is not used: for a lock and its release
-//! it takes two to three times as much processor time, measured with 128 tasks on one connection. And it confuses the replies
-//! if a server ends a subscription by itself, as a node of a cluster does.
+//! The `redis` crate encodes the commands and decodes rare replies, but its connection is not used: for a lock and its
+//! release it takes two to three times as much processor time, measured with 128 tasks on one connection. And it
+//! confuses the replies if a server ends a subscription by itself, as a node of a cluster does.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -48,9 +48,7 @@ pub(crate) struct Socket {
 struct Shared {
     env: Env,
     state: Mutex<State>,
-    /// Wakes the task that writes.
     wake_writer: Notify,
-    /// Wakes the timer for a silent server.
     wake_silence_timer: Notify,
     server: Arc<KnownServer>,
     response_timeout: Duration,
@@ -103,8 +101,8 @@ struct Waiting {
 #[derive(Clone, Copy)]
 enum Until {
     Count(usize),
-    /// A successful subscription has no reply, only a push. So we send `HELLO` after it, and the reply to that, a map, marks the
-    /// end. A server may refuse `PING`, but never `HELLO`.
+    /// A successful subscription has no reply, only a push. So we send `HELLO` after it, and the reply to that, a map,
+    /// marks the end. A server may refuse `PING`, but never `HELLO`.
     ReplyToHello,
 }
 
@@ -148,7 +146,8 @@ pub(crate) enum Subscribed {
 }
 
 impl Socket {
-    /// Uses a connection from now on. A new connection speaks RESP2, and so has no pushes until `dial.rs` switches it to RESP3.
+    /// Uses a connection from now on. A new connection speaks RESP2, and so has no pushes until `dial.rs` switches it
+    /// to RESP3.
     pub(crate) fn new(
         env: Env,
         server: &str,
@@ -165,16 +164,19 @@ impl Socket {
             response_timeout,
             standing: watch::Sender::default(),
         });
+
         Executor::OwnThread.spawn(Task { shared: shared.clone(), on_event }.run(stream));
         Self { shared, process: Process::current(), has_pushes: false }
     }
 
-    /// Sends commands in one write. The replies have the order of the commands. An error that the server answers is a reply.
+    /// Sends commands in one write. The replies have the order of the commands. An error that the server answers is a
+    /// reply.
     ///
     /// # Errors
     ///
-    /// If the connection ends before the last reply. `NotConnected`: it had ended before, and nothing was sent. `InvalidData`: the
-    /// server does not answer like Redis. `TimedOut`: the reply is [overdue](Standing::Overdue), and the caller has no timer of its own.
+    /// If the connection ends before the last reply. `NotConnected`: it had ended before, and nothing was sent.
+    /// `InvalidData`: the server does not answer like Redis. `TimedOut`: the reply is [overdue](Standing::Overdue), and
+    /// the caller has no timer of its own.
     pub(crate) async fn send(&self, commands: &[Cmd]) -> io::Result<Vec<Value>> {
         if commands.is_empty() {
             return Ok(Vec::new());
@@ -188,7 +190,6 @@ impl Socket {
     ///
     /// As [`send`](Self::send).
     pub(crate) async fn subscribe(&self, command: &Cmd) -> io::Result<Subscribed> {
-        // A successful subscription has no reply. So `HELLO` follows, whose reply shows that the server has handled both commands.
         let replies = self.exchange(&[command.clone(), redis::cmd("HELLO").arg(3).take()], Until::ReplyToHello).await?;
         for reply in replies {
             if let Value::ServerError(error) = reply {
@@ -198,8 +199,8 @@ impl Socket {
         Ok(Subscribed::Yes)
     }
 
-    /// Sends the commands of one operation on a lock, which `part` holds. If they cannot be written at once, they wait in the batch,
-    /// where they are joined with the operations of the same cluster `slot` into fewer commands.
+    /// Sends the commands of one operation on a lock, which `part` holds. If they cannot be written at once, they wait
+    /// in the batch, where they are joined with the operations of the same cluster `slot` into fewer commands.
     ///
     /// # Errors
     ///
@@ -212,8 +213,8 @@ impl Socket {
                 state.enqueue(commands, Until::Count(commands.len()), reply_to);
                 return;
             }
+
             if !state.batch.has_room_for(&part) {
-                // This empties the batch into `unsent`, so our operation begins a new batch.
                 state.enqueue_batch();
             }
             state.batch.add(slot, part, reply_to);
@@ -229,7 +230,8 @@ impl Socket {
         self.request(|state, reply_to| state.enqueue(commands, until, reply_to)).await.map(Replies::into_vec)
     }
 
-    /// Sends a request, and waits for its replies. `add_commands` puts the commands into the state, with the sender for their replies.
+    /// Sends a request, and waits for its replies. `add_commands` puts the commands into the state, with the sender for
+    /// their replies.
     async fn request(&self, add_commands: impl FnOnce(&mut State, ReplyTo)) -> io::Result<Replies> {
         let (reply_to, replies) = oneshot::channel();
         {
@@ -237,20 +239,22 @@ impl Socket {
             if state.is_closed || state.silence.standing() == Standing::Overdue {
                 return Err(io::Error::from(io::ErrorKind::NotConnected));
             }
-            // From here on, the request counts as under way. We pass the clock as a closure, because most calls do not need the time.
+
             state.silence.record_request(|| self.shared.env.now());
             if !state.is_silence_timer_running {
                 state.is_silence_timer_running = true;
                 self.shared.wake_silence_timer.notify_one();
             }
+
             add_commands(&mut state, reply_to);
             let is_all_written = state.write_now();
             if !is_all_written {
                 self.shared.wake_writer.notify_one();
             }
         }
-        // If the caller limits the time of the whole operation, it decides when to give up. Otherwise we give up as soon as the server
-        // is overdue.
+
+        // If the caller limits the time of the whole operation, it decides when to give up. Otherwise we give up as
+        // soon as the server is overdue.
         let replies = if caller_has_timer() {
             replies.await
         } else {
@@ -330,12 +334,12 @@ struct Task {
 
 impl Task {
     async fn run(self, stream: Box<dyn Stream>) {
-        // The connection ends when `write_and_read` returns. The timer for a silent server runs beside it, and never completes.
         let result = tokio::select! {
             biased;
             result = self.shared.write_and_read(stream, &self.on_event) => result,
             never = self.shared.watch_for_silence() => match never {},
         };
+
         if let Err(error) = result {
             let mut state = self.shared.state.lock();
             state.tls_error = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>()).cloned();
@@ -349,8 +353,8 @@ impl Task {
 
 impl Drop for Task {
     fn drop(&mut self) {
-        // The owner learns of the end before the socket refuses requests. Otherwise the owner would still hand out this socket, and
-        // requests would fail that could have waited for the next connection.
+        // The owner learns of the end before the socket refuses requests. Otherwise the owner would still hand out this
+        // socket, and requests would fail that could have waited for the next connection.
         (self.on_event)(Event::Ended);
         self.shared.close();
     }
@@ -391,7 +395,6 @@ impl State {
         if self.batch.is_empty() {
             return;
         }
-        // The batch calls the closure for each set of joined operations, with the number of replies that the set will get.
         self.batch.write(&mut self.unsent, |reply_count, tasks| {
             self.waiting.push_back(Waiting {
                 replies: Replies::with_capacity(reply_count),
@@ -405,35 +408,39 @@ impl State {
         self.writer.is_some() && self.silence.under_way() <= FEW_REQUESTS
     }
 
-    /// Writes `unsent` from the calling task if few requests are under way, because waking the socket's task takes longer. Returns
-    /// whether all is written. If not, the socket's task has to write the rest, and that task also handles a failure of the stream.
+    /// Writes `unsent` from the calling task if few requests are under way, because waking the socket's task takes
+    /// longer. Returns whether all is written. If not, the socket's task has to write the rest, and that task also
+    /// handles a failure of the stream.
     fn write_now(&mut self) -> bool {
         if !self.may_write_now() {
             return false;
         }
-        // `may_write_now` has made sure that the writer is there.
+
         let Some(writer) = &mut self.writer else { return false };
         let mut writer = Pin::new(writer);
         // This never waits for the stream, so it needs no waker.
         let mut context = Context::from_waker(Waker::noop());
-        // If the stream is not ready or has failed, we leave the bytes to the socket's task.
         let Poll::Ready(Ok(written)) = writer.as_mut().poll_write(&mut context, &self.unsent) else { return false };
         self.unsent.drain(..written);
         if !self.unsent.is_empty() {
             return false;
         }
+
         let flushed = writer.poll_flush(&mut context);
         matches!(flushed, Poll::Ready(Ok(())))
     }
 
-    /// Adds a reply to the oldest entry of `waiting`. If that entry has all its replies then, this removes it, and sends the replies to
-    /// its tasks. Returns the number of tasks that got their replies, which is 0 while the entry needs more.
+    /// Adds a reply to the oldest entry of `waiting`. If that entry has all its replies then, this removes it, and
+    /// sends the replies to its tasks. Returns the number of tasks that got their replies, which is 0 while the entry
+    /// needs more.
     fn add_reply(&mut self, reply: Value) -> io::Result<usize> {
         let Some(oldest) = self.waiting.front_mut() else {
-            // A server that turns a client away sends an error unasked. We keep it, to explain the end of the connection.
+            // A server that turns a client away sends an error unasked. We keep it, to explain the end of the
+            // connection.
             self.unclaimed_reply = Some(reply);
             return Err(io::Error::new(io::ErrorKind::InvalidData, "a reply that nobody waits for"));
         };
+
         let is_last = match oldest.until {
             Until::Count(count) => {
                 let count_with_this_reply = oldest.replies.len() + 1;
@@ -446,9 +453,9 @@ impl State {
         if !is_last {
             return Ok(0);
         }
+
         let mut answered_tasks = 0;
         if let Some(Waiting { replies, tasks, .. }) = self.waiting.pop_front() {
-            // Tasks whose operations were joined share these replies. `answer` calls the closure with the share of each task.
             tasks.answer(replies, |reply_to, its_replies| {
                 answered_tasks += 1;
                 // Sending fails if the task has given up.
@@ -465,13 +472,15 @@ impl Shared {
         let mut state = self.state.lock();
         state.is_closed = true;
         state.ended.get_or_insert(io::ErrorKind::ConnectionAborted);
-        // The oldest request may have got some of its replies, which its task will never see. We keep the last of them, because it may
-        // say why the server has hung up.
+
+        // The oldest request may have got some of its replies, which its task will never see. We keep the last of them,
+        // because it may say why the server has hung up.
         if let Some(oldest) = state.waiting.front_mut()
             && let Some(reply) = oldest.replies.pop()
         {
             state.unclaimed_reply = Some(reply);
         }
+
         // This drops the senders of the replies, so all waiting tasks get an error.
         state.waiting.clear();
         state.batch = Batch::default();
@@ -493,7 +502,6 @@ impl Shared {
 
     /// Updates the standing. Returns when to do that again, or `None` if no reply is due.
     fn check_silence(&self) -> Option<Moment> {
-        // The limit is `response_timeout`, or longer if this server has been slow lately.
         let overdue_after = self.server.grown_limit(self.response_timeout);
         let mut state = self.state.lock();
         let next_check = state.silence.update_standing(overdue_after, self.env.now());
@@ -515,12 +523,11 @@ impl Shared {
         let (mut reader, writer) = tokio::io::split(stream);
         self.state.lock().writer = Some(writer);
         let mut received = Vec::with_capacity(READ_BUFFER_BYTES);
-        // Before each write, this task moves the bytes of `State::unsent` into this buffer.
         let mut outgoing = Vec::new();
+
         loop {
             tokio::select! {
                 biased;
-                // The server has sent something, or has hung up.
                 read = reader.read_buf(&mut received) => {
                     if read? == 0 {
                         return Err(io::Error::from(io::ErrorKind::UnexpectedEof));
@@ -530,14 +537,14 @@ impl Shared {
                 }
                 // A task has left commands for us to write, or has closed the connection.
                 () = self.wake_writer.notified() => {
-                    // With several requests under way, other tasks may soon add commands. Yielding lets those share this write.
+                    // With several requests under way, other tasks may soon add commands. Yielding lets those share
+                    // this write.
                     let under_way = self.state.lock().silence.under_way();
                     if under_way > 1 {
                         tokio::task::yield_now().await;
                     }
-                    // While we have the writer, the calling tasks cannot write.
+
                     let Some(mut writer) = self.take_writer_and_unsent(&mut outgoing) else {
-                        // Our side has closed the connection.
                         return Ok(());
                     };
                     let limit = self.server.grown_limit(self.response_timeout);
@@ -545,27 +552,27 @@ impl Shared {
                         return Err(io::Error::from(io::ErrorKind::TimedOut));
                     };
                     if let Err(error) = written {
-                        // The write has failed. The server may have said why before it hung up, so we read once more.
+                        // The server may have said why before it hung up.
                         if let Some(read) = self.env.timeout(limit, reader.read_buf(&mut received)).await {
                             read?;
                         }
                         self.deliver(&received, on_event)?;
                         return Err(error);
                     }
+
                     outgoing.clear();
                     let mut state = self.state.lock();
                     if state.is_closed {
                         return Ok(());
                     }
-                    // Now the calling tasks may write again.
                     state.writer = Some(writer);
                 }
             }
         }
     }
 
-    /// Moves all unsent commands into the empty `buffer`, and takes the writer, so that no other task writes meanwhile. Returns
-    /// `None` if the connection was closed.
+    /// Moves all unsent commands into the empty `buffer`, and takes the writer, so that no other task writes meanwhile.
+    /// Returns `None` if the connection was closed.
     fn take_writer_and_unsent(&self, buffer: &mut Vec<u8>) -> Option<Writer> {
         let mut state = self.state.lock();
         state.enqueue_batch();
@@ -573,8 +580,9 @@ impl Shared {
         state.writer.take()
     }
 
-    /// Gives the complete replies in `received` to their tasks, and the pushes to `on_event`. Returns how many bytes of `received` it has
-    /// used. It also records that the server is answering, and closes a retired connection after its last reply.
+    /// Gives the complete replies in `received` to their tasks, and the pushes to `on_event`. Returns how many bytes of
+    /// `received` it has used. It also records that the server is answering, and closes a retired connection after its
+    /// last reply.
     fn deliver(&self, received: &[u8], on_event: &OnEvent) -> io::Result<usize> {
         let mut used_bytes = 0;
         let mut pushes = Vec::new();

@@ -12,8 +12,8 @@ pub(crate) trait Transport: Send + Sync {
     /// The server, as messages name it.
     fn server(&self) -> &str;
 
-    /// Sends commands together. The replies have the order of the commands. The server also carries them out in that order,
-    /// except on a connection of the program.
+    /// Sends commands together. The replies have the order of the commands. The server also carries them out in that
+    /// order, except on a connection of the program.
     ///
     /// # Errors
     ///
@@ -74,7 +74,7 @@ pub(crate) trait Transport: Send + Sync {
                 let message = format!("{what}: unexpected answer from Redis at {}", self.server());
                 Error::with_source(ErrorKind::Corrupt, message, error)
             })?;
-            // The server ends a scan by returning the cursor with which it began.
+
             let is_last_page = next_cursor == FIRST_CURSOR;
             Ok(Page { keys, next_cursor: if is_last_page { None } else { Some(next_cursor) } })
         }

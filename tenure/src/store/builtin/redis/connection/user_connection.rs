@@ -10,16 +10,16 @@ use crate::store::builtin::redis::errors;
 
 /// A connection to one Redis server that the program already has: a way to send a command and get its reply.
 ///
-/// The connections of the `redis` crate are such connections: `MultiplexedConnection` and `ConnectionManager`. For a pool or
-/// another client, write a type with this one method. `examples/redis_connections.rs` has `deadpool-redis`, `bb8-redis` and
-/// `fred`.
+/// The connections of the `redis` crate are such connections: `MultiplexedConnection` and `ConnectionManager`. For a
+/// pool or another client, write a type with this one method. `examples/redis_connections.rs` has `deadpool-redis`,
+/// `bb8-redis` and `fred`.
 ///
 /// ```
 /// use redis::aio::ConnectionLike;
 /// use redis::{Cmd, ErrorKind, RedisResult, Value};
 ///
 /// # struct Pool;
-/// # impl Pool { async fn get(&self) -> Result<redis::aio::MultiplexedConnection, std::io::Error> { unimplemented!() } }
+/// # impl Pool { async fn get(&self) -> std::io::Result<redis::aio::MultiplexedConnection> { unimplemented!() } }
 /// struct MyPool(Pool);
 ///
 /// #[async_trait::async_trait]
@@ -39,8 +39,9 @@ pub trait RedisConnection: Send + Sync + 'static {
     ///
     /// # Errors
     ///
-    /// Those of the server, also as a [`Value::ServerError`], and those of the connection. If the command was not sent for certain,
-    /// use `redis::ErrorKind::Client`. After other errors the store assumes that it may have been carried out.
+    /// Those of the server, also as a [`Value::ServerError`], and those of the connection. If the command was not sent
+    /// for certain, use `redis::ErrorKind::Client`. After other errors the store assumes that it may have been carried
+    /// out.
     async fn send(&self, command: &Cmd) -> RedisResult<Value>;
 }
 
@@ -59,8 +60,10 @@ impl<C: ConnectionLike + Clone + Send + Sync + 'static> RedisConnection for C {
 pub(crate) async fn send(connection: &dyn RedisConnection, server: &str, commands: &[Cmd]) -> Result<Vec<Value>> {
     let results = join_all(commands.iter().map(|command| connection.send(command))).await;
     let results: Vec<RedisResult<Value>> = results.into_iter().map(server_error_as_reply).collect();
-    // `Unavailable` promises the caller that the server has run nothing. So we only report it if no command at all was sent.
+    // `Unavailable` promises the caller that the server has run nothing. So we only report it if no command at all was
+    // sent.
     let are_all_unsent = results.iter().all(|result| result.as_ref().is_err_and(is_unsent));
+
     let mut replies = Vec::with_capacity(results.len());
     for result in results {
         match result {
@@ -78,14 +81,16 @@ pub(crate) async fn send(connection: &dyn RedisConnection, server: &str, command
     Ok(replies)
 }
 
-/// The `redis` crate reports an error of the server either as a reply or as an `Err`. This always makes it a reply. An error of the
-/// connection stays an `Err`.
+/// The `redis` crate reports an error of the server either as a reply or as an `Err`. This always makes it a reply. An
+/// error of the connection stays an `Err`.
 fn server_error_as_reply(result: RedisResult<Value>) -> RedisResult<Value> {
     let error = match result {
         Ok(reply) => return Ok(reply),
         Err(error) => error,
     };
-    // The crate returns a list, because a pipeline may have several errors. We have sent one command, so we take the first.
+
+    // The crate returns a list, because a pipeline may have several errors. We have sent one command, so we take the
+    // first.
     match error.clone().into_server_errors().as_deref() {
         Some([(_position, server_error), ..]) => Ok(Value::ServerError(server_error.clone())),
         _ => Err(error),

@@ -1,7 +1,7 @@
 //! Commits of a transaction: the arguments for `commit.lua`, and its answer.
 //!
-//! A transaction writes the user's keys in several *steps*, but only if its locks are still held. The server stores the *outcome*, which
-//! says whether the transaction was committed, under a key of its own. So a commit may be sent again.
+//! A transaction writes the user's keys in several *steps*, but only if its locks are still held. The server stores the
+//! *outcome*, which says whether the transaction was committed, under a key of its own. So a commit may be sent again.
 
 use bytes::Bytes;
 use redis::{Cmd, Value};
@@ -20,8 +20,8 @@ const MAX_BYTES: usize = 4 << 20;
 /// The longest expiry, in milliseconds: a hundred years.
 const LONGEST_EXPIRY: u64 = 100 * 366 * 24 * 3600 * 1000;
 
-/// The command that resolves a transaction. With `always_writes`, the server writes an earlier decision again, so that replicas can
-/// acknowledge it.
+/// The command that resolves a transaction. With `always_writes`, the server writes an earlier decision again, so that
+/// replicas can acknowledge it.
 pub(crate) fn resolve_command(keys: &Keys, txid: &Txid, always_writes: bool) -> Cmd {
     let key_count = 1;
     let mut cmd = redis::cmd("EVALSHA");
@@ -42,8 +42,8 @@ pub fn command_for(prefix: &str, commit: &Commit) -> Result<Cmd> {
 
 /// The command that commits.
 ///
-/// A commit that is sent again finds its outcome stored, and needs no write. But replicas only acknowledge writes. So with
-/// `always_writes`, the server writes that outcome again.
+/// A commit that is sent again finds its outcome stored, and needs no write. But replicas only acknowledge writes. So
+/// with `always_writes`, the server writes that outcome again.
 ///
 /// # Errors
 ///
@@ -51,6 +51,7 @@ pub fn command_for(prefix: &str, commit: &Commit) -> Result<Cmd> {
 pub(crate) fn commit_command(keys: &Keys, commit: &Commit, always_writes: bool) -> Result<Cmd> {
     let Commit { txid, holds, steps, retention } = commit;
     check_size(steps)?;
+
     // The script's keys are the outcome, the locks, and then the key of each step.
     let mut outcome_and_lock_keys = vec![Bytes::from(keys.outcome_key(txid))];
     outcome_and_lock_keys.extend(holds.iter().map(|hold| Bytes::from(keys.encode(&hold.lock))));
@@ -63,27 +64,28 @@ pub(crate) fn commit_command(keys: &Keys, commit: &Commit, always_writes: bool) 
     for key in &all_keys {
         cmd.arg(&key[..]);
     }
+
     // The retention becomes the expiry of the outcome's key. Redis accepts no expiry of 0 ms, so we send at least 1.
     let retention_in_millis = retention.as_millis().max(1) as u64;
-    // The first arguments are the latest time for the commit, the retention, `always_writes`, and the number of locks.
     cmd.arg(txid.until).arg(retention_in_millis).arg(always_writes).arg(holds.len());
-    // Each lock adds two arguments: the holder's request id, which a record stores as `t:<id>`, and the holder's fence.
+    // A record stores the holder's request id as `t:<id>`.
     for hold in holds {
         cmd.arg(format!("t:{}", hold.id)).arg(hold.fence);
     }
-    // Each step adds its command, the number of its arguments, and those arguments.
+
     for step in steps {
-        // A step must not use one of tenure's keys. `is_reserved` recognises those by their prefix. With `names=plain` the key of a
-        // lock has no prefix, so we also compare with the locks of this commit.
+        // A step must not use one of tenure's keys. `is_reserved` recognises those by their prefix. With `names=plain`
+        // the key of a lock has no prefix, so we also compare with the locks of this commit.
         if keys.is_reserved(step.key()) || outcome_and_lock_keys.contains(step.key()) {
             let key = KeyForMessage(step.key());
             let message =
                 format!("a transaction cannot write the key {key:?}, which belongs to a lock. Use another key");
             return Err(invalid(message));
         }
+
         let (command, args) = match step {
-            // The script itself carries out `EXPECT`. With an argument it compares the key's value, and without one it checks that
-            // the key does not exist.
+            // The script itself carries out `EXPECT`. With an argument it compares the key's value, and without one it
+            // checks that the key does not exist.
             CommitStep::Expect { value: Some(value), .. } => ("EXPECT", std::slice::from_ref(value)),
             CommitStep::Expect { value: None, .. } => ("EXPECT", &[][..]),
             CommitStep::Write { command, key, args } => {
@@ -104,11 +106,13 @@ fn check_size(steps: &[CommitStep]) -> Result<()> {
         CommitStep::Write { key, args, .. } => key.len() + args.iter().map(Bytes::len).sum::<usize>(),
         CommitStep::Expect { key, value } => key.len() + value.as_ref().map_or(0, Bytes::len),
     };
+
     let count = steps.len();
     let size: usize = steps.iter().map(size_of_step).sum();
     if count <= MAX_STEPS && size <= MAX_BYTES {
         return Ok(());
     }
+
     Err(invalid(format!(
         "a transaction of {count} steps and {size} bytes would block the store for too long: the limits are {MAX_STEPS} steps and \
          {MAX_BYTES} bytes. Split it"
@@ -148,8 +152,9 @@ pub(crate) fn verdict(server: &str, keys: &Keys, txid: &Txid, value: Value) -> R
     let Value::BulkString(answer) = errors::check_reply(server, || name.clone(), value)? else {
         return Err(damaged("sent an unexpected answer"));
     };
-    // The answer begins with a letter for the outcome. `B` means that a write has failed after all checks had passed, and is followed
-    // by the server's error.
+
+    // The answer begins with a letter for the outcome. `B` means that a write has failed after all checks had passed,
+    // and is followed by the server's error.
     if let Some((b'B', why)) = answer.split_first() {
         let why = String::from_utf8_lossy(why);
         let problem = "refused a command that it had approved, so only a part was written. Check the keys";
@@ -158,8 +163,8 @@ pub(crate) fn verdict(server: &str, keys: &Keys, txid: &Txid, value: Value) -> R
     decode(keys, &answer).ok_or_else(|| damaged("has a damaged outcome"))
 }
 
-/// Reads an outcome, as `commit.lua` and `resolve.lua` return it. It begins with a letter. If one key has prevented the commit, that key
-/// follows the letter. `None` if the outcome is damaged.
+/// Reads an outcome, as `commit.lua` and `resolve.lua` return it. It begins with a letter. If one key has prevented the
+/// commit, that key follows the letter. `None` if the outcome is damaged.
 fn decode(keys: &Keys, answer: &[u8]) -> Option<Verdict> {
     let (letter, rest) = answer.split_first()?;
     Some(match letter {

@@ -2,11 +2,13 @@
 //!
 //! ```text
 //!   header   'tenure2'  number of entries (1 byte)  retention  fence  ticket  limit  next expiry  expires
-//!   entry    until  since  fence  ticket  id (16 bytes)  permits  owner (2 + n bytes)  rest (4 + n bytes): inbox (2 + n bytes), meta
+//!   entry    until  since  fence  ticket  id (16 bytes)  permits  owner (2 + n bytes)
+//!            rest (4 + n bytes): inbox (2 + n bytes), meta
 //! ```
 //!
-//! Numbers are doubles. Numbers and lengths are little-endian. A small record is a string: the header, then the entries. A large one is a
-//! hash with the header in `h`, and an entry in each `e<id>`. A tombstone has no permits, and a waiter no fence. Tickets order the queue.
+//! Numbers are doubles. Numbers and lengths are little-endian. A small record is a string: the header, then the
+//! entries. A large one is a hash with the header in `h`, and an entry in each `e<id>`. A tombstone has no permits, and
+//! a waiter no fence. Tickets order the queue.
 
 use std::collections::HashMap;
 
@@ -18,7 +20,6 @@ use crate::record::{Entry, Inbox, Micros, Owner, Record, RequestId, Tombstone};
 use crate::store::builtin::redis::errors;
 use crate::store::builtin::redis::topologies::Servers;
 
-/// How many bytes the header has.
 const HEADER_LENGTH: usize = 56;
 
 /// Whether a string, or the field `h` of a hash, begins with such a header.
@@ -26,8 +27,8 @@ pub(crate) fn is_record(value: &[u8]) -> bool {
     value.len() >= HEADER_LENGTH && value.starts_with(b"tenure2")
 }
 
-/// The whole stored value, if the lock has a record in the old format. `value` is the answer to `GET`. For a large record, this reads
-/// the hash from the server.
+/// The whole stored value, if the lock has a record in the old format. `value` is the answer to `GET`. For a large
+/// record, this reads the hash from the server.
 pub(super) async fn find(servers: &Servers, redis_key: &str, value: &Value) -> Result<Option<Value>> {
     let begins_record = |value: &Value| matches!(value, Value::BulkString(text) if is_record(text));
     // `GET` refuses a key that is no string. Then the key may be the hash of a large record.
@@ -35,12 +36,14 @@ pub(super) async fn find(servers: &Servers, redis_key: &str, value: &Value) -> R
     if !may_be_hash {
         return Ok(if begins_record(value) { Some(value.clone()) } else { None });
     }
+
     let header_field = "h";
     let get_header = redis::cmd("HGET").arg(redis_key).arg(header_field).take();
     let header = servers.read(redis_key, &[get_header]).await?.pop();
     if !header.as_ref().is_some_and(begins_record) {
         return Ok(None);
     }
+
     Ok(servers.read(redis_key, &[redis::cmd("HGETALL").arg(redis_key).take()]).await?.pop())
 }
 
@@ -66,7 +69,6 @@ fn of_hash(fields: HashMap<Vec<u8>, Vec<u8>>) -> Option<Record> {
 
 /// Reads a small record: the header, and then the entries.
 fn of_string(mut bytes: Bytes) -> Option<Record> {
-    // The header begins with the name of the format, and one byte with the number of entries. We need neither.
     let _name_and_count = take(&mut bytes, "tenure2".len() + 1)?;
     let retention = take_number(&mut bytes)? as u64;
     let fence = take_number(&mut bytes)? as u64;
@@ -83,7 +85,6 @@ fn of_string(mut bytes: Bytes) -> Option<Record> {
     // Waiters all have the fence 0, so this orders them by their tickets. It orders the holders by their fences.
     entries.sort_by_key(|TicketedEntry { ticket, entry }| (entry.fence, *ticket));
     for TicketedEntry { entry, .. } in entries {
-        // An entry without permits is a tombstone, and one without a fence is a waiter.
         match entry {
             Entry { permits: 0, id, until, .. } => record.tombstones.push(Tombstone { id, until }),
             Entry { fence: 0, .. } => record.queue.push(entry),
@@ -98,7 +99,8 @@ struct TicketedEntry {
     entry: Entry,
 }
 
-/// Reads the next entry. It drops the entry's inbox, the channel for notifications, because a client of 0.0.1 would not understand ours.
+/// Reads the next entry. It drops the entry's inbox, the channel for notifications, because a client of 0.0.1 would not
+/// understand ours.
 fn take_entry(bytes: &mut Bytes) -> Option<TicketedEntry> {
     let until = take_number(bytes)? as u64;
     let since = take_number(bytes)? as u64;
@@ -117,7 +119,6 @@ fn take_entry(bytes: &mut Bytes) -> Option<TicketedEntry> {
     let mut rest = take(bytes, rest_length as usize)?;
     let inbox_length = rest.try_get_u16_le().ok()?;
     let _inbox = take(&mut rest, usize::from(inbox_length))?;
-    // After the inbox, only the metadata is left in `rest`.
     let entry = Entry { id, owner, permits, since, until, fence, inbox: Inbox::from(""), meta: rest };
     Some(TicketedEntry { ticket, entry })
 }
@@ -126,7 +127,6 @@ fn take_number(bytes: &mut Bytes) -> Option<f64> {
     bytes.try_get_f64_le().ok()
 }
 
-/// Removes the first bytes, and returns them.
 fn take(bytes: &mut Bytes, length: usize) -> Option<Bytes> {
     if bytes.len() < length {
         return None;

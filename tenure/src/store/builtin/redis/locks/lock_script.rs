@@ -1,7 +1,7 @@
 //! The script `lock.lua`: its arguments, its answers, and the records that it stores.
 //!
-//! A *clock* is a Redis stream whose entry ids, `milliseconds-number`, give the fences: `milliseconds * 1000 + number`. An *inbox* is the
-//! channel on which a client gets its notifications. All times of the type `Micros` are microseconds on the server's clock.
+//! A clock's entry id, `milliseconds-number`, gives the fence `milliseconds * 1000 + number`. All times of the type
+//! `Micros` are on the server's clock.
 
 use std::time::Duration;
 
@@ -21,24 +21,25 @@ use crate::store::shared::Snapshot;
 const MAX_WORDS_OF_ACQUIRE: usize = 19;
 const USUAL_BYTES_OF_ACQUIRE: usize = 512;
 
-/// The command that carries out an operation. Notifications to the request go to the channel `inbox`, unless that is empty.
-/// Without a clock, nobody new is granted the lock.
+/// The command that carries out an operation. Notifications to the request go to the channel `inbox`, unless that is
+/// empty. Without a clock, nobody new is granted the lock.
 #[cfg(feature = "internals")]
 pub fn command(lock: &str, clock: Option<&str>, op: &Op, inbox: &str) -> Cmd {
     command_with_clocks(lock, clock.as_slice(), op, inbox)
 }
 
-/// The call of the script that carries out an operation on `lock`. Notifications to the request go to the channel `inbox`, unless that
-/// is empty. New fences come from `clocks`, so without a clock nobody new is granted the lock. `scripts/alone.lua` lists the arguments.
+/// The call of the script that carries out an operation on `lock`. Notifications to the request go to the channel
+/// `inbox`, unless that is empty. New fences come from `clocks`, so without a clock nobody new is granted the lock.
+/// `scripts/alone.lua` lists the arguments.
 pub(crate) fn command_with_clocks(lock: &str, clocks: &[&str], op: &Op, inbox: &str) -> Cmd {
     let mut cmd = match op {
         Op::Acquire(_) => Cmd::with_capacity(MAX_WORDS_OF_ACQUIRE, USUAL_BYTES_OF_ACQUIRE),
         // These calls are small, so they can reuse the memory of an earlier command.
         Op::Renew(_) | Op::Release(_) => join::recycled_command(),
     };
-    // The keys are the lock and the clocks.
     let key_count = 1 + clocks.len();
     cmd.arg("EVALSHA").arg(&LOCK.sha).arg(key_count).arg(lock).arg(clocks);
+
     match op {
         Op::Renew(renew) => add_request(&mut cmd, "renew", renew.id, renew.fence, renew.ttl),
         Op::Release(release) => add_request(&mut cmd, "release", release.id, release.fence, release.tombstone),
@@ -46,8 +47,8 @@ pub(crate) fn command_with_clocks(lock: &str, clocks: &[&str], op: &Op, inbox: &
             add_request(&mut cmd, "acquire", acquire.id, acquire.fence, acquire.ttl);
             cmd.arg(inbox).arg(&acquire.meta[..]).arg(millis(acquire.queue_ttl));
             cmd.arg(acquire.permits.count()).arg(acquire.permits.limit());
-            // For the script, an empty text means "no owner". An owner's name may be empty too, so we put the letter `o` before each
-            // name.
+            // For the script, an empty text means "no owner". An owner's name may be empty too, so we put the letter
+            // `o` before each name.
             let owner = match &acquire.owner {
                 Some(owner) => format!("o{owner}"),
                 None => String::new(),
@@ -58,7 +59,8 @@ pub(crate) fn command_with_clocks(lock: &str, clocks: &[&str], op: &Op, inbox: &
     cmd
 }
 
-/// Adds the four arguments with which each operation begins. `time` is the ttl, or for a release the life of its tombstone.
+/// Adds the four arguments with which each operation begins. `time` is the ttl, or for a release the life of its
+/// tombstone.
 fn add_request(cmd: &mut Cmd, operation: &str, id: RequestId, fence: u64, time: Duration) {
     cmd.arg(operation).write_arg(&request_text(id));
     // The script takes a fence in the form of the clock, `milliseconds-number`.
@@ -102,14 +104,13 @@ pub fn reply(op: &Op, answer: &Value) -> Result<Reply> {
     reply.ok_or_else(|| Error::new(ErrorKind::Corrupt, "unexpected answer of the script"))
 }
 
-/// Reads the single number with which the script answers a holder that is alone: after a renewal, the milliseconds that the hold has
-/// left, and after a release, the number of deleted keys.
+/// Reads the single number with which the script answers a holder that is alone: after a renewal, the milliseconds that
+/// the hold has left, and after a release, the number of deleted keys.
 ///
 /// Such an answer lacks the server's time. So `now` is 0, and the times in the outcome count from the answer.
 fn short_reply(op: &Op, answer: &Value) -> Option<Reply> {
     let outcome = match (op, answer) {
         (Op::Renew(renew), Value::Int(millis_left)) => {
-            // This reply has 0 as `now`, so the end of the hold is just the time that is left, in microseconds.
             let until = u64::try_from(*millis_left).ok()? * 1_000;
             Outcome::Held { fence: renew.fence, until, waiting: 0 }
         }
@@ -129,7 +130,6 @@ fn full_reply(words: &[Value]) -> Option<Reply> {
         (b"busy", [ahead, retry_in, ..]) => {
             Outcome::Busy { ahead: number(ahead)? as u32, retry_in: Duration::from_micros(number(retry_in)?) }
         }
-        // The next three answers all mean that the request does not hold the lock. Each names the request's role before the operation.
         (b"holder", _) => Outcome::NotHeld { was: Role::Holder },
         (b"waiter", _) => Outcome::NotHeld { was: Role::Waiter },
         (b"none", _) => Outcome::NotHeld { was: Role::None },
@@ -140,6 +140,7 @@ fn full_reply(words: &[Value]) -> Option<Reply> {
         (b"limit", [limit, ..]) => Outcome::Refused(Refusal::LimitMismatch { limit: number(limit)? as u32 }),
         _ => return None,
     };
+
     let now = number(numbers.last()?)?;
     Some(Reply { outcome, now })
 }
@@ -238,10 +239,10 @@ fn read_snapshot(answers: Vec<Value>, decode: Decode) -> Option<Snapshot> {
     let (seconds, microseconds): (u64, u64) = redis::from_redis_value(time).ok()?;
     let now = seconds * 1_000_000 + microseconds;
     let millis_left: i64 = redis::from_redis_value(millis_left).ok()?;
+
     // `GET` may still have found a key that was deleted before `PTTL`. So either answer can show that the lock is free.
     let is_free = value == Value::Nil || millis_left == NO_KEY;
     let record = if is_free { Record::default() } else { decode(value, expiry(now, millis_left))? };
-    // `snapshot_at` leaves out the entries that have expired.
     Some(Snapshot { record: record.snapshot_at(now), now })
 }
 
@@ -267,9 +268,9 @@ fn sole_holder_in(head: &[u8]) -> Option<RequestId> {
     parse_request(request_and_space.strip_suffix(' ')?)
 }
 
-/// The record for a value that is a plain string, which means one exclusive holder. If the value is not in tenure's form, another library
-/// holds the lock. We then do not know the holder's id, its fence or the time of its grant, so these are 0. The whole value becomes the
-/// holder's metadata.
+/// The record for a value that is a plain string, which means one exclusive holder. If the value is not in tenure's
+/// form, another library holds the lock. We then do not know the holder's id, its fence or the time of its grant, so
+/// these are 0. The whole value becomes the holder's metadata.
 fn record_of_sole_holder(text: Bytes, until: Micros) -> Record {
     let holder = our_sole_holder(&text, until).unwrap_or_else(|| Entry {
         id: RequestId::new(0),
@@ -284,18 +285,19 @@ fn record_of_sole_holder(text: Bytes, until: Micros) -> Record {
     Record { fence: holder.fence, limit: Permits::ALL, expires: until, holders: vec![holder], ..Record::default() }
 }
 
-/// Reads `t:<id> <ttl> <inbox> <meta>`. After the first renewal, the value has the fence, as `milliseconds-number`, in place of the ttl.
-/// `until` is when the key expires. `None` if the value has another form.
+/// Reads `t:<id> <ttl> <inbox> <meta>`. After the first renewal, the value has the fence, as `milliseconds-number`, in
+/// place of the ttl. `until` is when the key expires. `None` if the value has another form.
 fn our_sole_holder(text: &Bytes, until: Micros) -> Option<Entry> {
     let mut words = text.splitn(4, |byte| *byte == b' ');
     let id = parse_request(std::str::from_utf8(words.next()?).ok()?)?;
     let ttl_or_fence = std::str::from_utf8(words.next()?).ok()?;
     let inbox = Inbox::from(std::str::from_utf8(words.next()?).ok()?);
     let meta = text.slice_ref(words.next()?);
+
     let mut holder = Entry { id, owner: None, permits: Permits::ALL, since: 0, until, fence: 0, inbox, meta };
     if let Ok(ttl_in_millis) = ttl_or_fence.parse::<u64>() {
-        // The value has no fence yet, so the fence stays 0, and we compute the time of the grant from the expiry. A key lives until the
-        // end of its last millisecond, so its lifetime is the ttl plus 1 ms.
+        // The value has no fence yet. A key lives until the end of its last millisecond, so its lifetime is the ttl
+        // plus 1 ms.
         let lifetime_in_micros = ttl_in_millis.saturating_add(1).saturating_mul(1_000);
         holder.since = until.saturating_sub(lifetime_in_micros);
     } else {

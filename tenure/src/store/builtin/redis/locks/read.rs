@@ -1,10 +1,7 @@
 //! Finds locks, and reads their records. It runs no script, so it works on a replica, and for a user who may only read.
 //!
-//! A *clock* is the Redis stream whose entry ids give the fences. A client that takes a free lock with `SET NX` stores the value before
-//! it knows its fence. Until the first renewal, the record then has the fence 0, and only the clock's entry with the id of the request
-//! shows the real one.
-//!
-//! With *plain names* (`names=plain`), the key of a lock is its name, without the prefix. A *legacy* record is one of tenure 0.0.1.
+//! A client that takes a free lock with `SET NX` stores the value before it knows its fence. Until the first renewal,
+//! the record then has the fence 0, and only the clock's entry with the id of the request shows the real one.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -41,7 +38,6 @@ pub(crate) enum Search {
 /// Reads the locks with these names, which share a server and a clock. `names` must not be empty.
 pub(crate) async fn read(store: &Redis, names: &[Key], search: Search) -> Result<Vec<Result<Snapshot>>> {
     let redis_keys: Vec<String> = names.iter().map(|name| store.0.keys.encode(name)).collect();
-    // All locks have the same server, so the key of any lock leads to that server.
     let any_redis_key = &redis_keys[0];
     let mut commands = Vec::new();
     for redis_key in &redis_keys {
@@ -50,6 +46,7 @@ pub(crate) async fn read(store: &Redis, names: &[Key], search: Search) -> Result
         commands.extend([get, pttl]);
     }
     commands.push(redis::cmd("TIME"));
+
     let mut answers = store.0.servers.read(any_redis_key, &commands).await?;
     let mut time = answers.pop().unwrap_or_default();
     // A user with only the rights `+@read` may not call `TIME`. Then we use the time of this machine.
@@ -57,14 +54,11 @@ pub(crate) async fn read(store: &Redis, names: &[Key], search: Search) -> Result
         time = own_time();
     }
 
-    // Each lock has two answers: that of `GET`, and that of `PTTL`.
     let mut answers = answers.into_iter();
     let mut snapshots = Vec::with_capacity(names.len());
     for (name, redis_key) in names.iter().zip(&redis_keys) {
         let value = answers.next().unwrap_or_default();
         let millis_left = answers.next().unwrap_or_default();
-        // `legacy::find` checks whether the lock has a legacy record. It asks the server again if the record may be a hash, which `GET`
-        // cannot read.
         let snapshot = match legacy::find(&store.0.servers, redis_key, &value).await? {
             Some(legacy_value) => {
                 decode_snapshot(store, name, [legacy_value, millis_left, time.clone()], legacy::decode)
@@ -74,7 +68,6 @@ pub(crate) async fn read(store: &Redis, names: &[Key], search: Search) -> Result
         snapshots.push(snapshot);
     }
 
-    // If a holder has no fence in its record yet, we look the fence up in the clock.
     if let Some(command) = fences_command(&store.0.keys.clock_key(any_redis_key), &snapshots, search) {
         let entries = store.0.servers.read(any_redis_key, &[command]).await?.pop().unwrap_or_default();
         add_fences(&mut snapshots, entries);
@@ -95,14 +88,13 @@ fn decode_snapshot(store: &Redis, key: &Key, answers: [Value; 3], decode: Decode
     lock_script::snapshot_with(answers, decode).map_err(|error| store.explain(key, &error))
 }
 
-/// The command that asks the clock for the fences of holders that have taken a free lock and not renewed it yet. `None` if there is
-/// no such holder.
+/// The command that asks the clock for the fences of holders that have taken a free lock and not renewed it yet. `None`
+/// if there is no such holder.
 fn fences_command(clock: &str, snapshots: &[Result<Snapshot>], search: Search) -> Option<Cmd> {
     let mut granted_at_millis = Vec::new();
     for snapshot in snapshots.iter().flatten() {
         for holder in &snapshot.record.holders {
-            // The fence 0 means that the record lacks the fence. `since` is the time of the grant, and is 0 for a holder that uses
-            // another library. We skip such a holder, because it has no entry in the clock.
+            // `since` is 0 for a holder that uses another library, and so has no entry in the clock.
             if holder.fence == 0 && holder.since > 0 {
                 granted_at_millis.push(holder.since / MICROS_PER_MILLI);
             }
@@ -110,7 +102,8 @@ fn fences_command(clock: &str, snapshots: &[Result<Snapshot>], search: Search) -
     }
     let first = *granted_at_millis.iter().min()?;
     let last = *granted_at_millis.iter().max()?;
-    // `XRANGE` takes the first and the last entry id, which are times in milliseconds. `-` and `+` mean the whole stream.
+
+    // Entry ids are times in milliseconds.
     let mut command = redis::cmd("XRANGE");
     match search {
         Search::All => command.arg(clock).arg("-").arg("+"),
@@ -119,19 +112,22 @@ fn fences_command(clock: &str, snapshots: &[Result<Snapshot>], search: Search) -
     Some(command)
 }
 
-/// Fills in missing fences from the answer to [`fences_command`]. The clock only keeps its latest entries, so the fence of an older
-/// grant remains 0.
+/// Fills in missing fences from the answer to [`fences_command`]. The clock only keeps its latest entries, so the fence
+/// of an older grant remains 0.
 fn add_fences(snapshots: &mut [Result<Snapshot>], answer: Value) {
-    // Each entry of the clock has an id, which gives the fence, and one field, whose value has the ids of the granted requests.
+    // Each entry of the clock has an id, which gives the fence, and one field, whose value has the ids of the granted
+    // requests.
     let entries: Vec<(String, [String; 2])> = redis::from_redis_value(answer).unwrap_or_default();
     let mut entry_id_by_request = HashMap::new();
     for (entry_id, [_field, requests]) in &entries {
-        // Several requests may share an entry. Their ids have a fixed length, and follow each other without a separator.
+        // Several requests may share an entry. Their ids have a fixed length, and follow each other without a
+        // separator.
         for request in requests.as_bytes().chunks(REQUEST_LENGTH) {
             // A later entry of the same request replaces an earlier one, which is from an attempt that has failed.
             entry_id_by_request.insert(request, entry_id);
         }
     }
+
     for snapshot in snapshots.iter_mut().flatten() {
         let Record { fence: highest_fence, holders, .. } = &mut snapshot.record;
         for holder in holders {
@@ -152,6 +148,7 @@ pub(crate) async fn scan(store: &Redis) -> Result<Vec<Key>> {
         let redis_keys = store.0.servers.scan(LISTING, &pattern).await?;
         return Ok(store.0.keys.decode_all(redis_keys));
     }
+
     // With plain names, the keys of locks have no prefix to search for. So we look at all keys of each master.
     let masters = store.0.servers.current_masters().await?;
     let locks_of_masters = try_join_all(masters.iter().map(|master| scan_plain(store, master))).await?;
@@ -159,18 +156,18 @@ pub(crate) async fn scan(store: &Redis) -> Result<Vec<Key>> {
     Ok(Vec::from_iter(sorted))
 }
 
-/// The locks of one master, for a store with plain names. Any string key may be a lock then, so this reads the beginning of each value
-/// that the user may read, and keeps the keys whose value begins like a lock of tenure.
+/// The locks of one master, for a store with plain names. Any string key may be a lock then, so this reads the
+/// beginning of each value that the user may read, and keeps the keys whose value begins like a lock of tenure.
 async fn scan_plain(store: &Redis, master: &ServerConnection) -> Result<Vec<Key>> {
     let key_format = &store.0.keys;
     let mut locks = Vec::new();
     let mut next_cursor = Some(FIRST_CURSOR.to_vec());
     while let Some(cursor) = next_cursor {
         let page = master.scan_page(LISTING, &cursor, ["TYPE", "string"]).await?;
-        // `decode` only accepts keys of the form `prefix:{name}`. Those belong to clients without plain names, so we skip them.
+        // Keys of the form `prefix:{name}` belong to clients without plain names.
         let plain_keys = page.keys.iter().filter(|redis_key| key_format.decode(redis_key).is_none());
-        // A key that is empty, too long or not UTF-8 is no valid name of a lock, so we skip it too.
         let candidates: Vec<Key> = plain_keys.filter_map(|redis_key| key_format.decode_as_lock(redis_key)).collect();
+
         let commands: Vec<Cmd> = candidates.iter().map(|key| head_command(store, key)).collect();
         let heads = master.send(&commands).await.map_err(errors::no_reply_as_unavailable)?;
         for (key, head) in candidates.into_iter().zip(heads) {

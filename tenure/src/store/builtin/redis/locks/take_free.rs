@@ -5,14 +5,11 @@
 //!   XADD clock …                                          the fence
 //! ```
 //!
-//! The *clock* is a Redis stream: the id of the entry that `XADD` adds gives the fence. The *inbox* is the channel on which the client
-//! gets its notifications. A *session* is the open connection to the server.
+//! If the lock is busy, the caller runs the script next. So that request takes one more round trip, and leaves an entry
+//! in the clock. Further requests for that lock go to the script at once, until one is granted with nobody waiting.
 //!
-//! If the lock is busy, the caller runs the script next. So that request takes one more round trip, and leaves an entry in the clock.
-//! Further requests for that lock go to the script at once, until one is granted with nobody waiting.
-//!
-//! The clock comes second. So the fence is later than those of all earlier holders, whose locks had to end before the `SET`.
-//! If the session sends the commands for several locks together, it *joins* them, so that they share one `XADD`; see `connection/join.rs`.
+//! The clock comes second. So the fence is later than those of all earlier holders, whose locks had to end before the
+//! `SET`. Several locks may share one `XADD`; see `connection/join.rs`.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io::Write;
@@ -40,8 +37,8 @@ pub(crate) enum TakeOutcome {
     NotTaken,
 }
 
-/// Tries to take a free lock for one exclusive holder. For any other operation it sends nothing, and returns `NotTaken`. `slot` is the
-/// cluster slot of the lock, or 0 without shards.
+/// Tries to take a free lock for one exclusive holder. For any other operation it sends nothing, and returns
+/// `NotTaken`. `slot` is the cluster slot of the lock, or 0 without shards.
 ///
 /// # Errors
 ///
@@ -55,8 +52,8 @@ pub(crate) async fn take(
     inbox: &str,
 ) -> Result<TakeOutcome> {
     let Op::Acquire(acquire) = op else { return Ok(TakeOutcome::NotTaken) };
-    // The value that `SET` stores has no fields for permits, an owner, a retention or a proposed fence. Those need the full record,
-    // which only the script writes. A `fence` of 0 means that the request proposes none.
+    // The value that `SET` stores has no fields for permits, an owner, a retention or a proposed fence. Those need the
+    // full record, which only the script writes. A `fence` of 0 means that the request proposes none.
     let needs_no_record = acquire.permits == Permits::EXCLUSIVE
         && acquire.owner.is_none()
         && acquire.retention.is_zero()
@@ -64,19 +61,22 @@ pub(crate) async fn take(
     if !needs_no_record {
         return Ok(TakeOutcome::NotTaken);
     }
-    // If the server has denied the user any command in this session, that command may have been the script. `SET` would then take a
-    // lock that the user cannot release.
+
+    // If the server has denied the user any command in this session, that command may have been the script. `SET` would
+    // then take a lock that the user cannot release.
     if session.lacks_a_right() {
         return Ok(TakeOutcome::NotTaken);
     }
+
     let [set, xadd] = commands(lock, clock, inbox, acquire);
     // The release can later delete the key without the script, but only if it knows the exact value.
     if let Some(value) = value_of(&set) {
         session.remember_value_for_release(acquire.id, value);
     }
-    // The request of a candidate in an election is never joined with others. Joined requests share one entry in the clock, and an older
-    // version of tenure cannot read a fence from such an entry. If that version observed the election, it would find no fence for the
-    // leader, and so see no leader at all.
+
+    // The request of a candidate in an election is never joined with others. Joined requests share one entry in the
+    // clock, and an older version of tenure cannot read a fence from such an entry. If that version observed the
+    // election, it would find no fence for the leader, and so see no leader at all.
     let joining = if is_candidate(&acquire.meta) { Joining::Never } else { Joining::InSlot(slot) };
     let replies = match session.write(joining, Part::Take([set, xadd])).await {
         Ok(replies) => replies,
@@ -84,6 +84,7 @@ pub(crate) async fn take(
         Err(error) if error.kind() == ErrorKind::Unavailable => return Ok(TakeOutcome::NotTaken),
         Err(error) => return Err(error),
     };
+
     let [Value::Okay, reply_to_xadd] = &replies[..] else {
         session.forget_value_for_release(acquire.id);
         errors::check_outcome_is_known(session.server(), lock, &replies[0])?;
@@ -91,8 +92,8 @@ pub(crate) async fn take(
     };
     let Value::BulkString(entry_id) = reply_to_xadd else { return Ok(TakeOutcome::WithoutFence) };
     let Some(fence) = fence_of(entry_id) else { return Ok(TakeOutcome::WithoutFence) };
-    // The reply needs the server's time, which we can usually read from the fence. If we cannot, `now` is 0. That does no harm, because
-    // the caller learns how long the hold lasts from the difference `until - now`.
+
+    // `now` may be 0. That does no harm, because the caller learns how long the hold lasts from `until - now`.
     let now = server_time_in(fence);
     let outcome = Outcome::Held { fence, until: now + micros(acquire.ttl), waiting: 0 };
     Ok(TakeOutcome::Granted(Reply { outcome, now }))
@@ -108,8 +109,8 @@ fn value_of(set: &Cmd) -> Option<&[u8]> {
 
 /// The server's time when it made a fence. Zero if that is unknown: then the times in the reply count from the answer.
 ///
-/// The clock's entry has the id `milliseconds-number`, and the fence is `milliseconds * 1000 + number`. If the number is 0, these
-/// are the server's present milliseconds. Otherwise the server's time may have been set back.
+/// The clock's entry has the id `milliseconds-number`, and the fence is `milliseconds * 1000 + number`. If the number
+/// is 0, these are the server's present milliseconds. Otherwise the server's time may have been set back.
 fn server_time_in(fence: u64) -> Micros {
     let number = fence % 1_000;
     if number == 0 { fence } else { 0 }
@@ -120,7 +121,8 @@ fn is_candidate(meta: &[u8]) -> bool {
     std::str::from_utf8(meta).is_ok_and(|meta| meta.contains(r#""leader":true"#))
 }
 
-/// The locks that were contended at their last request, so that `SET NX` would only cost a round trip. Locks may share a flag.
+/// The locks that were contended at their last request, so that `SET NX` would only cost a round trip. Locks may share
+/// a flag.
 pub(crate) struct Contended([AtomicBool; 1024]);
 
 impl Contended {
@@ -150,7 +152,6 @@ pub fn commands(lock: &str, clock: &str, inbox: &str, acquire: &Acquire) -> [Cmd
     let mut set = join::recycled_command();
     set.arg("SET").arg(lock);
     {
-        // The value is `t:<id> <ttl> <inbox> <meta>`. The argument is complete when this block drops its writer.
         let mut value = set.writer_for_next_arg();
         // Writing to memory cannot fail.
         let _ = value.write_all(&id);
@@ -160,17 +161,17 @@ pub fn commands(lock: &str, clock: &str, inbox: &str, acquire: &Acquire) -> [Cmd
     set.arg("NX").arg("PX").arg(ttl);
 
     let mut xadd = join::recycled_command();
-    // `MAXLEN ~` trims the stream, and `*` lets the server choose the entry's id.
     xadd.arg("XADD").arg(clock).arg("MAXLEN").arg("~").arg(CLOCK_ENTRIES).arg("*");
-    // The entry has one field, whose value is the id of the request. The field's name is our setting of the option `names`: "plain" or
-    // "prefixed". From these field names, `tenure doctor` learns whether clients disagree on that option.
+    // The entry has one field, whose value is the id of the request. The field's name is our setting of the option
+    // `names`: "plain" or "prefixed". From these field names, `tenure doctor` learns whether clients disagree on that
+    // option.
     let field_name = names_option(lock, clock);
     xadd.arg(field_name).write_arg(&id);
     [set, xadd]
 }
 
-/// Finds out from the keys which value the store's option `names` has: "prefixed" if the lock's key is `prefix:{name}`, and otherwise
-/// "plain". The prefix is taken from the clock's key, which is `prefix:clock`.
+/// Finds out from the keys which value the store's option `names` has: "prefixed" if the lock's key is `prefix:{name}`,
+/// and otherwise "plain". The prefix is taken from the clock's key, which is `prefix:clock`.
 fn names_option(lock: &str, clock: &str) -> &'static str {
     let prefix = match clock.strip_suffix("clock") {
         Some(prefix) => Some(prefix),

@@ -1,9 +1,9 @@
-//! Checks each new connection to a node of a cluster. A separate server at the node's address would grant the same locks.
+//! Checks each new connection to a node of a cluster. A separate server at the node's address would grant the same
+//! locks.
 //!
-//! A *map* is a node's answer to `CLUSTER SLOTS`, which lists the nodes of its cluster with their ids. The *seeds* are the nodes in the URL.
-//!
-//! A node belongs to the cluster if its map has a node in common with the client's last map. Otherwise the cluster may have been
-//! created again. So the client accepts the node if most addresses of the URL agree with it, and none contradicts it.
+//! A node belongs to the cluster if its map has a node in common with the client's last map. Otherwise the cluster may
+//! have been created again. So the client accepts the node if most addresses of the URL agree with it, and none
+//! contradicts it.
 
 use std::collections::BTreeSet;
 use std::sync::OnceLock;
@@ -47,19 +47,19 @@ impl KnownCluster {
         }
     }
 
-    /// Remembers the ids of the nodes in a new map.
     pub(super) fn set_ids(&self, ids: BTreeSet<String>) {
         *self.ids.lock() = Some(ids);
     }
 
     /// Checks that the node behind a new connection belongs to the cluster that this client knows.
     pub(super) async fn check(&self, node: &Config, socket: &Socket) -> Result<()> {
-        // If the client's last map came from a proxy, it may have no ids. Then there is nothing to compare, and the servers in that map
-        // may not even know `CLUSTER SLOTS`.
+        // If the client's last map came from a proxy, it may have no ids. Then there is nothing to compare, and the
+        // servers in that map may not even know `CLUSTER SLOTS`.
         let is_map_without_ids = self.ids.lock().as_ref().is_some_and(BTreeSet::is_empty);
         if is_map_without_ids {
             return Ok(());
         }
+
         let answer = ids_at(node, socket).await;
         let Some(our_ids) = self.ids.lock().clone() else {
             // The client has no map yet, so it accepts any node that has answered with one.
@@ -67,14 +67,13 @@ impl KnownCluster {
         };
         let its_ids = match answer {
             Ok(ids) => ids,
-            // The node has refused `CLUSTER SLOTS` as a command that it does not support.
             Err(error) if error.kind() == ErrorKind::Unsupported => {
                 return Err(rejected_node_error(node, "is no longer in cluster mode"));
             }
             Err(error) => return Err(error),
         };
-        // This repeats the check from the top of this function, because the client may have got a new map while we awaited `ids_at`.
-        // `our_ids` is from the latest map. If that has no ids, there is nothing to compare.
+
+        // The client may have got a new map without ids while we awaited `ids_at`.
         if our_ids.is_empty() {
             return Ok(());
         }
@@ -82,7 +81,9 @@ impl KnownCluster {
         if has_common_node {
             return Ok(());
         }
-        // All ids are new to us. If the seeds belong to the same cluster as this node, the operator has created the cluster again.
+
+        // All ids are new to us. If the seeds belong to the same cluster as this node, the operator has created the
+        // cluster again.
         let was_created_again = self.seeds_agree_with(&its_ids).await;
         if was_created_again { Ok(()) } else { Err(rejected_node_error(node, "belongs to a separate cluster")) }
     }
@@ -95,6 +96,7 @@ impl KnownCluster {
         };
         let answers = join_all(self.seeds.iter().map(ask_for_ids)).await;
         let ids_of_seeds: Vec<BTreeSet<String>> = answers.into_iter().filter_map(Result::ok).collect();
+
         let have_most_answered = ids_of_seeds.len() > self.seeds.len() / 2;
         let does_one_contradict = ids_of_seeds.iter().any(|its_ids| its_ids.is_disjoint(ids));
         have_most_answered && !does_one_contradict
@@ -110,12 +112,14 @@ fn rejected_node_error(node: &Config, problem: &str) -> Error {
     Error::new(ErrorKind::Unavailable, message)
 }
 
-/// The ids in a node's map. A node without slots is refused, because somebody may yet make it a part of another cluster.
+/// The ids in a node's map. A node without slots is refused, because somebody may yet make it a part of another
+/// cluster.
 async fn ids_at(node: &Config, socket: &Socket) -> Result<BTreeSet<String>> {
     let question = redis::cmd("CLUSTER").arg("SLOTS").take();
     let mut answers = socket.send(&[question]).await.map_err(|error| errors::unreachable(node, error))?;
     let answer = answers.pop().unwrap_or_default();
     let map = errors::fail_on_error_reply(&node.server, || "reading the cluster's map".into(), answer)?;
+
     let ranges_of_slots = map.as_sequence().unwrap_or_default();
     if ranges_of_slots.is_empty() {
         return Err(without_slots(&node.server));

@@ -7,11 +7,14 @@
 //! | any other error | `errors.rs` decides | return it: the caller tries again |
 //! | no reply | perhaps | the same: a command is never sent twice here |
 //!
-//! The *map* says which master has which slots, and the *owner* of a slot is its master. The *seeds* are the nodes in the URL.
+//! The *map* is a node's answer to `CLUSTER SLOTS`: it lists the nodes with their ids, and says which master has which
+//! slots. The *owner* of a slot is its master. The *seeds* are the nodes in the URL.
 //!
-//! A node that fails, has become a replica, or no longer has a slot shows that the cluster has changed. Then its map is read again.
+//! A node that fails, has become a replica, or no longer has a slot shows that the cluster has changed. Then its map is
+//! read again.
 //!
-//! The `redis` crate's cluster client stops all commands while it reads the map, and sends commands twice. So it is not used.
+//! The `redis` crate's cluster client stops all commands while it reads the map, and sends commands twice. So it is not
+//! used.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -69,7 +72,7 @@ type Connect = Box<dyn Fn(Config, Target) -> ServerConnection + Send + Sync>;
 #[derive(Default)]
 struct Map {
     masters: BTreeMap<Address, Arc<Master>>,
-    /// The master of each slot.
+    /// The master of each slot, if it is known.
     owners: Vec<Option<Arc<Master>>>,
     /// The task that reads the map again.
     refresh: Option<JoinHandle<()>>,
@@ -132,9 +135,9 @@ impl Cluster {
             last_reading: tokio::sync::Mutex::default(),
         };
         cluster.read_map().await?;
+
         let cluster = Arc::new(cluster);
-        // When a node stops answering, the map has to be read again. So we store a callback in the `KnownCluster`, which the connections
-        // to all nodes share. The cluster owns the `KnownCluster`, so a strong reference in the callback would be a cycle.
+        // The cluster owns the `KnownCluster`, so a strong reference in the callback would be a cycle.
         let weak_cluster = Arc::downgrade(&cluster);
         cluster.known.set_on_silent_node(move || {
             if let Some(cluster) = weak_cluster.upgrade() {
@@ -175,7 +178,6 @@ impl Cluster {
         let map = self.map.lock();
         let mut shards = Vec::new();
         for master in map.masters.values() {
-            // The index in `owners` is the slot, and `None` is a slot without a known master.
             let first_slot = map.owners.iter().position(|owner| match owner {
                 Some(owner) => Arc::ptr_eq(owner, master),
                 None => false,
@@ -192,8 +194,8 @@ impl Cluster {
         self.map.lock().owners.get(usize::from(slot_of(key.as_bytes())))?.clone()
     }
 
-    /// Runs commands about one key at the master that has it, and follows redirections to other nodes. All commands are about the same
-    /// slot, so the answer to the first one shows whether the node was the right one.
+    /// Runs commands about one key at the master that has it, and follows redirections to other nodes. All commands are
+    /// about the same slot, so the answer to the first one shows whether the node was the right one.
     ///
     /// # Errors
     ///
@@ -201,7 +203,6 @@ impl Cluster {
     pub(crate) async fn run(self: &Arc<Self>, key: &str, calls: ScriptCalls<'_>) -> Result<Vec<Value>> {
         let mut next = self.owner(key).map(Hop::Owner);
         for _ in 0..MAX_HOPS {
-            // The map may have no owner for the slot.
             let Some(hop) = next else { break };
             let master = hop.master();
             let answers = match hop {
@@ -212,14 +213,13 @@ impl Cluster {
                 self.refresh_map();
             }
             let answers = answers?;
+
             let error = match answers.first() {
                 Some(Value::ServerError(error)) => error,
-                // This is the usual case: the node has run the commands.
                 _ => return Ok(answers),
             };
             let redirection = redirection_address(error, &master.address.host);
             match (error.code(), redirection) {
-                // The slot has a new owner. We correct the map for this slot at once, and read the whole map in the background.
                 ("MOVED", Some(address)) => {
                     let owner = self.get_or_add_master(&address);
                     let slot = usize::from(slot_of(key.as_bytes()));
@@ -229,7 +229,8 @@ impl Cluster {
                 }
                 // The slot is still moving, so only these commands go to the other node, and the map stays as it is.
                 ("ASK", Some(address)) => next = Some(Hop::Receiver(self.get_or_add_master(&address))),
-                // This node cannot serve the slot now, so a replica may have replaced it. The caller gets the error, and tries again.
+                // This node cannot serve the slot now, so a replica may have replaced it. The caller gets the error,
+                // and tries again.
                 ("CLUSTERDOWN" | "LOADING" | "READONLY" | "MASTERDOWN", _) => {
                     self.refresh_map();
                     return Ok(answers);
@@ -237,12 +238,14 @@ impl Cluster {
                 _ => return Ok(answers),
             }
         }
+
         self.refresh_map();
         let message = format!("no node of the cluster has the slot of {key:?} now. Try again, and see CLUSTER INFO");
         Err(Error::new(ErrorKind::Unavailable, message))
     }
 
-    /// Sends commands that only read one key. With `read=replica` it asks a replica first, and the master only if the replica fails.
+    /// Sends commands that only read one key. With `read=replica` it asks a replica first, and the master only if the
+    /// replica fails.
     pub(crate) async fn read(self: &Arc<Self>, key: &str, commands: &[Cmd]) -> Result<Vec<Value>> {
         if let Some(owner) = self.owner(key)
             && let Some(replica) = self.choose_replica(&owner)
@@ -254,6 +257,7 @@ impl Cluster {
                 return Ok(answers);
             }
         }
+
         // We use `run` because it follows redirections.
         self.run(key, ScriptCalls::without_script(commands)).await
     }
@@ -269,6 +273,7 @@ impl Cluster {
             }
             master.connection.scan(what, pattern).await
         });
+
         let mut all_keys = BTreeSet::new();
         for keys in join_all(scans).await {
             all_keys.extend(keys?);
@@ -283,6 +288,7 @@ impl Cluster {
         if is_under_way {
             return;
         }
+
         let cluster = self.clone();
         map.refresh = Executor::OwnThread.spawn(async move {
             if let Err(error) = cluster.read_map().await {
@@ -320,26 +326,26 @@ impl Cluster {
         Ok(())
     }
 
-    /// Asks all these nodes for their maps, and returns the newest one. Once a node has answered, slow nodes are left out.
+    /// Asks all these nodes for their maps, and returns the newest one. Once a node has answered, slow nodes are left
+    /// out.
     async fn newest_map<'a>(&self, nodes: &'a [Address]) -> Result<NodeMap<'a>> {
         let mut pending: FuturesUnordered<_> = nodes.iter().map(|address| self.map_of(address)).collect();
         let mut maps: Vec<NodeMap<'_>> = Vec::new();
-        // We only report this error if `nodes` is empty. If a node fails, the loop replaces it by that node's error.
+        // This error is only reported if `nodes` is empty.
         let mut error_to_report = Error::new(ErrorKind::Unavailable, "no node of the cluster is known");
         loop {
-            // We wait for the first map without a limit of our own, and for each further one only briefly.
             let answer = if maps.is_empty() {
                 pending.next().await
             } else {
                 self.env.timeout(WAIT_FOR_NEXT_MAP, pending.next()).await.flatten()
             };
-            // `None` means that all nodes have answered, or that the remaining ones are too slow.
+
             let Some(answer) = answer else { break };
             match answer {
                 Ok(map) => maps.push(map),
                 Err(error) => {
-                    // We report the first lasting error, or else the last transient one. A refused login, for example, explains more than
-                    // a node that cannot be reached.
+                    // We report the first lasting error, or else the last transient one. A refused login, for example,
+                    // explains more than a node that cannot be reached.
                     let has_lasting_error_already = !error_to_report.is_transient();
                     if !has_lasting_error_already {
                         error_to_report = error;
@@ -347,20 +353,22 @@ impl Cluster {
                 }
             }
         }
+
         check_one_cluster(&maps)?;
         // Of several maps with the highest epoch, the first that arrived counts.
         let newest = maps.into_iter().reduce(|newest, map| if map.epoch > newest.epoch { map } else { newest });
         newest.ok_or(error_to_report)
     }
 
-    /// Asks one node for its map.
     async fn map_of<'a>(&self, address: &'a Address) -> Result<NodeMap<'a>> {
-        // The node may be a replica. We still add it as a master, to get a connection to it. `adopt` drops such a node again.
+        // The node may be a replica. We still add it as a master, to get a connection to it. `adopt` drops such a node
+        // again.
         let node = self.get_or_add_master(address);
         let what = "reading the cluster's map";
         let info = node.connection.ask_topology(what, redis::cmd("CLUSTER").arg("INFO")).await?;
         // A map without an epoch counts as the oldest.
         let epoch = epoch_in(info).unwrap_or(0);
+
         let slots = node.connection.ask_topology(what, redis::cmd("CLUSTER").arg("SLOTS")).await?;
         let ranges = ranges(&slots, &address.host).unwrap_or_default();
         if ranges.is_empty() {
@@ -369,7 +377,8 @@ impl Cluster {
         Ok(NodeMap { address, epoch, ranges, ids: node_ids(&slots) })
     }
 
-    /// Replaces the client's map by these ranges. The connections to masters that remain are kept, and the other masters are dropped.
+    /// Replaces the client's map by these ranges. The connections to masters that remain are kept, and the other
+    /// masters are dropped.
     fn adopt(&self, ranges: &[Range]) {
         // This has the master of each range, so a master with several ranges is there several times.
         let masters: Vec<_> = ranges.iter().map(|range| self.get_or_add_master(&range.master)).collect();
@@ -382,8 +391,10 @@ impl Cluster {
                 self.set_replicas(master, &range.replicas);
             }
         }
-        // If the client has subscribed to notifications at any master, it subscribes at all masters of the new map. A new master may have
-        // taken over locks of this client, and has to notify their holders when somebody wants them.
+
+        // If the client has subscribed to notifications at any master, it subscribes at all masters of the new map. A
+        // new master may have taken over locks of this client, and has to notify their holders when somebody wants
+        // them.
         let wants_notifications = map.masters.values().any(|master| master.connection.is_subscribed());
         if wants_notifications {
             for master in &masters {
@@ -392,7 +403,8 @@ impl Cluster {
         }
         map.masters = masters.into_iter().map(|master| (master.address.clone(), master)).collect();
 
-        // A master that was frozen answers its old commands before it learns of the failover, and then drops those writes.
+        // A master that was frozen answers its old commands before it learns of the failover, and then drops those
+        // writes.
         let mut old_masters: Vec<Arc<Master>> = old_owners.into_iter().flatten().collect();
         old_masters.dedup_by(|one, other| Arc::ptr_eq(one, other));
         for master in old_masters {
@@ -424,12 +436,13 @@ impl Cluster {
         self.map.lock().masters.entry(address.clone()).or_insert_with(new_master).clone()
     }
 
-    /// A random replica of a master. `None` without `read=replica`. Also `None` if the map has no replica, and then this starts to read
-    /// the map again.
+    /// A random replica of a master. `None` without `read=replica`. Also `None` if the map has no replica, and then
+    /// this starts to read the map again.
     fn choose_replica(self: &Arc<Self>, master: &Master) -> Option<ServerConnection> {
         if !self.config.read_replica {
             return None;
         }
+
         let replicas = master.replicas.lock().clone();
         let random_index = self.env.random_bits() as usize;
         if replicas.is_empty() {
@@ -474,8 +487,8 @@ fn redirection_address(error: &ServerError, asked_host: &str) -> Option<Address>
 
 /// Refuses nodes of separate clusters, each of which would grant the same lock. Their maps have no node in common.
 fn check_one_cluster(maps: &[NodeMap<'_>]) -> Result<()> {
-    // We only compare maps that cover all slots and have ids. While a cluster is being created, each node knows only itself and its own
-    // slots, and so would look like a separate cluster. And a proxy may leave the ids out.
+    // We only compare maps that cover all slots and have ids. While a cluster is being created, each node knows only
+    // itself and its own slots, and so would look like a separate cluster. And a proxy may leave the ids out.
     let mut comparable = maps.iter().filter(|map| map.has_all_slots() && !map.ids.is_empty());
     let Some(first) = comparable.next() else { return Ok(()) };
     for other in comparable {
@@ -511,6 +524,7 @@ fn parse_range(range: &Value, asked_host: &str) -> Option<Range> {
     if first > last || last >= SLOTS {
         return None;
     }
+
     let master = parse_node(master, asked_host)?;
     let replicas = replicas.iter().filter_map(|replica| parse_node(replica, asked_host)).collect();
     Some(Range { first, last, master, replicas })

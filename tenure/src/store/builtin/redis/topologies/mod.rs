@@ -1,9 +1,9 @@
 //! The servers of a store: one, the master behind Sentinels, or a cluster.
 //!
-//! `server.rs` sends commands to one server, and `connector/` stays connected to that server, as `sessions.rs` decides. `target.rs`
-//! says which server that is: with Sentinels, `sentinel.rs` finds it. `cluster.rs` has one such connection for each node, which
-//! `belonging.rs` checks. This file gives all three topologies the same methods. `replica.rs` finds the replica of a single server
-//! for a quorum.
+//! `server.rs` sends commands to one server, and `connector/` stays connected to that server, as `sessions.rs` decides.
+//! `target.rs` says which server that is: with Sentinels, `sentinel.rs` finds it. `cluster.rs` has one such connection
+//! for each node, which `belonging.rs` checks. This file gives all three topologies the same methods. `replica.rs`
+//! finds the replica of a single server for a quorum.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -42,8 +42,8 @@ pub(super) enum Servers {
 }
 
 impl Servers {
-    /// Connects to the servers of the configuration. `new_connection` creates the handle for one master. Such a handle only connects
-    /// when it is opened or used.
+    /// Connects to the servers of the configuration. `new_connection` creates the handle for one master. Such a handle
+    /// only connects when it is opened or used.
     pub(super) async fn open(
         config: &Config,
         env: Env,
@@ -53,17 +53,16 @@ impl Servers {
             let new_connection = Box::new(new_connection);
             return Ok(Self::Cluster(Cluster::open(config.clone(), seeds.clone(), env, new_connection).await?));
         }
-        // This is `None` if the URL names a single server.
+
         let sentinels = Sentinels::new(config, env.clone());
         let target = match &sentinels {
-            // The Sentinels say which server is the master.
             Some(sentinels) => Target::Master(sentinels.clone()),
-            // The master is the server in the URL.
             None => Target::Server,
         };
         let master = new_connection(config.clone(), target);
         master.open().await?;
-        // With `read=replica`, the Sentinels also name a replica. Its connection is made by the first read.
+
+        // The replica's connection is made by the first read.
         let replica = match sentinels {
             Some(sentinels) if config.read_replica => {
                 Some(ServerConnection::new(config.clone(), Target::Replica(sentinels), env))
@@ -114,7 +113,8 @@ impl Servers {
         }
     }
 
-    /// Runs a script at the master that has `lock`. A single server has all locks, so there the calls may be about any locks.
+    /// Runs a script at the master that has `lock`. A single server has all locks, so there the calls may be about any
+    /// locks.
     ///
     /// # Errors
     ///
@@ -126,7 +126,8 @@ impl Servers {
         }
     }
 
-    /// Sends commands that only read a lock. With `read=replica` it asks a replica first, and the master only if the replica fails.
+    /// Sends commands that only read a lock. With `read=replica` it asks a replica first, and the master only if the
+    /// replica fails.
     ///
     /// # Errors
     ///
@@ -165,8 +166,8 @@ impl Servers {
         }
     }
 
-    /// All keys that match a pattern. With `read=replica` it asks replicas first, and a master only if its replica fails.
-    /// `what` describes the scan in error messages.
+    /// All keys that match a pattern. With `read=replica` it asks replicas first, and a master only if its replica
+    /// fails. `what` describes the scan in error messages.
     pub(super) async fn scan(&self, what: &str, pattern: &str) -> Result<BTreeSet<Vec<u8>>> {
         match self {
             Self::One { master, replica } => {

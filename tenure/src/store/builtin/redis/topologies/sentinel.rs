@@ -5,12 +5,13 @@
 //!   +switch-master                  ◀── any Sentinel                        ──▶ leave the old master at once
 //! ```
 //!
-//! A Sentinel's *vote* is the address that it gives for the master, with the *epoch*, a number that rises with each failover. A replica is
-//! *fit* if it is up and connected to its master.
+//! A Sentinel's *vote* is the address that it gives for the master, with the *epoch*, a number that rises with each
+//! failover. A replica is *fit* if it is up and connected to its master.
 //!
-//! Unlike the `redis` crate's `SentinelClient`, this does not trust one Sentinel alone. That Sentinel may be cut off from the
-//! others. Or it may lead a failover: for about a second it then reports the new epoch with the old address. Any two majorities
-//! share a member, so as soon as a majority agrees on the new master, no majority agrees on the old one.
+//! Unlike the `redis` crate's `SentinelClient`, this does not trust one Sentinel alone. That Sentinel may be cut off
+//! from the others. Or it may lead a failover: for about a second it then reports the new epoch with the old address.
+//! Any two majorities share a member, so as soon as a majority agrees on the new master, no majority agrees on the old
+//! one.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -87,14 +88,16 @@ impl Sentinels {
     ///
     /// # Errors
     ///
-    /// If no majority agrees: [`ErrorKind::Invalid`] if most Sentinels do not know the master's name, [`ErrorKind::Denied`]
-    /// if most refuse the login, else [`ErrorKind::Unavailable`]. The message has the answer of each.
+    /// If no majority agrees: [`ErrorKind::Invalid`] if most Sentinels do not know the master's name,
+    /// [`ErrorKind::Denied`] if most refuse the login, else [`ErrorKind::Unavailable`]. The message has the answer of
+    /// each.
     pub(crate) async fn master(&self) -> Result<Address> {
         let questions = self.all.iter().map(async |sentinel| {
             let vote = self.ask_for_vote(sentinel).await;
             Answer { sentinel: &sentinel.address, vote }
         });
         let mut pending: FuturesUnordered<_> = questions.collect();
+
         let mut answers = Vec::with_capacity(self.all.len());
         while let Some(answer) = pending.next().await {
             answers.push(answer);
@@ -115,6 +118,7 @@ impl Sentinels {
             let errors_of_kind = errors.iter().filter(|error| error.kind() == kind);
             errors_of_kind.count() >= majority
         };
+
         // A Sentinel's answer has the kind `Invalid` if it does not know the master's name.
         let (kind, problem) = if majority_failed_with(ErrorKind::Invalid) {
             (ErrorKind::Invalid, "the Sentinels know no master of that name. Use the name in sentinel.conf".to_owned())
@@ -123,9 +127,9 @@ impl Sentinels {
         } else {
             (ErrorKind::Unavailable, format!("the Sentinels do not agree on the master: {majority} of {count} have to"))
         };
+
         let details = answers.iter().map(Answer::describe).collect::<Vec<_>>().join("; ");
         let errors_of_reported_kind = errors.into_iter().filter(|error| error.kind() == kind);
-        // Our error can have only one cause. We prefer a cause for which another attempt may help.
         let cause = Cause::most_hopeful_of(errors_of_reported_kind);
         Error::new(kind, format!("Redis at {}: {problem} ({details})", self.config.server)).with_cause(cause)
     }
@@ -141,14 +145,15 @@ impl Sentinels {
         Ok(readers.swap_remove(random_index))
     }
 
-    /// The replicas that are fit to read from, or else the master. One Sentinel is enough to name a replica, as reads may be stale.
+    /// The replicas that are fit to read from, or else the master. One Sentinel is enough to name a replica, as reads
+    /// may be stale.
     async fn readers(&self) -> Result<Vec<Address>> {
         let list_replicas = redis::cmd("SENTINEL").arg("REPLICAS").arg(&self.master_name).take();
         let commands = [list_replicas];
         let mut pending: FuturesUnordered<_> = self.all.iter().map(|sentinel| self.ask(sentinel, &commands)).collect();
+
         while let Some(answer) = pending.next().await {
             let Ok(mut replies) = answer else { continue };
-            // There is one reply, for our one command.
             let Some(reply) = replies.pop() else { continue };
             let replicas = fit_replicas(reply);
             if !replicas.is_empty() {
@@ -158,21 +163,21 @@ impl Sentinels {
         Ok(vec![self.master().await?])
     }
 
-    /// Completes when the master is no longer `from`: one Sentinel announces a switch, or a majority names another master in a poll.
+    /// Completes when the master is no longer `from`: one Sentinel announces a switch, or a majority names another
+    /// master in a poll.
     pub(super) async fn until_master_moved(&self, from: &Address) {
         let mut switched = self.switched.subscribe();
         loop {
-            // A Sentinel that has restarted sends us no announcements until we connect again, which happens when we ask it. Stopping at
-            // a majority, as `Self::master` does, could cancel that new connection. So the poll waits for the answers of all Sentinels.
+            // A Sentinel that has restarted sends us no announcements until we connect again, which happens when we ask
+            // it. Stopping at a majority, as `Self::master` does, could cancel that new connection. So the poll waits
+            // for the answers of all Sentinels.
             let next_poll = async {
                 self.env.sleep(self.env.jitter(POLL)).await;
                 join_all(self.all.iter().map(|sentinel| self.ask_for_vote(sentinel))).await
             };
             let master = tokio::select! {
                 biased;
-                // A Sentinel has published `+switch-master` with the new address.
                 _ = switched.changed() => switched.borrow_and_update().clone(),
-                // The poll gives `None` if no majority agrees. Then we keep waiting.
                 votes = next_poll => majority_address(self.all.len(), votes.iter()).cloned(),
             };
             if master.is_some_and(|master| master != *from) {
@@ -224,6 +229,7 @@ impl Sentinels {
                 Err(_) => sentinel.forget_socket(),
             }
         }
+
         let connected = dial::connect(&sentinel.config, &self.env, self.switch_reporter()).await;
         let (socket, _) = connected.map_err(explain_refused_login)?;
         let socket = Arc::new(socket);
@@ -232,6 +238,7 @@ impl Sentinels {
             // We ignore a failure, such as a missing right to subscribe, because polling also finds a new master.
             let _ = socket.subscribe(redis::cmd("SUBSCRIBE").arg("+switch-master")).await;
         }
+
         *sentinel.socket.lock() = Some(socket.clone());
         socket.send(commands).await.map_err(|error| errors::unreachable(&sentinel.config, error))
     }
@@ -269,11 +276,13 @@ impl Answer<'_> {
 
 /// If a Sentinel refuses the login, this names the options for it, because Sentinels have a login of their own.
 fn explain_refused_login(error: Error) -> Error {
-    // A certificate that is not trusted, and a Sentinel in protected mode, also give `Denied`. A login would not help there.
+    // A certificate that is not trusted, and a Sentinel in protected mode, also give `Denied`. A login would not help
+    // there.
     let has_other_cause = matches!(error.cause(), Cause::NotTrusted | Cause::Refused);
     if error.kind() != ErrorKind::Denied || has_other_cause {
         return error;
     }
+
     let message = "it refuses the login. Add sentinel_user and sentinel_password to the URL";
     Error::with_source(ErrorKind::Denied, message, error)
 }
@@ -293,8 +302,9 @@ fn majority_address<'a>(
     None
 }
 
-/// A vote from the answers to `SENTINEL GET-MASTER-ADDR-BY-NAME` and `SENTINEL MASTER`. It counts only if both name the same address.
-/// They differ while this Sentinel leads a failover: the first command then already gives the new master, and the second the old one.
+/// A vote from the answers to `SENTINEL GET-MASTER-ADDR-BY-NAME` and `SENTINEL MASTER`. It counts only if both name the
+/// same address. They differ while this Sentinel leads a failover: the first command then already gives the new master,
+/// and the second the old one.
 fn read_vote(answers: Vec<Value>) -> Result<Vote> {
     let unexpected_answer_error = || unavailable("unexpected answer, not that of a Sentinel");
     let [address_reply, details_reply] = <[Value; 2]>::try_from(answers).map_err(|_| unexpected_answer_error())?;
@@ -306,11 +316,13 @@ fn read_vote(answers: Vec<Value>) -> Result<Vote> {
             return Err(unavailable(format!("{} {}", error.code(), error.details().unwrap_or_default())));
         }
     }
+
     let (host, port) = redis::from_redis_value(address_reply).map_err(|_| unexpected_answer_error())?;
     let announced_address = Address { host, port };
     let details: Fields = redis::from_redis_value(details_reply).unwrap_or_default();
     let address_in_details = address(&details).ok_or_else(unexpected_answer_error)?;
     let epoch = details.get("config-epoch").and_then(|epoch| epoch.parse().ok()).ok_or_else(unexpected_answer_error)?;
+
     if announced_address != address_in_details {
         return Err(unavailable(format!("it leads a failover from {address_in_details} to {announced_address}")));
     }

@@ -1,12 +1,9 @@
 //! Sends commands to one server. `connector/` keeps a session open for them, and reconnects.
 //!
-//! A *session* is one open socket, with what we know about the server behind it. `self.0` is the connector, which owns the sessions.
-//! The *role* of a server is master or replica. A master can become a replica unnoticed, so from time to time we ask for the role
-//! along with a write.
-//!
-//! Commands and notifications share one connection, so notifications and replies arrive in the order in which the server sent them.
-//! Nothing is sent twice. If no session opens soon, a command fails as [`Unavailable`](ErrorKind::Unavailable): the server has not run
-//! it. If the session ends before the reply, the command fails as [`NoReply`](ErrorKind::NoReply).
+//! Commands and notifications share one connection, so notifications and replies arrive in the order in which the
+//! server sent them. Nothing is sent twice. If no session opens soon, a command fails as
+//! [`Unavailable`](ErrorKind::Unavailable): the server has not run it. If the session ends before the reply, the
+//! command fails as [`NoReply`](ErrorKind::NoReply).
 
 use std::io;
 use std::sync::Arc;
@@ -66,8 +63,8 @@ impl ServerConnection {
         Self(Arc::new(Connector::new(config, target, env)))
     }
 
-    /// The connection of a store on one server. Notifications on `channel` go to `hub` after [`subscribe`](Self::subscribe).
-    /// Commands go to `user_connection`, if the program has given one.
+    /// The connection of a store on one server. Notifications on `channel` go to `hub` after
+    /// [`subscribe`](Self::subscribe). Commands go to `user_connection`, if the program has given one.
     pub(crate) fn with_inbox(
         config: Config,
         target: Target,
@@ -88,8 +85,8 @@ impl ServerConnection {
         Box::pin(self.0.open())
     }
 
-    /// Subscribes this and all later sessions to the store's channel. Returns at once. All waiters are woken when it is done,
-    /// as they may have missed a notification.
+    /// Subscribes this and all later sessions to the store's channel. Returns at once. All waiters are woken when it is
+    /// done, as they may have missed a notification.
     pub(crate) fn subscribe(&self) {
         self.0.subscribe();
     }
@@ -109,8 +106,8 @@ impl ServerConnection {
         self.0.depose();
     }
 
-    /// The earliest time, by the server's clock, since which it has lost nothing that it acknowledged. If asked after a reply,
-    /// it is valid for that reply.
+    /// The earliest time, by the server's clock, since which it has lost nothing that it acknowledged. If asked after a
+    /// reply, it is valid for that reply.
     pub(crate) fn kept_since(&self) -> Micros {
         self.0.kept_since()
     }
@@ -122,35 +119,35 @@ impl ServerConnection {
             let has_pushes = !self.0.config.is_resp2;
             return Ok((identity, has_pushes));
         }
+
         let session = self.0.session().await?;
         Ok((session.identity.clone(), session.socket.has_pushes))
     }
 
-    /// Sends commands that only read to this replica. Returns `None` if the replica does not answer soon, or refuses a command.
-    /// Then the caller asks the master.
+    /// Sends commands that only read to this replica. Returns `None` if the replica does not answer soon, or refuses a
+    /// command. Then the caller asks the master.
     pub(crate) async fn read(&self, commands: &[Cmd]) -> Option<Vec<Value>> {
         let Some(Ok(answers)) = self.0.env.timeout(REPLICA_LIMIT, self.send(commands)).await else { return None };
         let is_refused = answers.iter().any(|answer| matches!(answer, Value::ServerError(_)));
         if is_refused { None } else { Some(answers) }
     }
 
-    /// Reads the marker again, and writes it if it is missing or outdated; see [`Store::mark`](crate::store::Store::mark). The marker is
-    /// a key on each node of a quorum. It holds a time, and the server has lost no data after that time. `is_new` says that the server
-    /// has never granted a lock.
+    /// Reads the marker again, and writes it if it is missing or outdated; see
+    /// [`Store::mark`](crate::store::Store::mark). `is_new` says that the server has never granted a lock.
     pub(crate) async fn mark(&self, is_new: bool) -> Result<()> {
         let Some(key) = &self.0.marker_key else { return Ok(()) };
-        // A *run* is the life of one server process. Its restart or a failover may have lost data.
         let answers = self.send(&ServerRun::questions(Some(key))).await?;
         let reported_run = ServerRun::of(self.server(), &answers)?;
-        // The server does not report every failover. The connector finds the others by a comparison with its last session.
+        // The server does not report every failover. The connector finds the others by a comparison with its last
+        // session.
         let mut run = self.0.with_unreported_failover(reported_run);
-        // If the marker is missing or outdated, `run` gets a new marker, and we get the command that stores it on the server.
+
         let command_to_store_marker = run.prepare_new_marker(key, is_new);
         if let Some(command) = command_to_store_marker {
             let reply = self.write(&[command]).await?.remove(0);
             errors::check_reply(self.server(), || "marking the server's data".into(), reply)?;
         }
-        // The connector remembers the marker's time, for `kept_since`.
+
         self.0.adopt_marker_of(&run);
         Ok(())
     }
@@ -161,6 +158,7 @@ impl ServerConnection {
         if self.0.user_connection.is_some() || self.0.process.has_forked() {
             return None;
         }
+
         let session = self.0.usable_session()?;
         Some(Ready { connection: self, session })
     }
@@ -177,8 +175,8 @@ impl ServerConnection {
         }
     }
 
-    /// Returns the replies of a session, or turns the socket's error into ours. It also ends the session if a reply shows that the server
-    /// is no longer the master, or no longer accepts the login.
+    /// Returns the replies of a session, or turns the socket's error into ours. It also ends the session if a reply
+    /// shows that the server is no longer the master, or no longer accepts the login.
     fn check_replies_and_end_stale_session<R: AsMut<[Value]>>(
         &self,
         session: &Session,
@@ -197,16 +195,17 @@ impl ServerConnection {
         Ok(replies)
     }
 
-    /// Waits for `read`, but fails it as soon as a new session replaces this one, so that the caller can ask the new session.
+    /// Waits for `read`, but fails it as soon as a new session replaces this one, so that the caller can ask the new
+    /// session.
     ///
-    /// A session is replaced when it has been silent. The new session has just answered its first commands, so it will probably answer
-    /// a read too. Script calls do not use this function, because a server that is slow with writes would be slow on the new session too.
+    /// A session is replaced when it has been silent. The new session has just answered its first commands, so it will
+    /// probably answer a read too. Script calls do not use this function, because a server that is slow with writes
+    /// would be slow on the new session too.
     async fn unless_replaced<T>(&self, session: &Session, read: impl Future<Output = Result<T>>) -> Result<T> {
         let mut is_replaced = session.is_replaced.subscribe();
         tokio::select! {
             biased;
             replies = read => replies,
-            // A new session has replaced this one.
             _ = is_replaced.wait_for(|is_replaced| *is_replaced) => {
                 Err(errors::no_reply(self.server(), &io::Error::from(io::ErrorKind::ConnectionAborted)))
             }
@@ -245,16 +244,17 @@ impl ServerConnection {
         let asked_at = self.0.env.now();
         let questions = [route.identity_question(), Role::read_only_question()];
         let answers = self.send_on(route, &questions).await.map_err(errors::no_reply_as_unavailable)?;
+
         let identity = Identity::of(&answers[0]);
         let read_only_setting = &answers[1];
         *self.role(route).lock() = Role::new(&identity, read_only_setting, asked_at);
         Ok(identity)
     }
 
-    /// Writes, and asks for the server's role in the same round trip. A replica may accept writes, but its grants must not count. So if
-    /// the server turns out to be a replica, this ends the session, and the write fails.
+    /// Writes, and asks for the server's role in the same round trip. A replica may accept writes, but its grants must
+    /// not count. So if the server turns out to be a replica, this ends the session, and the write fails.
     async fn write_and_check_role(&self, route: Route<'_>, commands: &[Cmd]) -> Result<Vec<Value>> {
-        // If the server was a replica at the last check, we ask for its role before the write too, so that we do not write to a replica.
+        // Ask before the write too, so that we do not write to a server that is still a replica.
         let was_replica = matches!(*self.role(route).lock(), Role::Replica);
         if was_replica {
             let is_still_replica = self.ask_role(route).await?.is_replica;
@@ -270,7 +270,6 @@ impl ServerConnection {
         let mut replies = self.send_on(route, &commands_and_question).await?;
         let identity = Identity::of(&replies.pop().unwrap_or_default());
         if !identity.is_replica {
-            // The server is still the master, so the time until the next question starts again.
             if let Role::Master { since, .. } = &mut *self.role(route).lock() {
                 *since = asked_at;
             }
@@ -284,6 +283,7 @@ impl ServerConnection {
         if has_refused_all {
             return Ok(replies);
         }
+
         // The server may have been the master until just after the write, so the write may be in effect.
         let problem =
             "has become a replica, so its answer does not count. Connect to its master, or use redis-sentinel://";
@@ -304,36 +304,34 @@ impl Transport for ServerConnection {
     }
 
     async fn send(&self, commands: &[Cmd]) -> Result<Vec<Value>> {
-        // This fails in the child of a fork, where the connection belongs to the parent process.
         self.0.process.check_not_forked()?;
         if let Some(connection) = self.0.user_connection.as_deref() {
             return self.send_on(Route::UserConnection(connection), commands).await;
         }
+
         let session = self.0.session().await?;
         self.unless_replaced(&session, self.send_on(Route::Session(&session), commands)).await
     }
 
     /// Sends commands that need the master: writes, and reads that a replica must not answer.
     async fn write(&self, commands: &[Cmd]) -> Result<Vec<Value>> {
-        // This fails in the child of a fork, where the connection belongs to the parent process.
         self.0.process.check_not_forked()?;
         if let Some(connection) = self.0.user_connection.as_deref() {
             return self.write_on(Route::UserConnection(connection), commands).await;
         }
+
         let session = self.0.session().await?;
         let pending_replies = self.write_on(Route::Session(&session), commands);
         let is_script_call = commands.first().is_some_and(is_script);
         let replies = if is_script_call {
             // A script may change a lock, so we wait for its reply even if a new session replaces this one.
             let replies = pending_replies.await?;
-            // The first answer to a write proves that this session works, so the connector closes the sessions that it has replaced.
             self.0.write_was_answered(&session);
             replies
         } else {
-            // Any other command fails as soon as a new session replaces this one.
             Box::pin(self.unless_replaced(&session, pending_replies)).await?
         };
-        // If the server has denied our user one of the commands (`NOPERM`), the session remembers that.
+
         session.remember_missing_right(&replies);
         Ok(replies)
     }
@@ -367,7 +365,8 @@ impl Ready<'_> {
         self.session.lacks_a_right()
     }
 
-    /// Whether the server has a conditional delete, and has not refused it; see [`delete_if_unchanged`](Self::delete_if_unchanged).
+    /// Whether the server has a conditional delete, and has not refused it; see
+    /// [`delete_if_unchanged`](Self::delete_if_unchanged).
     pub(crate) fn has_conditional_delete(&self) -> bool {
         self.session.conditional_delete.is_usable()
     }
@@ -395,8 +394,7 @@ impl Ready<'_> {
     pub(crate) async fn write(&self, joining: Joining, part: Part) -> Result<Replies> {
         let connection = self.connection;
         let session = &*self.session;
-        // `join` lets the operation share its commands with other operations of the same cluster slot. But if we are due to ask for
-        // the server's role, `write_on` sends the operation alone, followed by that question.
+        // If the question for the role is due, `write_on` sends the operation alone, followed by that question.
         let replies = if let Joining::InSlot(slot) = joining
             && !connection.is_role_due(Route::Session(session))
         {
@@ -406,15 +404,14 @@ impl Ready<'_> {
             let replies = Box::pin(connection.write_on(Route::Session(session), part.commands())).await?;
             Replies::from(replies)
         };
-        // If the server has denied our user one of the commands (`NOPERM`), the session remembers that.
+
         session.remember_missing_right(&replies);
-        // The first answer to a write proves that this session works, so the connector closes the sessions that it has replaced.
         connection.0.write_was_answered(session);
         Ok(replies)
     }
 
-    /// Releases a lock without the script, by a command that deletes the key only if it still has the value that the request has stored.
-    /// Returns false if that is not possible: then nothing has changed.
+    /// Releases a lock without the script, by a command that deletes the key only if it still has the value that the
+    /// request has stored. Returns false if that is not possible: then nothing has changed.
     ///
     /// # Errors
     ///
@@ -424,6 +421,7 @@ impl Ready<'_> {
         let replies = self.connection.write_on(Route::Session(&self.session), &[command]).await?;
         self.connection.0.write_was_answered(&self.session);
         self.session.conditional_delete.disable_if_refused(&replies[0]);
+
         // If the key was deleted despite an error, the script would report that the hold had been lost.
         if !delete::is_about_the_key(&replies[0]) {
             errors::check_outcome_is_known(self.server(), lock, &replies[0])?;

@@ -1,15 +1,15 @@
-//! When the connection to one server is replaced. This has no mutex, does no I/O, and reads no clock: `connector/` reports what
-//! happens, and carries out the [actions](Action).
+//! When the connection to one server is replaced. This has no mutex, does no I/O, and reads no clock: `connector/`
+//! reports what happens, and carries out the [actions](Action).
 //!
 //! ```text
 //!   attempt ── connected ──▶ present ── silent, and another has connected ──▶ replaced ──▶ ended
 //! ```
 //!
-//! A *session* is one open connection, and the *present* one gets the commands. Its *standing* says whether it is answering, has been
-//! silent for a while, or is overdue and takes no commands. The *search* is the series of attempts to open another session.
+//! The *present* session gets the commands. The *search* is the series of attempts to open another session.
 //!
-//! A silent session may be dead or slow, so the search for another one begins at once, and ends if the silent one answers. A replaced
-//! session stays open for its late replies. At most one session is present, two are replaced, and two attempts are under way.
+//! A silent session may be dead or slow, so the search for another one begins at once, and ends if the silent one
+//! answers. A replaced session stays open for its late replies. At most one session is present, two are replaced, and
+//! two attempts are under way.
 
 use std::time::Duration;
 
@@ -21,8 +21,8 @@ use crate::store::builtin::redis::connection::silence::Standing;
 const WAIT_FOR_LATE_REPLIES: Duration = Duration::from_secs(20);
 /// How many replaced sessions stay open.
 const MOST_REPLACED: usize = 2;
-/// If that many are open, the server has probably paused its writes. The younger replaced session is then only closed after this
-/// time, to make room for the next one.
+/// If that many are open, the server has probably paused its writes. The younger replaced session is then only closed
+/// after this time, to make room for the next one.
 const MAKE_ROOM_AFTER: Duration = Duration::from_secs(5);
 /// How many attempts to connect are under way at a time.
 const MOST_ATTEMPTS: usize = 2;
@@ -117,11 +117,13 @@ impl Sessions {
         }
     }
 
-    /// Ends the search if the present session answers again, and starts it if that session falls silent. Other sessions are ignored.
+    /// Ends the search if the present session answers again, and starts it if that session falls silent. Other sessions
+    /// are ignored.
     pub(super) fn standing_changed(&mut self, id: Id, standing: Standing) {
         if self.present() != Some(id) {
             return;
         }
+
         self.standing = standing;
         if standing == Standing::Answering {
             self.end_search();
@@ -138,18 +140,20 @@ impl Sessions {
         id
     }
 
-    /// The attempt has opened a session, which becomes the present one. If we have given up on the attempt meanwhile, its session is
-    /// ended instead.
+    /// The attempt has opened a session, which becomes the present one. If we have given up on the attempt meanwhile,
+    /// its session is ended instead.
     pub(super) fn connected(&mut self, id: Id, now: Moment) {
         let was_under_way = self.remove_attempt(id);
         if !was_under_way {
             self.actions.push(Action::End(id));
             return;
         }
+
         self.end_search();
         self.standing = Standing::Answering;
         let previous = self.present.replace(Begun { id, begun_at: now });
-        // If there was a previous session, we have searched because it was silent. It stays open for the replies that it still owes.
+        // If there was a previous session, we have searched because it was silent. It stays open for the replies that
+        // it still owes.
         if let Some(silent) = previous {
             self.replaced.push(Replaced { id: silent.id, replaced_at: now });
             self.actions.push(Action::Retire(silent.id));
@@ -165,64 +169,67 @@ impl Sessions {
         }
     }
 
-    /// The session has answered its first write. A server may greet at once and still be slow for locks, so only this shows that the
-    /// sessions before it are dead.
+    /// The session has answered its first write. A server may greet at once and still be slow for locks, so only this
+    /// shows that the sessions before it are dead.
     pub(super) fn write_was_answered(&mut self, id: Id) {
         if self.present() == Some(id) {
             self.end_replaced(|_| true);
         }
     }
 
-    /// The present session has shown that the server of the replaced ones is no longer the master. Their late replies would
-    /// confirm writes that the new master lacks.
+    /// The present session has shown that the server of the replaced ones is no longer the master. Their late replies
+    /// would confirm writes that the new master lacks.
     pub(super) fn master_has_changed(&mut self) {
         self.end_replaced(|_| true);
     }
 
-    /// The session has ended, or its server is the wrong one now. If it was the present session, this starts the search for another.
+    /// The session has ended, or its server is the wrong one now. If it was the present session, this starts the search
+    /// for another.
     pub(super) fn lost(&mut self, id: Id, env: &Env, now: Moment) {
         let session = match self.present {
             Some(present) if present.id == id => present,
             _ => {
-                // The lost session is not the present one, but it may be one of the replaced sessions.
                 self.end_replaced(|replaced| replaced.id == id);
                 return;
             }
         };
+
         self.present = None;
         self.actions.push(Action::End(id));
         // A session that ends this soon counts as a failed attempt, so that we do not reconnect in a tight loop.
         if now - session.begun_at < MIN_HEALTHY_LIFE {
             self.next_attempt_at = now + self.backoff.next_jittered_delay(env);
         } else {
-            // The session was healthy, so the delays start again from the shortest.
             self.backoff = BACKOFF;
         }
         self.search_if_needed();
     }
 
-    /// Forgets all sessions and attempts, which the caller ends. The next search begins with [`search_if_needed`](Self::search_if_needed).
+    /// Forgets all sessions and attempts, which the caller ends. The next search begins with
+    /// [`search_if_needed`](Self::search_if_needed).
     pub(super) fn clear(&mut self) {
         *self = Self { last_id: self.last_id, ..Self::new() };
     }
 
-    /// Decides what is due now, and returns all actions that the caller has not got yet. Call it after each event, and at
-    /// [`wakes_at`](Self::wakes_at). `is_awaited` says whether a command waits for a session, or a waiter for a notification.
+    /// Decides what is due now, and returns all actions that the caller has not got yet. Call it after each event, and
+    /// at [`wakes_at`](Self::wakes_at). `is_awaited` says whether a command waits for a session, or a waiter for a
+    /// notification.
     pub(super) fn actions(&mut self, is_awaited: bool, now: Moment) -> Vec<Action> {
         self.end_replaced(|session| now >= session.replaced_at + WAIT_FOR_LATE_REPLIES);
+
         let is_attempt_due = self.attempt_is_due_at().is_some_and(|at| now >= at);
         if is_attempt_due {
             // A session that is silent, but not yet overdue, still takes commands. These commands need the server, but
             // `is_awaited` does not count them, because they already have a session.
             let may_be_in_use = self.present.is_some() && self.standing == Standing::Silent;
             let is_server_needed = is_awaited || may_be_in_use;
-            // The first attempt of a search is always made, and further ones only while somebody needs the server.
             if self.search == Search::FirstAttemptDue || is_server_needed {
                 self.connect(now);
             } else {
                 self.search = Search::Off;
             }
         }
+
         std::mem::take(&mut self.actions)
     }
 
@@ -236,24 +243,26 @@ impl Sessions {
         }
     }
 
-    /// The replaced session that has to end to make room, before the present one can be replaced too. `None` if there is room. It is the
-    /// youngest one, because on a server that is only slow, the oldest gets its replies first.
+    /// The replaced session that has to end to make room, before the present one can be replaced too. `None` if there
+    /// is room. It is the youngest one, because on a server that is only slow, the oldest gets its replies first.
     fn session_to_evict(&self) -> Option<Replaced> {
         let youngest_allowed = self.replaced.get(MOST_REPLACED - 1).copied();
         if self.present.is_some() { youngest_allowed } else { None }
     }
 
-    /// When the next attempt may begin; `None` without a search. It waits for the delay after a failure, and for the head start of an
-    /// attempt that is under way.
+    /// When the next attempt may begin; `None` without a search. It waits for the delay after a failure, and for the
+    /// head start of an attempt that is under way.
     fn attempt_is_due_at(&self) -> Option<Moment> {
         if self.search == Search::Off {
             return None;
         }
+
         let mut due_at = self.next_attempt_at;
         if let Some(last_attempt) = self.attempts.last() {
             due_at = due_at.max(last_attempt.begun_at + HEAD_START);
         }
-        // If `MOST_REPLACED` sessions are open, `connect` ends one of them. So we first give that one some time for its late replies.
+        // If `MOST_REPLACED` sessions are open, `connect` ends one of them. So we first give that one some time for its
+        // late replies.
         if let Some(session) = self.session_to_evict() {
             due_at = due_at.max(session.replaced_at + MAKE_ROOM_AFTER);
         }
@@ -262,7 +271,6 @@ impl Sessions {
 
     /// Begins an attempt. If there are too many replaced sessions or attempts, it first ends the youngest of them.
     fn connect(&mut self, now: Moment) {
-        // If the attempt succeeds, the present session joins the replaced ones. If their list is full, one of them has to end first.
         if let Some(evicted) = self.session_to_evict() {
             self.end_replaced(|session| session.id == evicted.id);
         }
@@ -271,6 +279,7 @@ impl Sessions {
             let younger = self.attempts.remove(MOST_ATTEMPTS - 1);
             self.actions.push(Action::End(younger.id));
         }
+
         let id = self.begin_attempt(now);
         self.actions.push(Action::Connect(id));
         self.search = Search::WhileNeeded;

@@ -31,13 +31,14 @@ impl Target {
         }
     }
 
-    /// Checks that the master which the Sentinels name considers itself a master. During a failover, the server and the Sentinels
-    /// learn of the change at different times.
+    /// Checks that the master which the Sentinels name considers itself a master. During a failover, the server and the
+    /// Sentinels learn of the change at different times.
     pub(super) fn check_role(&self, config: &Config, address: &Address, identity: &Identity) -> Result<()> {
         let may_be_replica = matches!(self, Self::Replica(_));
         if may_be_replica || !identity.is_replica {
             return Ok(());
         }
+
         let message =
             format!("the Sentinels name {address} as master, but it is a replica. A failover is under way: try again");
         Err(errors::unavailable(config, &message))

@@ -1,8 +1,4 @@
 //! One attempt to connect. It finds the server, greets it, and checks that it is the right one.
-//!
-//! The *connector* keeps a connection to one server open, and a *session* is one such connection. A session is *silent* if the server
-//! owes a reply and has sent nothing for a while. The *target* says which server is wanted: a fixed one, a node of a cluster, or the
-//! one that the Sentinels name.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock, Weak};
@@ -57,11 +53,13 @@ impl Attempt {
     /// Connects, and reports the result to the connector.
     pub(super) fn run(self) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            // A node of a cluster may be silent because it has failed. No error would tell us that a replica has taken over its slots, so
-            // we read the cluster's map of slots again. We read the map with each attempt, because a failover takes longer than one attempt.
+            // A node of a cluster may be silent because it has failed. No error would tell us that a replica has taken
+            // over its slots, so we read the cluster's map of slots again. We read the map with each attempt, because a
+            // failover takes longer than one attempt.
             if self.is_beside_silent_session {
                 self.target.refresh_cluster_map();
             }
+
             let result = self.connect().await;
             let Some(connector) = self.connector.upgrade() else { return };
             match result {
@@ -80,13 +78,12 @@ impl Attempt {
             Some(address) => self.config.at(address),
             None => self.config.clone(),
         };
+
         // The server tells its role when we connect. `Role::new` below needs to know how old that answer is.
         let asked_at = self.env.now();
         let (socket, identity) = dial::connect(&config, &self.env, on_event).await?;
         identity.check_can_store_locks(&config.server)?;
 
-        // The first question is whether the server would refuse writes as a replica. The others ask about the server's `ServerRun`, which is
-        // the life of its process since the last start. The run shows whether the server may have lost data.
         let mut questions = vec![Role::read_only_question()];
         questions.extend(ServerRun::questions(self.marker_key.as_deref()));
         let answers = socket.send(&questions).await.map_err(|error| errors::unreachable(&config, error))?;
@@ -94,20 +91,19 @@ impl Attempt {
         let run = ServerRun::of(&config.server, &answers[1..])?;
 
         if let Target::Node(cluster) = &*self.target {
-            // The node has to belong to our cluster.
             Box::pin(cluster.check(&config, &socket)).await?;
         } else {
-            // The store has chosen its key names for the server as it was in the first session. Names for a standalone server ignore the
-            // slots of a cluster. So we refuse a server that was standalone then, and is a node of a cluster now.
+            // The store has chosen its key names for the server as it was in the first session.
             let first_identity = self.first_identity.get_or_init(|| identity.clone());
             identity.check_has_joined_no_cluster(first_identity, &config.server)?;
         }
+
         let role = Mutex::new(Role::new(&identity, read_only_setting, asked_at));
         if let Some(address) = address_from_sentinels {
             self.target.check_role(&self.config, &address, &identity)?;
             self.watch_for_failover(address, &has_ended);
         }
-        // Newer servers have a conditional delete, which releases a lock without the script.
+
         let conditional_delete = ConditionalDelete::for_server(&identity);
         Ok(Session {
             id: self.id,
@@ -147,13 +143,13 @@ impl Attempt {
         // The task only has weak references, so that it keeps neither the connector nor the session's state alive.
         let connector = self.connector.clone();
         let weak_has_ended = Arc::downgrade(has_ended);
+
         Executor::OwnThread.spawn(async move {
             tokio::select! {
-                // The Sentinels name another server, so we end the session below.
                 () = target.until_moved(&address) => {}
-                // The session has ended for another reason, so nothing is left to do.
                 _ = end_of_session.wait_for(|is_over| *is_over) => return,
             }
+
             let Some(connector) = connector.upgrade() else { return };
             let Some(has_ended) = weak_has_ended.upgrade() else { return };
             let server = connector.config.server.clone();

@@ -2,11 +2,6 @@
 //!
 //! `attempt.rs` opens a `session.rs`, and `subscription.rs` subscribes that session to the store's notifications.
 //!
-//! A *session* is one open connection, and the *present* one gets the commands. Its *standing* says whether it is answering, has been
-//! silent for a while, or is overdue and takes no commands. The *hub* passes notifications on to the waiters and holders in this
-//! process. A *run* is the life of one server process. The *marker* is a key by whose absence a quorum notices that a server has lost
-//! its data. The *search* is the series of attempts to open another session.
-//!
 //! A command waits for the first session as long as connecting may take, and for later ones up to [`CONNECT_WAIT`].
 
 use std::collections::BTreeMap;
@@ -45,7 +40,8 @@ mod subscription;
 /// How long a command waits for a session that is not the first one, unless half of `response_timeout` is longer.
 const CONNECT_WAIT: Duration = Duration::from_secs(1);
 
-/// The value of `kept_since` if we cannot know what the server has lost. No time is later, so we promise nothing about any write.
+/// The value of `kept_since` if we cannot know what the server has lost. No time is later, so we promise nothing about
+/// any write.
 const KEPT_SINCE_UNKNOWN: Micros = Micros::MAX;
 
 pub(super) struct Connector {
@@ -120,6 +116,7 @@ impl Connector {
             finished_attempts: 0,
             is_deposed: false,
         };
+
         Self {
             env,
             process: Process::current(),
@@ -148,10 +145,10 @@ impl Connector {
     ) -> Self {
         let mut connector = Self { user_connection, hub, channel, ..Self::new(config, target, env) };
         if connector.user_connection.is_some() {
-            // The program's connection may reconnect to a server that has restarted and lost data, and we would not notice.
+            // The program's connection may reconnect to a server that has restarted and lost data, and we would not
+            // notice.
             connector.kept_since = AtomicU64::new(KEPT_SINCE_UNKNOWN);
         } else {
-            // The commands go over our own sessions. Each new session reads the marker, to notice whether the server has lost data.
             connector.marker_key = Some(Keys::new(&connector.config.prefix).marker_key());
         }
         connector
@@ -162,13 +159,15 @@ impl Connector {
         if self.user_connection.is_some() {
             return Ok(());
         }
+
         let id = self.update(|state, now| state.sessions.begin_attempt(now));
         match Attempt::new(self, id).connect().await {
             Ok(session) => {
                 self.adopt_session(session);
                 Ok(())
             }
-            // The single server of a URL may be an unsuitable proxy. `explain` tests that, and then gives a better error.
+            // The single server of a URL may be an unsuitable proxy. `explain` tests that, and then gives a better
+            // error.
             Err(error) if matches!(*self.target, Target::Server) => {
                 Err(dial::explain(&self.config, &self.env, error).await)
             }
@@ -182,21 +181,22 @@ impl Connector {
         let has_waiting_commands = self.has_waiting_commands();
         self.update(|state, _| {
             state.sessions.clear();
-            // We mark each session as ended and drop it, but do not close its socket. A command that is under way has its own
-            // reference to its session. So each socket closes after its last command.
+            // We mark each session as ended and drop it, but do not close its socket. A command that is under way has
+            // its own reference to its session. So each socket closes after its last command.
             for session in std::mem::take(&mut state.open).into_values() {
                 session.has_ended.send_replace(true);
             }
             for attempt in std::mem::take(&mut state.connecting).into_values() {
                 attempt.abort();
             }
-            // Commands that already wait for a session still need one, so we start the search for a new session.
+
             if has_waiting_commands {
                 state.search_if_needed();
             }
         });
-        // An attempt that has passed its time limit is no longer in `connecting`, but goes on in the server's `late_answer_waiter`.
-        // We end such an attempt too.
+
+        // An attempt that has passed its time limit is no longer in `connecting`, but goes on in the server's
+        // `late_answer_waiter`. We end such an attempt too.
         KnownServer::find_or_create(&self.config.server).late_answer_waiter.give_up();
         if let Target::Master(sentinels) = &*self.target {
             sentinels.disconnect();
@@ -231,20 +231,22 @@ impl Connector {
 
     /// Starts to connect, and waits for the next session. Fails if an attempt fails, or if no session opens soon.
     async fn next_session(self: &Arc<Self>) -> Result<Arc<Session>> {
-        // `has_waiting_commands` counts the receivers of the state. So from here on, our command counts as waiting for a session.
+        // `has_waiting_commands` counts the receivers of the state. So from here on, our command counts as waiting for
+        // a session.
         let mut changes = self.state.subscribe();
         let attempts_before = changes.borrow_and_update().finished_attempts;
         self.reconnect();
+
         let session_or_failure = changes.wait_for(|state| {
             state.usable().is_some() || state.is_deposed || state.finished_attempts > attempts_before
         });
         let Config { connect_timeout, response_timeout, .. } = self.config;
         let is_first_session = attempts_before == 0;
-        // The first session gets the full time to connect and to answer. A command waits less long for a later session.
         let limit =
             if is_first_session { connect_timeout + response_timeout } else { CONNECT_WAIT.max(response_timeout / 2) };
         // However the wait ends, the state then has either a session or the reason why there is none.
         let _ = self.env.timeout(limit, session_or_failure).await;
+
         let state = self.state.borrow();
         if state.is_deposed {
             // This cause makes the caller send once more, which then goes to the new master.
@@ -266,7 +268,8 @@ impl Connector {
 
     /// Subscribes the present session and all later ones to the store's channel.
     pub(super) fn subscribe(self: &Arc<Self>) {
-        // Most calls end at this cheap read. The swap below then picks one caller, if several have come this far at the same time.
+        // Most calls end at this cheap read. The swap below then picks one caller, if several have come this far at the
+        // same time.
         if self.is_subscribed() {
             return;
         }
@@ -274,6 +277,7 @@ impl Connector {
         if was_subscribed {
             return;
         }
+
         let session = self.state.borrow().present().cloned();
         match session {
             Some(session) => subscription::start(self, &session),
@@ -295,11 +299,11 @@ impl Connector {
         run.with_failover_since(&self.state.borrow().run)
     }
 
-    /// Sets `kept_since` to the time in the marker of `run`. It does nothing if `run` has not written its marker itself, or if the last
-    /// session has reached another run.
+    /// Sets `kept_since` to the time in the marker of `run`. It does nothing if `run` has not written its marker
+    /// itself, or if the last session has reached another run.
     pub(super) fn adopt_marker_of(&self, run: &ServerRun) {
-        // The state stays locked until the time is stored. Otherwise a new session could reach another run meanwhile, and the
-        // time of the old run would overwrite that of the new one.
+        // The state stays locked until the time is stored. Otherwise a new session could reach another run meanwhile,
+        // and the time of the old run would overwrite that of the new one.
         let state = self.state.borrow();
         if let Some(since) = run.time_in_own_marker()
             && state.run.is_same_as(run)
@@ -326,7 +330,6 @@ impl Connector {
         });
     }
 
-    /// An attempt has failed.
     fn record_failed_attempt(self: &Arc<Self>, id: Id, error: Error) {
         self.update(|state, now| {
             state.error = error;
@@ -343,16 +346,15 @@ impl Connector {
             state.connecting.remove(&id);
             state.open.insert(id, session.clone());
             state.sessions.connected(id, now);
+
             let is_present = state.sessions.present() == Some(id);
             if is_present {
                 // Without `INFO`, all runs look the same. Assuming a failover then would cost a slow server its holds.
                 if session.identity.is_replica || !session.run.is_same_as(&state.run) {
                     state.sessions.master_has_changed();
                 }
-                // We compare the new session's run with that of the last session. If they show a failover, the new run records it.
                 state.run = session.run.clone().with_failover_since(&state.run);
-                // A restart or a failover since the last session may have lost writes. The new run then has a later `kept_since`, which
-                // replaces ours.
+                // A restart or a failover since the last session may have lost writes.
                 self.kept_since.fetch_max(state.run.kept_since(), Ordering::AcqRel);
                 state.finished_attempts += 1;
             }
@@ -361,11 +363,14 @@ impl Connector {
         if !is_present {
             return;
         }
+
         self.watch_standing(&session);
         if self.subscribes.load(Ordering::Acquire) {
             subscription::start(self, &session);
         }
-        // The socket may have reported its end before the session became the present one, and such a report is ignored. So we repeat it.
+
+        // The socket may have reported its end before the session became the present one, and such a report is ignored.
+        // So we repeat it.
         if *session.has_ended.borrow() {
             self.end_session(id);
         }
@@ -378,8 +383,8 @@ impl Connector {
         let mut standings = session.socket.standings();
         // The standing may have changed before this call, so the task begins by reporting the standing as it is now.
         standings.mark_changed();
+
         Executor::OwnThread.spawn(async move {
-            // The loop ends when the socket is gone.
             while standings.changed().await.is_ok() {
                 let Some(connector) = connector.upgrade() else { return };
                 let standing = *standings.borrow_and_update();
@@ -401,28 +406,28 @@ impl Connector {
     fn deliver_notification(&self, push: &Push) {
         let Some(text) = push.published_text() else { return };
         let text = String::from_utf8_lossy(text);
-        // `parse` wants the name of the channel to which the notification will be sent. We only receive, so we give no name.
+        // We only receive the notification, so it needs no channel to be sent to.
         let no_channel = Inbox::from("");
         let Some(notification) = Notification::parse(&text, no_channel) else { return };
+
         let request_id = notification.id;
-        // A release first tries a *conditional delete*, which deletes the lock's key if it still has the value that the session
-        // remembers. If that fails, the release runs our Lua script. A notification means that the value has probably changed. So we
-        // forget the value, and the release runs the script at once.
+        // A notification means that the lock's value has probably changed, so a conditional delete would fail.
         if let Some(session) = self.state.borrow().present() {
             session.conditional_delete.forget_value_of(request_id);
         }
+
         match notification.kind {
-            // With `replicas=k`, a grant only counts when the replicas have it, and a notification does not show that. So we only wake the
-            // waiter. It asks the server again, and that request waits for the replicas.
+            // With `replicas=k`, a grant only counts when the replicas have it, and a notification does not show that.
+            // So we only wake the waiter. It asks the server again, and that request waits for the replicas.
             NotificationKind::Granted(_) if self.config.replicas > 0 => self.hub.wake(request_id),
             _ => self.hub.deliver(&notification),
         }
     }
 
-    /// Changes the state by calling `change` with it and the present time, and returns the result of `change`. Then it carries out the
-    /// actions that `sessions.rs` finds due, and sets the timer for the next ones. This wakes all commands that wait for a session.
+    /// Changes the state by calling `change` with it and the present time, and returns the result of `change`. Then it
+    /// carries out the actions that `sessions.rs` finds due, and sets the timer for the next ones. This wakes all
+    /// commands that wait for a session.
     fn update<T>(self: &Arc<Self>, change: impl FnOnce(&mut State, Moment) -> T) -> T {
-        // `send_modify` returns nothing, so the result leaves its closure through this variable.
         let mut result = None;
         self.state.send_modify(|state| {
             let now = self.env.now();
@@ -430,6 +435,7 @@ impl Connector {
             for action in state.sessions.actions(self.is_awaited(), now) {
                 self.carry_out(action, state);
             }
+
             if let Some(timer) = state.timer.take() {
                 timer.abort();
             }
@@ -447,7 +453,6 @@ impl Connector {
         Executor::OwnThread.spawn(async move {
             env.sleep_until(moment).await;
             if let Some(connector) = connector.upgrade() {
-                // `update` carries out the actions that are due now. The state needs no other change, so the closure is empty.
                 connector.update(|_, _| {});
             }
         })
@@ -475,7 +480,6 @@ impl Connector {
                 }
             }
             Action::Retire(id) => {
-                // A new session has replaced this one, which closes when it has got the replies that are still due.
                 if let Some(session) = state.open.get(&id) {
                     session.is_replaced.send_replace(true);
                     session.socket.retire();

@@ -1,6 +1,4 @@
 //! Subscribes a session to the channel on which the store gets its notifications.
-//!
-//! A *session* is one open connection to the server.
 
 use std::sync::{Arc, Weak};
 
@@ -14,13 +12,15 @@ use crate::store::builtin::redis::connection::socket::Subscribed;
 use crate::store::builtin::redis::errors;
 use crate::store::shared::net::listener::{Listener, keep_listening};
 
-/// Subscribes a session to the store's channel. If the server refuses, waiters poll. The subscription is then tried again while
-/// the session lasts, because somebody may grant the right.
+/// Subscribes a session to the store's channel. If the server refuses, waiters poll. The subscription is then tried
+/// again while the session lasts, because somebody may grant the right.
 pub(super) fn start(connector: &Connector, session: &Arc<Session>) {
-    // With RESP2, a connection that has subscribed takes no other commands. So there we do not subscribe, and waiters poll.
+    // With RESP2, a connection that has subscribed takes no other commands. So there we do not subscribe, and waiters
+    // poll.
     if !session.socket.has_pushes {
         return;
     }
+
     let mut end_of_session = session.has_ended.subscribe();
     let mut subscription = Subscription {
         session: Arc::downgrade(session),
@@ -28,17 +28,16 @@ pub(super) fn start(connector: &Connector, session: &Arc<Session>) {
         channel: connector.channel.clone(),
         is_first_try: true,
     };
-    // This future calls the closure for each try to subscribe, with a growing pause after each failure. It is started below.
     let listening = keep_listening(connector.env.clone(), connector.hub.clone(), move |listener| {
         let this_try = subscription.clone();
         subscription.is_first_try = false;
         this_try.listen(listener)
     });
+
     let Some(runtime) = Executor::OwnThread.runtime() else {
         // Tenure's own thread cannot start. So we do not subscribe, and waiters poll.
         return;
     };
-    // We enter the runtime of tenure's own thread, so that the task below is spawned there.
     let _entered = runtime.enter();
     // The first poll happens right here, so the server gets `SUBSCRIBE` before this client's next command.
     env::poll_once_and_spawn(async move {
@@ -60,17 +59,21 @@ struct Subscription {
 }
 
 impl Subscription {
-    /// Sends `SUBSCRIBE`. If the server accepts it, this never completes: the session itself delivers the notifications.
+    /// Sends `SUBSCRIBE`. If the server accepts it, this never completes: the session itself delivers the
+    /// notifications.
     async fn listen(self, listener: Listener) -> Result<()> {
         let Some(session) = self.session.upgrade() else {
-            // The session is gone, so there is nothing to subscribe. The task of `start` ends with the session, and so stops trying.
+            // The session is gone, so there is nothing to subscribe. The task of `start` ends with the session, and so
+            // stops trying.
             return Ok(());
         };
+
         let command = redis::cmd("SUBSCRIBE").arg(&*self.channel).take();
         let answer =
             session.socket.subscribe(&command).await.map_err(|error| errors::no_reply(&self.server, &error))?;
         // This task must not keep the session open after the store is dropped.
         drop(session);
+
         match answer {
             Subscribed::Yes => {
                 // The waiters may have missed a notification before the subscription.
@@ -79,11 +82,12 @@ impl Subscription {
             }
             Subscribed::Refused(refusal) => {
                 let error = errors::refused(&self.server, "subscribing", &refusal);
-                // After the first refusal, the waiters poll and the user has been warned. So later refusals need neither step.
+                // After the first refusal, the waiters poll and the user has been warned. So later refusals need
+                // neither step.
                 if self.is_first_try {
-                    // The waiters get no notifications, so we wake them, and they ask the store again.
-                    // The call also marks this try as confirmed, although the server has refused it. That does no harm: the mark only
-                    // shortens the pauses of `keep_listening` after a try that has lasted for a while, and this try ends at once.
+                    // The waiters get no notifications, so they have to ask the store again. The call also marks this
+                    // try as confirmed, which does no harm: the mark only shortens the pauses of `keep_listening` after
+                    // a try that has lasted for a while, and this try ends at once.
                     listener.confirm_and_wake_waiters();
                     let error = error.clone();
                     env::log(
