@@ -99,7 +99,7 @@ pub(crate) enum Event<'a> {
     RenewalDue,
     /// A renewal is about to be sent.
     RenewalBegun(RenewalKind),
-    RenewalAnswered(Attempt, Answer),
+    RenewalAnswered(RenewalAttempt, Answer),
     /// The runtime of the renewal task has ended, so no answer to its renewals will come.
     Interrupted,
     /// A commit under the hold is about to be sent.
@@ -158,7 +158,7 @@ pub(crate) enum Answer {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Decision {
-    SendRenewal(Attempt),
+    SendRenewal(RenewalAttempt),
     SendCommit,
     /// The hold has a new deadline, which is so far away.
     Renewed(Duration),
@@ -182,7 +182,7 @@ pub(crate) enum Decision {
 
 /// One renewal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Attempt {
+pub(crate) struct RenewalAttempt {
     pub(super) fence: Fence,
     /// The ttl that it asks for.
     pub(super) ttl: Duration,
@@ -287,11 +287,11 @@ impl State {
         // The store should not have the hold for much longer than `max_hold`.
         let until_max_hold = terms.max_hold_end(self.since) - sent;
         let ttl = wanted_ttl.min(ttl_to_be_certain_for(until_max_hold));
-        Decision::SendRenewal(Attempt { fence: self.fence, ttl, sent, deadline: self.deadline })
+        Decision::SendRenewal(RenewalAttempt { fence: self.fence, ttl, sent, deadline: self.deadline })
     }
 
     /// Handles the answer to a renewal: it extends the hold, loses it, or plans a retry.
-    fn end_renewal(&mut self, attempt: Attempt, answer: Answer, terms: &Terms, now: Moment) -> Option<Decision> {
+    fn end_renewal(&mut self, attempt: RenewalAttempt, answer: Answer, terms: &Terms, now: Moment) -> Option<Decision> {
         // A renewal that got no reply may still be carried out, so it stays counted as open.
         let may_reach_store = matches!(answer, Answer::Failed { may_reach_store: true, .. });
         if !may_reach_store {
@@ -315,7 +315,7 @@ impl State {
     }
 
     /// Moves the deadline after a renewal has succeeded, and plans the next renewal.
-    fn extend(&mut self, attempt: Attempt, estimate: Estimate, terms: &Terms, now: Moment) -> Option<Decision> {
+    fn extend(&mut self, attempt: RenewalAttempt, estimate: Estimate, terms: &Terms, now: Moment) -> Option<Decision> {
         // The task may have seen that the deadline has passed, so a late answer must not revive the hold.
         if now >= self.deadline {
             return None;
@@ -336,7 +336,13 @@ impl State {
     }
 
     /// Counts a renewal that has failed, and plans the next attempt.
-    fn plan_retry(&mut self, attempt: Attempt, backoff: Duration, terms: &Terms, now: Moment) -> Option<Decision> {
+    fn plan_retry(
+        &mut self,
+        attempt: RenewalAttempt,
+        backoff: Duration,
+        terms: &Terms,
+        now: Moment,
+    ) -> Option<Decision> {
         let has_another_succeeded = self.deadline > attempt.deadline;
         if has_another_succeeded {
             return None;
@@ -592,7 +598,7 @@ impl State {
     }
 
     /// Whether the answer to that attempt could still save the hold: no other attempt has extended it meanwhile.
-    pub(super) fn needs_answer_to(&self, attempt: &Attempt, now: Moment) -> bool {
+    pub(super) fn needs_answer_to(&self, attempt: &RenewalAttempt, now: Moment) -> bool {
         self.end.is_none() && now < self.deadline && self.deadline == attempt.deadline
     }
 

@@ -22,7 +22,7 @@ use crate::base::env::{Env, Moment};
 use crate::base::error::{Cause, Error, ErrorKind, Result};
 use crate::base::health::Estimate;
 use crate::hold::hold::SharedHold;
-use crate::hold::state::{Answer, Attempt, ClockReading, Decision, Event, RenewalKind, State};
+use crate::hold::state::{Answer, ClockReading, Decision, Event, RenewalAttempt, RenewalKind, State};
 use crate::record::{Op, Outcome, Renew, Reply};
 use crate::store::ClientStore;
 use crate::store::attempt::{self, Ending, Late, Plan, Purpose};
@@ -42,7 +42,7 @@ const RETRY_BATCH: usize = 10;
 
 /// A renewal that has begun.
 struct Renewal {
-    attempt: Attempt,
+    attempt: RenewalAttempt,
     hold: Arc<SharedHold>,
 }
 
@@ -218,7 +218,7 @@ impl Drop for Overdue {
 }
 
 /// Tells a hold that a renewal is about to be sent.
-pub(crate) fn begin(holds: &Arc<Holds>, hold: &Arc<SharedHold>, kind: RenewalKind) -> Attempt {
+pub(crate) fn begin(holds: &Arc<Holds>, hold: &Arc<SharedHold>, kind: RenewalKind) -> RenewalAttempt {
     match holds.handle(hold, Event::RenewalBegun(kind)) {
         Some(Decision::SendRenewal(attempt)) => attempt,
         other => unreachable!("a hold allows a renewal in every state, but decided {other:?}"),
@@ -227,7 +227,7 @@ pub(crate) fn begin(holds: &Arc<Holds>, hold: &Arc<SharedHold>, kind: RenewalKin
 
 /// Gives a hold the reply to its renewal, which may extend or end the hold. Reports if the hold was renewed or became
 /// suspect.
-pub(crate) fn handle_reply(holds: &Arc<Holds>, hold: &Arc<SharedHold>, attempt: Attempt, reply: &Result<Reply>) {
+pub(crate) fn handle_reply(holds: &Arc<Holds>, hold: &Arc<SharedHold>, attempt: RenewalAttempt, reply: &Result<Reply>) {
     let answer = answer_from(reply, hold, &holds.store);
     let decision = holds.handle(hold, Event::RenewalAnswered(attempt, answer));
 

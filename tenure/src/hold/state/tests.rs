@@ -12,7 +12,7 @@ use super::Event::{
     Accepted, Broken, CommitAnswered, CommitBegun, Declined, Finished, Gone, Interrupted, Kept, RenewalAnswered,
     RenewalBegun, RenewalDue, TimePassed, Wanted,
 };
-use super::{Answer, Attempt, ClockReading, Decision, End, Event, Granted, RenewalKind, State, User};
+use super::{Answer, ClockReading, Decision, End, Event, Granted, RenewalAttempt, RenewalKind, State, User};
 use crate::base::env::Moment;
 use crate::base::health::Estimate;
 use crate::base::key::Key;
@@ -54,8 +54,8 @@ fn left(sent: u64, now: u64) -> Duration {
 }
 
 /// A renewal of the hold as it was granted.
-fn attempt(sent: u64) -> Attempt {
-    Attempt { fence: Fence::new(FENCE), ttl: TTL, sent: second(sent), deadline: certain_until(second(0), TTL) }
+fn attempt(sent: u64) -> RenewalAttempt {
+    RenewalAttempt { fence: Fence::new(FENCE), ttl: TTL, sent: second(sent), deadline: certain_until(second(0), TTL) }
 }
 
 fn begun(sent: u64) -> Option<Decision> {
@@ -256,6 +256,6 @@ fn a_hold_is_kept_until_another_process_wants_it() {
             (3, TimePassed, Some(Unused), "released"),
         ],
     );
-    let renewal = SendRenewal(Attempt { deadline: certain_until(second(0), seconds(9)), ..attempt(3) });
+    let renewal = SendRenewal(RenewalAttempt { deadline: certain_until(second(0), seconds(9)), ..attempt(3) });
     play(&terms, [(3, BEGUN, Some(renewal), "held 2 8"), (3, Kept, None, "held 2 8")]);
 }
