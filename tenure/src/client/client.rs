@@ -1,7 +1,4 @@
 //! The client of a store: it makes locks, lists them, and reports what happens to them.
-//!
-//! A *hold* is a granted lock until it ends. Its *deadline* is the time at which the client treats it as lost, unless it is renewed.
-//! The functions of `ask` send one operation to the store, with a time limit. `store.inner` is the `Store` that the user gave.
 
 use std::fmt;
 use std::sync::Arc;
@@ -58,7 +55,6 @@ pub async fn open(url: &str) -> Result<Client> {
 #[derive(Clone)]
 #[doc(alias("LockManager", "Redsync", "RedissonClient"))]
 pub struct Client {
-    /// The state that this client shares with its clones and its locks.
     pub(crate) core: Arc<ClientCore>,
     pub(crate) options: Arc<Options>,
     pub(crate) owner: Option<Owner>,
@@ -67,7 +63,6 @@ pub struct Client {
 /// How many locks a list reads from the store at a time.
 const BATCH: usize = 256;
 
-/// What a reader asks for, and by default also the user of a semaphore.
 const ONE_PERMIT: u32 = 1;
 
 /// The holders from which a lock is taken away.
@@ -81,7 +76,8 @@ impl Target<'_> {
     fn includes(self, holder: &Holder) -> bool {
         match self {
             Self::AllHolders => true,
-            // A quorum counts its attempts at one request in the id. Ids that differ only in that count belong to one holder.
+            // A quorum counts its attempts at one request in the id. Ids that differ only in that count belong to one
+            // holder.
             Self::Only(wanted) => wanted.id.without_attempt() == holder.id.without_attempt(),
         }
     }
@@ -95,7 +91,6 @@ impl Client {
 
     /// A client with other options. They are the defaults of its locks.
     pub fn builder(store: Arc<dyn Store>) -> ClientBuilder {
-        // The default `queue_ttl` depends on the kind of store.
         let queue_ttl = crate::store::properties(&*store).waiting.queue_ttl;
         let options = Arc::new(Options { queue_ttl, ..Options::default() });
         ClientBuilder {
@@ -116,8 +111,9 @@ impl Client {
 
     /// The reading side of a reader-writer lock. Readers share it, and exclude [writers](Self::write).
     ///
-    /// Readers of one process may share a hold, and then have the same fence. Other readers have other fences. A resource that
-    /// refuses old fences would refuse all readers but the last one, so let it check the fences of writers only.
+    /// Readers of one process may share a hold, and then have the same fence. Other readers have other fences. A
+    /// resource that refuses old fences would refuse all readers but the last one, so let it check the fences of
+    /// writers only.
     #[doc(alias("rwlock", "rw_lock", "read_lock", "get_read_write_lock"))]
     pub fn read(&self, name: impl Into<Arc<str>>) -> LockBuilder {
         self.lock_builder(name, ONE_PERMIT, Permits::ALL)
@@ -131,8 +127,8 @@ impl Client {
 
     /// A semaphore with `limit` permits. It takes one of them, or as many as [`LockBuilder::permits`] says.
     ///
-    /// While it is in use, a request with another limit fails as [`Mismatch`](crate::ErrorKind::Mismatch). So use a new name for
-    /// another limit.
+    /// While it is in use, a request with another limit fails as [`Mismatch`](crate::ErrorKind::Mismatch). So use a new
+    /// name for another limit.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -162,11 +158,11 @@ impl Client {
         }
     }
 
-    /// The same client for an owner. The owner may acquire a lock again that it holds already, also from another process, up to
-    /// the limit of [`LockBuilder::reentrant`]: 16 by default.
+    /// The same client for an owner. The owner may acquire a lock again that it holds already, also from another
+    /// process, up to the limit of [`LockBuilder::reentrant`]: 16 by default.
     ///
-    /// Programs that use the same `id` do not exclude each other. So give each job or request an `id` of its own. The name of a
-    /// service would let all of its processes in at the same time.
+    /// Programs that use the same `id` do not exclude each other. So give each job or request an `id` of its own. The
+    /// name of a service would let all of its processes in at the same time.
     #[must_use]
     pub fn owner(&self, id: impl Into<Arc<str>>) -> Self {
         Self { owner: Some(Owner::new(id)), ..self.clone() }
@@ -186,8 +182,8 @@ impl Client {
         self.list_matching(|_| true).try_collect().await
     }
 
-    /// As [`list`](Self::list), but as a stream, and only the locks whose name is `wanted`. It keeps all names in memory, but only
-    /// a few hundred locks.
+    /// As [`list`](Self::list), but as a stream, and only the locks whose name is `wanted`. It keeps all names in
+    /// memory, but only a few hundred locks.
     ///
     /// # Errors
     ///
@@ -195,16 +191,13 @@ impl Client {
     pub fn list_matching(&self, mut wanted: impl FnMut(&str) -> bool) -> impl Stream<Item = Result<LockInfo>> {
         let store = &self.core.store;
         let op_timeout = self.options.op_timeout;
-        // These steps only describe the stream. Nothing is sent before the caller polls it.
         let fetch_all_keys = ask::list(store, op_timeout, |store| async move { store.scan().await });
         let read_wanted_in_batches = move |mut keys: Vec<Key>| {
             keys.retain(|key| wanted(key.as_str()));
             stream::iter(keys).chunks(BATCH).then(move |batch| LockInfo::read_batch(store, batch, op_timeout))
         };
         let future_of_batches = fetch_all_keys.map_ok(read_wanted_in_batches);
-        // This stream first waits for the keys. Then it has one item for each batch: a `Vec` of locks, or an error.
         let batches = future_of_batches.try_flatten_stream();
-        // The caller gets the locks of each batch one by one.
         batches.map_ok(stream::iter).try_flatten()
     }
 
@@ -227,12 +220,14 @@ impl Client {
 
     /// Takes the lock away from its present holders, and returns them. The next waiter is granted the lock.
     ///
-    /// The former holders are notified. Notifications are best effort, and there are none for a lease that another process resumed,
-    /// and between containers that share a SQLite file. Without one, a holder learns of it at its next renewal, and works until
-    /// then: only a resource that checks fences is safe from that. If the store reads from a replica
-    /// ([`Capabilities::stale_reads`](crate::store::Capabilities::stale_reads)), a holder of the last moment may be missed.
+    /// The former holders are notified. Notifications are best effort, and there are none for a lease that another
+    /// process resumed, and between containers that share a SQLite file. Without one, a holder learns of it at its next
+    /// renewal, and works until then: only a resource that checks fences is safe from that. If the store reads from a
+    /// replica ([`Capabilities::stale_reads`](crate::store::Capabilities::stale_reads)), a holder of the last moment
+    /// may be missed.
     ///
-    /// A holder that uses another library keeps its lock, and is not among the returned ones. Delete the lock's key instead.
+    /// A holder that uses another library keeps its lock, and is not among the returned ones. Delete the lock's key
+    /// instead.
     ///
     /// # Errors
     ///
@@ -246,8 +241,8 @@ impl Client {
         self.break_holders(name, Target::AllHolders).await
     }
 
-    /// As [`break_lock`](Self::break_lock), but only for one holder that [`info`](Self::info) has shown. Returns whether it still
-    /// held the lock. Other holders keep the lock, also those that came after it.
+    /// As [`break_lock`](Self::break_lock), but only for one holder that [`info`](Self::info) has shown. Returns
+    /// whether it still held the lock. Other holders keep the lock, also those that came after it.
     ///
     /// # Errors
     ///
@@ -267,23 +262,25 @@ impl Client {
         let store = &self.core.store;
         let op_timeout = self.options.op_timeout;
         let broken_by = self.describe_process();
+
         let snapshot = ask::read(store, &key, op_timeout).await?;
         let read_at: SystemTime = to_system_time(snapshot.now);
+
         let mut broken = Vec::new();
         for entry in snapshot.record.holders {
-            // The inbox is the address at which the holder's process receives notifications.
             let inbox = entry.inbox.clone();
             let holder = Holder::from(entry);
             if !target.includes(&holder) {
                 continue;
             }
-            // Requests of the holder may still be on their way, and must not bring the hold back. So the release leaves a *tombstone*:
-            // the store refuses the holder's id until the hold would have expired. A hold that has no expiry, or is past it, gets none.
+
+            // Requests of the holder may still be in flight, and must not bring the hold back. So the tombstone lasts
+            // until the hold would have expired.
             let time_left = holder.until.and_then(|until| until.duration_since(read_at).ok());
             let tombstone = time_left.unwrap_or(Duration::ZERO);
             let op = Op::Release(Release { tombstone, ..Release::new(holder.id) });
             let reply = ask::release(store, &key, op, op_timeout).await?;
-            // The store answers every release with `NotHeld`, and says which role the request had before.
+
             let was_holder = reply.outcome == Outcome::NotHeld { was: Role::Holder };
             if was_holder {
                 let kind = NotificationKind::Broken(broken_by.clone());
@@ -363,8 +360,8 @@ impl Client {
         self.core.store.telemetry.metrics()
     }
 
-    /// Returns the client's metrics and clears them, in one step: no event is missed or counted twice. The numbers of present
-    /// holds and waiters stay, and so do the metrics of the `metrics` crate.
+    /// Returns the client's metrics and clears them, in one step: no event is missed or counted twice. The numbers of
+    /// present holds and waiters stay, and so do the metrics of the `metrics` crate.
     ///
     /// Use it if one reader adds up the results. Prometheus needs [`metrics`](Self::metrics), whose counters only rise.
     pub fn take_metrics(&self) -> Metrics {
@@ -392,17 +389,20 @@ impl Client {
         if is_forked_child {
             return Vec::new();
         }
+
         let holds = self.core.holds.count_and_soonest_deadline();
         let now = store.env.now();
         let time_to_deadline = holds.soonest_deadline.map(|deadline| deadline - now);
+
         let mut nodes = store.inner.nodes();
-        // The store counts the holds at each node, but only the client knows their deadlines. So each node that has a hold reports
-        // the soonest deadline of the whole client.
+        // The store counts the holds at each node, but only the client knows their deadlines. So each node that has a
+        // hold reports the soonest deadline of the whole client.
         for node in &mut nodes {
             if node.holds > 0 {
                 node.soonest_deadline = time_to_deadline;
             }
         }
+
         // A store that lists no nodes counts as one node.
         if nodes.is_empty() {
             let node_name = store.kind.to_owned();
@@ -419,12 +419,14 @@ impl Client {
 
     /// Closes this client and its clones, and waits until the locks of all dropped guards are released or have expired.
     ///
-    /// Call it at the end of `main`: otherwise the process waits a second at most, and not at all over your own connection or after
-    /// it has lost a lock. Nothing can be acquired any more, and waiters get an error. Guards that still live keep their
-    /// locks, and release them when they are dropped. Without them and other clients, the store closes its connections.
+    /// Call it at the end of `main`: otherwise the process waits a second at most, and not at all over your own
+    /// connection or after it has lost a lock. Nothing can be acquired any more, and waiters get an error. Guards that
+    /// still live keep their locks, and release them when they are dropped. Without them and other clients, the store
+    /// closes its connections.
     ///
-    /// Leaders end their term and jobs their schedule, also in other tasks. This waits for a leader's work during its grace, and for
-    /// a job's run for up to the job's ttl. At last it waits up to 5 s for [`on_event`](ClientBuilder::on_event) to get all events.
+    /// Leaders end their term and jobs their schedule, also in other tasks. This waits for a leader's work during its
+    /// grace, and for a job's run for up to the job's ttl. At last it waits up to 5 s for
+    /// [`on_event`](ClientBuilder::on_event) to get all events.
     ///
     /// While the store is down, this can take as long as the longest ttl.
     ///
@@ -452,30 +454,31 @@ pub struct ClientBuilder {
     pub(crate) env: Env,
     pub(crate) on_event: Option<Callback>,
     metrics_options: MetricsOptions,
-    /// Tells the client's jobs when their state in the store has changed. The clients of a test share one watch. With `None`, each
-    /// client has its own.
+    /// Tells the client's jobs when their state in the store has changed. The clients of a test share one watch. With
+    /// `None`, each client has its own.
     pub(crate) note_watch: Option<Arc<NoteWatch>>,
 }
 
 impl ClientBuilder {
     option_setters!();
 
-    /// What the names of all metrics begin with: `tenure` by default. It has letters, digits and `_`, and no digit first.
+    /// What the names of all metrics begin with: `tenure` by default. It has letters, digits and `_`, and no digit
+    /// first.
     #[doc(alias = "metrics_prefix")]
     pub fn metrics(mut self, prefix: impl Into<String>) -> Self {
         self.metrics_options.prefix = prefix.into();
         self
     }
 
-    /// Whether the client has metrics, as it has by default. If not, [`Client::metrics`] stays at zero, and the `metrics` crate
-    /// gets nothing. Events, logs and spans go on.
+    /// Whether the client has metrics, as it has by default. If not, [`Client::metrics`] stays at zero, and the
+    /// `metrics` crate gets nothing. Events, logs and spans go on.
     pub fn metrics_enabled(mut self, enabled: bool) -> Self {
         self.metrics_options.enabled = enabled;
         self
     }
 
-    /// Adds the label `lock` with the lock's name to the metrics of the `metrics` crate, for the first `most` locks. All
-    /// further locks have the name `other`. By default there is no such label.
+    /// Adds the label `lock` with the lock's name to the metrics of the `metrics` crate, for the first `most` locks.
+    /// All further locks have the name `other`. By default there is no such label.
     ///
     /// Each name makes some 60 series for each kind of lock, so use this for a few names that stay the same.
     #[cfg(feature = "metrics")]
@@ -484,16 +487,16 @@ impl ClientBuilder {
         self
     }
 
-    /// The recorder of the `metrics` crate that gets this client's metrics. By default it is the one that is installed for the
-    /// program when the client is built; one that is installed later gets nothing.
+    /// The recorder of the `metrics` crate that gets this client's metrics. By default it is the one that is installed
+    /// for the program when the client is built; one that is installed later gets nothing.
     #[cfg(feature = "metrics")]
     pub fn recorder(mut self, recorder: Arc<dyn metrics::Recorder + Send + Sync>) -> Self {
         self.metrics_options.exporter = Some(recorder);
         self
     }
 
-    /// Calls `callback` with every event, in order, on a thread of its own. In async code, [`Client::events`] is a stream of the
-    /// same events.
+    /// Calls `callback` with every event, in order, on a thread of its own. In async code, [`Client::events`] is a
+    /// stream of the same events.
     ///
     /// The callback may block: that never delays a lock or a renewal. Up to 1,024 events wait for it.
     /// [`Metrics::events_dropped`](crate::Metrics::events_dropped) counts further ones. Events that
@@ -537,10 +540,9 @@ impl ClientBuilder {
     pub fn build(self) -> Result<Client> {
         let Self { store, options, env, on_event, metrics_options, note_watch } = self;
         options.validate()?;
+
         let telemetry = Arc::new(Telemetry::new(on_event, metrics_options)?);
         let mut client_store = ClientStore::new(store, env, telemetry);
-        // A `NoteWatch` tells jobs that their stored state has changed. `ClientStore::new` has made a new watch. Only `tenure::testing`
-        // passes in another one, so that all clients of a test share it.
         if let Some(note_watch) = note_watch {
             client_store.note_watch = note_watch;
         }

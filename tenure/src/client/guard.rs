@@ -1,7 +1,4 @@
 //! The guards of one lock and of several.
-//!
-//! A *hold* is a granted lock until it ends. It is *certain* until its deadline, which is shortly before the store lets it expire.
-//! A guard is *unlocked* if it has no lock at all: the store failed, and the user's fallback handler decided to go on without one.
 
 use std::fmt;
 use std::future::{Future, poll_fn};
@@ -26,19 +23,20 @@ use tenure_fence::Fence;
 
 /// Proof that a lock is held. It is renewed in the background for as long as the guard lives, unless renewals are off.
 ///
-/// Dropping it releases the lock in the background and returns at once. [`release`](Self::release) waits for the release, and fails
-/// if the hold was lost before.
+/// Dropping it releases the lock in the background and returns at once. [`release`](Self::release) waits for the
+/// release, and fails if the hold was lost before.
 ///
 /// # When a hold is over
 ///
-/// The client takes a hold to be over earlier than the store grants the lock to anybody else: by a hundredth of the ttl and 2 ms,
-/// counted from when the last renewal was *sent*. The clock for this goes on while the machine is suspended. So
-/// [`is_held`](Self::is_held), [`lost`](Self::lost) and [`protect`](Self::protect) report the end in time, unless
+/// The client takes a hold to be over earlier than the store grants the lock to anybody else: by a hundredth of the ttl
+/// and 2 ms, counted from when the last renewal was *sent*. The clock for this goes on while the machine is suspended.
+/// So [`is_held`](Self::is_held), [`lost`](Self::lost) and [`protect`](Self::protect) report the end in time, unless
 ///
 /// * the store's clock gains more on ours than this margin within one ttl, or is set forward;
-/// * the store loses what it acknowledged, or somebody breaks the lock. The client learns that from a notification, or at the next
-///   renewal;
-/// * the process is paused between a check and what it does next. Only a resource that checks the [fence](Self::fence) is safe then.
+/// * the store loses what it acknowledged, or somebody breaks the lock. The client learns that from a notification, or
+///   at the next renewal;
+/// * the process is paused between a check and what it does next. Only a resource that checks the [fence](Self::fence)
+///   is safe then.
 ///
 /// # Other ways in which a hold ends
 ///
@@ -52,13 +50,12 @@ use tenure_fence::Fence;
 /// | the process forks | goes on in the parent. The child's copy of the guard is not held, and releases nothing |
 /// | the process ends | expires within its ttl |
 ///
-/// The memory store, a store over the program's own connection, and a store of your own do not use tenure's thread. Their holds
-/// are renewed and released in the runtime that took the client's first lock, and only while that runtime has a free thread. If
-/// it ends, the next runtime that uses the client takes over.
+/// The memory store, a store over the program's own connection, and a store of your own do not use tenure's thread.
+/// Their holds are renewed and released in the runtime that took the client's first lock, and only while that runtime
+/// has a free thread. If it ends, the next runtime that uses the client takes over.
 #[must_use = "the lock is released when the guard is dropped"]
 #[doc(alias("LockGuard", "MutexGuard", "SemaphorePermit"))]
 pub struct Guard {
-    /// The hold and its client. Dropping it releases the lock.
     pub(crate) held: HeldLock,
     /// The guard holds a substitute for the lock that was asked for: another lock, which a fallback handler named.
     holds_substitute: bool,
@@ -98,11 +95,11 @@ impl Guard {
     /// Whether the guard does not hold the lock that was asked for: the store failed, and a
     /// [fallback](crate::LockBuilder::fallback) handler decided to go on.
     ///
-    /// **Somebody else may hold the lock at the same time.** A resource that checks fences refuses what is done under this guard.
-    /// Where nothing checks, do only what may be done twice.
+    /// **Somebody else may hold the lock at the same time.** A resource that checks fences refuses what is done under
+    /// this guard. Where nothing checks, do only what may be done twice.
     ///
-    /// A guard without any lock counts as held, for [`max_hold`](crate::LockBuilder::max_hold) if that is set, and otherwise without
-    /// end.
+    /// A guard without any lock counts as held, for [`max_hold`](crate::LockBuilder::max_hold) if that is set, and
+    /// otherwise without end.
     pub fn is_degraded(&self) -> bool {
         self.fence() == Fence::NONE
     }
@@ -112,14 +109,15 @@ impl Guard {
         self.held.hold.shared.id
     }
 
-    /// The [owner](crate::Client::owner) of the hold, as others see it in [`Holder::owner`](crate::Holder::owner). `None` if the lock
-    /// was taken without one: then only its [`id`](Self::id) names the holder. Does not ask the store.
+    /// The [owner](crate::Client::owner) of the hold, as others see it in [`Holder::owner`](crate::Holder::owner).
+    /// `None` if the lock was taken without one: then only its [`id`](Self::id) names the holder. Does not ask the
+    /// store.
     pub fn owner(&self) -> Option<&str> {
         self.held.owner.as_ref().map(Owner::as_str)
     }
 
-    /// When the hold ends without a further renewal, by this machine's wall clock. It is the present time if the hold is over. Does
-    /// not ask the store.
+    /// When the hold ends without a further renewal, by this machine's wall clock. It is the present time if the hold
+    /// is over. Does not ask the store.
     ///
     /// A wall clock can be set, so decide by [`remaining`](Self::remaining).
     pub fn expires_at(&self) -> SystemTime {
@@ -151,13 +149,14 @@ impl Guard {
         if is_forked_child {
             return Duration::ZERO;
         }
+
         let left = self.held.hold.remaining(self.store().env.now());
         // A guard without a lock may have no deadline, so it reports its ttl at most.
         if self.held.is_unlocked() { left.min(self.held.hold.shared.terms.ttl) } else { left }
     }
 
-    /// Completes when the hold is lost, at the latest at its deadline, which is before the store's. Never completes if the hold was
-    /// released. It needs a tokio runtime for its timer.
+    /// Completes when the hold is lost, at the latest at its deadline, which is before the store's. Never completes if
+    /// the hold was released. It needs a tokio runtime for its timer.
     ///
     /// # Cancel safety
     ///
@@ -166,14 +165,14 @@ impl Guard {
         self.held.client.holds.lost(&self.held.hold)
     }
 
-    /// Who [broke](crate::Client::break_lock) the lock: host, process id and purpose. `None` if the hold was not lost in that way, or
-    /// the notification got lost. Anybody who can write to the store may have written it.
+    /// Who [broke](crate::Client::break_lock) the lock: host, process id and purpose. `None` if the hold was not lost
+    /// in that way, or the notification got lost. Anybody who can write to the store may have written it.
     pub fn broken_by(&self) -> Option<String> {
         self.held.hold.shared.broken_by()
     }
 
-    /// Runs `work` while the hold is certain. The work runs in the hold's [span](Self::span) if it is called from where the lock was
-    /// acquired.
+    /// Runs `work` while the hold is certain. The work runs in the hold's [span](Self::span) if it is called from where
+    /// the lock was acquired.
     ///
     /// If the work returns a `Result` of its own, write `.await??`, or the work's error is dropped.
     /// [`LockBuilder::run`](crate::LockBuilder::run) needs only one `?`, and also acquires and releases the lock.
@@ -193,7 +192,8 @@ impl Guard {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Lost`] if the hold is lost before the work is done. The work is dropped at its next await point then.
+    /// [`ErrorKind::Lost`] if the hold is lost before the work is done. The work is dropped at its next await point
+    /// then.
     ///
     /// # Cancel safety
     ///
@@ -212,8 +212,8 @@ impl Guard {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Lost`] if the hold is over. Another kind if the store did not answer: then the hold is as certain as before, and
-    /// renewals in the background go on, unless they are off.
+    /// [`ErrorKind::Lost`] if the hold is over. Another kind if the store did not answer: then the hold is as certain
+    /// as before, and renewals in the background go on, unless they are off.
     ///
     /// # Cancel safety
     ///
@@ -221,21 +221,23 @@ impl Guard {
     #[doc(alias("extend", "renew", "keep_alive"))]
     pub async fn refresh(&self) -> Result<()> {
         self.check_is_held()?;
-        // A guard without a lock has nothing to renew.
         if self.held.is_unlocked() {
             return Ok(());
         }
+
         let renewed = renewing::refresh(&self.held.client.holds, &self.held.hold.shared).await;
-        // The hold may have been lost meanwhile. The caller then gets that error, whatever the result of the renewal is.
+        // The hold may have been lost meanwhile. The caller then gets that error, whatever the result of the renewal
+        // is.
         self.check_is_held()?;
         renewed
     }
 
-    /// Makes sure, inside your own transaction on Postgres, that nobody else gets the lock before the transaction has ended. So it
-    /// needs no [fence](Self::fence), however long the process pauses in between. Of a shared lock it keeps only its own permits.
+    /// Makes sure, inside your own transaction on Postgres, that nobody else gets the lock before the transaction has
+    /// ended. So it needs no [fence](Self::fence), however long the process pauses in between. Of a shared lock it
+    /// keeps only its own permits.
     ///
-    /// The locks must be in the same database: [`store::Postgres`](crate::store::Postgres). The transaction may be one of `tokio-postgres`
-    /// or, with the feature `sqlx-09` or `sqlx`, of sqlx.
+    /// The locks must be in the same database: [`store::Postgres`](crate::store::Postgres). The transaction may be one
+    /// of `tokio-postgres` or, with the feature `sqlx-09` or `sqlx`, of sqlx.
     ///
     /// ```no_run
     /// # async fn example(client: &tenure::Client, database: &mut tokio_postgres::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -248,26 +250,26 @@ impl Guard {
     /// # }
     /// ```
     ///
-    /// Acquire the lock before you begin the transaction: tasks that wait for a lock while they keep a connection can use up a pool.
-    /// Do not roll back to a savepoint from before this call, which would undo it. A process that stops inside the transaction keeps
-    /// the lock until the server ends the transaction: set `idle_in_transaction_session_timeout`.
-    /// `tenure show` names a transaction that has outlasted its hold, for up to 32 of its locks.
+    /// Acquire the lock before you begin the transaction: tasks that wait for a lock while they keep a connection can
+    /// use up a pool. Do not roll back to a savepoint from before this call, which would undo it. A process that stops
+    /// inside the transaction keeps the lock until the server ends the transaction: set
+    /// `idle_in_transaction_session_timeout`. `tenure show` names a transaction that has outlasted its hold, for up to
+    /// 32 of its locks.
     ///
-    /// Under `REPEATABLE READ` and `SERIALIZABLE`, this fails with [`ErrorKind::Unavailable`] if others have held the lock since
-    /// the transaction's snapshot. It may also succeed although the lock has expired or was broken. The transaction then still
-    /// keeps others from getting the lock.
+    /// Under `REPEATABLE READ` and `SERIALIZABLE`, this fails with [`ErrorKind::Unavailable`] if others have held the
+    /// lock since the transaction's snapshot. It may also succeed although the lock has expired or was broken. The
+    /// transaction then still keeps others from getting the lock.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Lost`] if the lock is no longer held, [`ErrorKind::Unsupported`] if it is in another kind of store, and those of the
-    /// database. After any error, roll the transaction back.
+    /// [`ErrorKind::Lost`] if the lock is no longer held, [`ErrorKind::Unsupported`] if it is in another kind of store,
+    /// and those of the database. After any error, roll the transaction back.
     ///
     /// # Cancel safety
     ///
     /// The transaction may have been verified.
     #[cfg(feature = "postgres")]
     pub async fn verify(&self, transaction: &mut impl crate::store::PostgresTransaction) -> Result<()> {
-        // A substitute is a lock that the fallback handler named. It is not the lock that the caller wants to verify.
         let can_verify = !self.holds_substitute && self.store().properties.verifies_transactions;
         if !can_verify {
             let message = format!(
@@ -276,15 +278,16 @@ impl Guard {
             );
             return Err(Error::new(ErrorKind::Unsupported, message));
         }
-        // A released hold can go directly to the next task of this process, without the store. But only the store can make that
-        // task wait for the transaction. So we forbid passing this hold on. That only fails if the hold is over already.
+
+        // A released hold can pass to the next task of this process without the store, but only the store can make that
+        // task wait for the transaction.
         if !self.held.client.holds.try_forbid_passing_on(&self.held.hold) {
             return Err(self.lost_error());
         }
+
         let verified = crate::store::verify_transaction(transaction, self.key(), self.id()).await;
         if verified.as_ref().is_err_and(Error::is_lost) {
-            // The hold is lost, so work that still runs under it is unsafe. An exiting process normally waits a moment for its releases,
-            // and that work would go on meanwhile. After `note_loss`, the process exits without this wait.
+            // An exiting process must not wait for its releases now: work under the lost hold would go on meanwhile.
             self.held.hold.shared.exit_limit.note_loss();
         }
         verified
@@ -292,8 +295,8 @@ impl Guard {
 
     /// Releases the lock.
     ///
-    /// If other tasks of this process wait, the hold may pass to the next of them without asking the store. If its owner entered
-    /// again, the last of the owner's guards releases the lock.
+    /// If other tasks of this process wait, the hold may pass to the next of them without asking the store. If its
+    /// owner entered again, the last of the owner's guards releases the lock.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -313,8 +316,9 @@ impl Guard {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Lost`] if the hold was over before: somebody else may have held the lock during the work. Another kind if the
-    /// store did not answer: then the release goes on in the background, until it is certain or the hold has expired.
+    /// [`ErrorKind::Lost`] if the hold was over before: somebody else may have held the lock during the work. Another
+    /// kind if the store did not answer: then the release goes on in the background, until it is certain or the hold
+    /// has expired.
     ///
     /// # Cancel safety
     ///
@@ -324,8 +328,8 @@ impl Guard {
         self.held.release().await
     }
 
-    /// The span of the hold, `tenure.hold`, for your own work. It is disabled if nobody collects spans of the level `DEBUG`, and when
-    /// the hold is over. Like any span, it must only be used and dropped under its own subscriber.
+    /// The span of the hold, `tenure.hold`, for your own work. It is disabled if nobody collects spans of the level
+    /// `DEBUG`, and when the hold is over. Like any span, it must only be used and dropped under its own subscriber.
     pub fn span(&self) -> Span {
         self.held.hold.shared.span().span().cloned().unwrap_or_else(Span::none)
     }
@@ -334,13 +338,11 @@ impl Guard {
         self.held.hold.shared.span_for_work()
     }
 
-    /// Fails with [`ErrorKind::Lost`] unless the lock is certainly still held.
     pub(crate) fn check_is_held(&self) -> Result<()> {
         self.store().process.check_not_forked()?;
         if self.is_held() { Ok(()) } else { Err(self.lost_error()) }
     }
 
-    /// The error that says how the hold was lost.
     fn lost_error(&self) -> Error {
         self.held.lost_error(self.held.hold.loss())
     }
@@ -390,6 +392,7 @@ impl Guards {
         if self.0.is_empty() {
             return std::future::pending().await;
         }
+
         let losses = self.0.iter().map(|guard| Box::pin(guard.lost()));
         let (first_loss, ..) = select_all(losses).await;
         first_loss

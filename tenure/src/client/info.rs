@@ -1,7 +1,4 @@
 //! The state of a lock as anybody can read it: its holders, its waiters, and their metadata.
-//!
-//! A *record* is the state of one lock in the store, and has an *entry* for each holder and waiter. A *snapshot* is a record as it
-//! was read, with the store's time. The functions of `ask` send one operation to the store, with a time limit.
 
 use std::sync::Arc;
 use std::sync::LazyLock;
@@ -37,8 +34,8 @@ pub struct LockInfo {
     pub read_at: SystemTime,
     /// Whether this was read from a replica, which may lag.
     pub stale: bool,
-    /// Why the record could not be read, for example because the key has a value of another program. The other fields mean
-    /// nothing then. Only [`Client::list`](crate::Client::list) returns such locks.
+    /// Why the record could not be read, for example because the key has a value of another program. The other fields
+    /// mean nothing then. Only [`Client::list`](crate::Client::list) returns such locks.
     pub unreadable: Option<String>,
 }
 
@@ -57,7 +54,6 @@ impl Freshness {
 }
 
 impl LockInfo {
-    /// Reads the state of one lock from the store.
     pub(crate) async fn read(store: &Arc<ClientStore>, key: &Key, op_timeout: Duration) -> Result<Self> {
         let snapshot = ask::read(store, key, op_timeout).await?;
         Ok(Self::new(key, snapshot, Freshness::of_reads_from(store)))
@@ -65,21 +61,23 @@ impl LockInfo {
 
     /// Reads the locks with these keys, and leaves out those that nobody holds or waits for.
     ///
-    /// The outer `Result` fails if the whole batch could not be read. An inner one fails if a single lock could not be read.
+    /// The outer `Result` fails if the whole batch could not be read. An inner one fails if a single lock could not be
+    /// read.
     pub(crate) async fn read_batch(
         store: &Arc<ClientStore>,
         keys: Vec<Key>,
         op_timeout: Duration,
     ) -> Result<Vec<Result<Self>>> {
         let keys = Arc::<[Key]>::from(keys);
-        // `ask::list` below calls `read_snapshots` a second time if the store hangs up. So each call needs its own handle of the keys.
+        // `read_snapshots` is called a second time if the store hangs up.
         let shared_keys = keys.clone();
         let read_snapshots = move |store: Arc<dyn Store>| {
             let keys = shared_keys.clone();
             async move { Ok(store.read_many(&keys).await) }
         };
-        // Despite its name, `ask::list` lists nothing here. It runs `read_snapshots` with the long time limit of a listing.
+        // A batch gets the long time limit of a listing.
         let snapshots = ask::list(store, op_timeout, read_snapshots).await?;
+
         let freshness = Freshness::of_reads_from(store);
         let mut infos = Vec::new();
         for (key, snapshot) in keys.iter().zip(snapshots) {
@@ -90,7 +88,8 @@ impl LockInfo {
                         infos.push(Ok(Self::new(key, snapshot, freshness)));
                     }
                 }
-                // The key has a value of another program, or a damaged record. The list shows such a lock, and does not fail.
+                // The key has a value of another program, or a damaged record. The list shows such a lock, and does not
+                // fail.
                 Err(error) if matches!(error.kind(), ErrorKind::Foreign | ErrorKind::Corrupt) => {
                     infos.push(Ok(Self::unreadable(key, &error)));
                 }
@@ -105,6 +104,7 @@ impl LockInfo {
         // Mutexes and reader-writer locks have the limit `Permits::ALL`. Any other limit is that of a semaphore.
         let is_semaphore_in_use = !record.is_empty() && record.limit != Permits::ALL;
         let limit = is_semaphore_in_use.then_some(record.limit);
+
         Self {
             name: key.as_str().to_owned(),
             limit,
@@ -178,11 +178,13 @@ impl From<Entry> for Holder {
             Some(Meta { host, pid, purpose }) => (Some(host), Some(pid), purpose),
             None => (None, None, None),
         };
+
         Self {
             id: entry.id,
             owner: entry.owner.map(|owner| owner.as_str().to_owned()),
             permits: entry.permits,
-            // In an entry, a `since` or `fence` of 0 means that it has none. An `until` of `Micros::MAX` means that it never expires.
+            // In an entry, a `since` or `fence` of 0 means that it has none. An `until` of `Micros::MAX` means that it
+            // never expires.
             since: (entry.since > 0).then(|| to_system_time(entry.since)),
             until: (entry.until < Micros::MAX).then(|| to_system_time(entry.until)),
             fence: (entry.fence > 0).then_some(Fence::new(entry.fence)),
@@ -207,12 +209,10 @@ pub(crate) struct Meta {
 }
 
 impl Meta {
-    /// The metadata of this process.
     pub(crate) fn of_this_process(purpose: Option<String>) -> Self {
         Self { host: system::host_name(), pid: std::process::id(), purpose }
     }
 
-    /// The metadata of this process, encoded.
     pub(crate) fn encode_for_this_process(purpose: Option<&String>) -> Bytes {
         // Most locks have no purpose, so they share one text.
         static WITHOUT_PURPOSE: LazyLock<Bytes> = LazyLock::new(|| Meta::of_this_process(None).encoded());
@@ -236,7 +236,6 @@ impl Meta {
     }
 }
 
-/// Converts microseconds since the Unix epoch.
 pub(crate) fn to_system_time(at: Micros) -> SystemTime {
     UNIX_EPOCH + Duration::from_micros(at)
 }

@@ -1,17 +1,11 @@
-//! A lease: a lock that stays held when its process ends, until its term is over. Nothing renews it in the background, and
-//! dropping it releases nothing.
+//! A lease: a lock that stays held when its process ends, until its term is over. Nothing renews it in the background,
+//! and dropping it releases nothing.
 //!
 //! ```text
 //!   lock.lease(term) ─▶ Lease ── ticket ─▶ a file, a queue, another machine ─▶ client.resume(ticket) ─▶ Lease
 //!                        │ refresh, release                                                              │
 //!                        └─ into_guard: from now on it is renewed, and released on drop ─────────────────┘
 //! ```
-//!
-//! * A *hold* is a granted lock until it ends. Its *deadline* is shortly before the store lets it expire.
-//! * The *term* of a lease is the time for which it lasts, and its *ticket* is the secret with which another process resumes it.
-//! * A release can leave a *tombstone*: the store then refuses the request's id for a while, in case a late copy of it arrives.
-//! * An exiting process waits a moment for its releases, while its other threads go on working. An `ExitLimit` ends that wait at
-//!   the deadline of a lease. `note_loss` forbids the wait altogether, and `remove_deadline` removes the limit.
 
 use std::fmt;
 use std::sync::Arc;
@@ -85,16 +79,17 @@ impl Lease {
                 format!("the lease on {key:?} is in a {store} store, and this is a {kind} store: open that one");
             return Err(Error::new(ErrorKind::Invalid, message));
         }
+
         let now = client.store.env.now();
-        // Until the store confirms the lease, its deadline is now, and its `ExitLimit` is the default one, which does nothing.
         // This process has not worked under the lease yet, so an expired ticket must not count as a loss at the exit.
+        // The default limit does nothing.
         let exit_limit = ExitLimit::default();
         let mut lease = Self { client, op_timeout, ticket, since: now, deadline: now, store_clock: None, exit_limit };
-        // A renewal never shortens a hold. So the shortest possible one extends nothing, and only fetches the true deadline.
+
+        // A renewal never shortens a hold. So the shortest possible one extends nothing, and only fetches the true
+        // deadline.
         lease.renew(Duration::from_micros(1)).await?;
         lease.exit_limit = ExitLimit::new(&lease.client.store.env, lease.deadline);
-        // A process that has begun to exit gets no further lock. In such a process, this call drops the lease, which releases nothing,
-        // and waits for the end of the process. The call fails if the process still runs after a moment.
         keep_unless_process_exits(lease).await
     }
 
@@ -108,10 +103,8 @@ impl Lease {
         let key = &terms.key;
         renew_late_grant(&held).await;
 
-        // `hand_over` tells the store that the hold becomes a lease. This process may end right afterwards. A store with several
-        // nodes (a quorum) may still have to copy the hold to some of them, so the call waits until those copies have been sent.
-        // The lease must not expire during that wait, so we allow only a quarter of its remaining time. The lease stays valid if the
-        // wait is cut short.
+        // This process may end right afterwards, and a quorum may still have to send the hold to some of its nodes. The
+        // lease must not expire during that wait, and stays valid if the wait is cut short.
         let longest_wait = held.hold.remaining(store.env.now()) / 4;
         let hand_over = store.inner.hand_over(key, held.hold.shared.id);
         if longest_wait < Duration::from_millis(1) {
@@ -120,20 +113,21 @@ impl Lease {
         } else {
             store.env.timeout(longest_wait.min(terms.op_timeout), hand_over).await;
         }
+
         if held.hold.remaining(store.env.now()).is_zero() {
             let message = format!(
                 "the lease on {key:?} ended before it could be used, as after a pause of this process. Ask for it again"
             );
             return Err(Error::new(ErrorKind::NoReply, message));
         }
-        // A process that has begun to exit gets no further lock. In such a process, this call drops `held`, which releases the lock,
-        // and waits for the end of the process. The call fails if the process still runs after a moment.
+
         let held = keep_unless_process_exits(held).await?;
         let exit_limit = ExitLimit::new(&store.env, held.hold.shared.deadline());
         // From here on, nothing renews the lock in the background or releases it on drop.
         let hold = held.into_hold();
         let deadline = hold.shared.deadline();
         let store_clock = hold.shared.store_clock();
+
         let wall_now = store.env.wall();
         let time_left = deadline - store.env.now();
         let ticket = Ticket {
@@ -146,7 +140,7 @@ impl Lease {
             permits: terms.permits,
             term: terms.ttl,
             expires: wall_now + time_left.as_micros() as Micros,
-            // `ambiguous` says that a request got no reply, and may still reach the store. Then the release has to leave a tombstone.
+            // A request that got no reply may still reach the store after the release.
             tombstone: hold.shared.ambiguous,
         };
         Ok(Self { client, op_timeout: terms.op_timeout, ticket, since: hold.since, deadline, store_clock, exit_limit })
@@ -173,7 +167,8 @@ impl Lease {
         if store.process.has_forked() { Duration::ZERO } else { self.deadline - store.env.now() }
     }
 
-    /// Whether the lock is certainly still held. This does not know whether somebody else with the ticket has released it.
+    /// Whether the lock is certainly still held. This does not know whether somebody else with the ticket has released
+    /// it.
     pub fn is_held(&self) -> bool {
         !self.remaining().is_zero()
     }
@@ -182,8 +177,9 @@ impl Lease {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Lost`] if the store no longer has the lease, or after a [release](Self::release) without a reply. Another kind
-    /// if the store did not answer, or if too few nodes of a quorum can say whether the lease lasts; then the lease is as before.
+    /// [`ErrorKind::Lost`] if the store no longer has the lease, or after a [release](Self::release) without a reply.
+    /// Another kind if the store did not answer, or if too few nodes of a quorum can say whether the lease lasts; then
+    /// the lease is as before.
     ///
     /// # Cancel safety
     ///
@@ -210,9 +206,10 @@ impl Lease {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Lost`] if the store no longer had the lease. Another kind if the store did not answer: release it again, or let
-    /// it expire. After [`NoReply`](ErrorKind::NoReply) the release may still arrive, so this client neither refreshes nor resumes
-    /// the lease any more. Other clients cannot know that: use the ticket there only to release it.
+    /// [`ErrorKind::Lost`] if the store no longer had the lease. Another kind if the store did not answer: release it
+    /// again, or let it expire. After [`NoReply`](ErrorKind::NoReply) the release may still arrive, so this client
+    /// neither refreshes nor resumes the lease any more. Other clients cannot know that: use the ticket there only to
+    /// release it.
     ///
     /// # Cancel safety
     ///
@@ -221,13 +218,15 @@ impl Lease {
         let Ticket { key, id, term, tombstone: needs_tombstone, .. } = self.ticket.clone();
         let tombstone_lasts_for = if needs_tombstone { term } else { Duration::ZERO };
         let op = Op::Release(Release { tombstone: tombstone_lasts_for, ..Release::new(id) });
-        // The client lists this release as unanswered until the reply comes, and refuses to renew the lease meanwhile.
+
+        // The client refuses to renew the lease until the reply comes.
         let earlier_unanswered_release = self.client.unanswered.insert(id, self.client.store.env.now());
         let has_earlier_release = earlier_unanswered_release.is_some();
         // The store may carry out the release at any time from now on, so the lease no longer counts as held.
         let deadline_before = self.deadline;
         let sent = self.client.store.env.now();
         self.count_as_over_from(sent);
+
         let reply = match ask::release(&self.client.store, &key, op, self.op_timeout).await {
             Ok(reply) => reply,
             // This release or the earlier one got no reply, and may still reach the store. So the lease stays over.
@@ -240,12 +239,13 @@ impl Lease {
             }
         };
         self.client.unanswered.remove(id);
-        // The store answers every release with `NotHeld`, and says which role the request had before.
+
         let was_holder = reply.outcome == Outcome::NotHeld { was: Role::Holder };
-        // If the store did not have the lease, it may have carried out the earlier release, which got no reply. That is no loss.
+        // If the store did not have the lease, it may have carried out the earlier release, which got no reply. That is
+        // no loss.
         let was_ours = was_holder || has_earlier_release;
-        // The lease has ended, so its deadline no longer limits the wait of an exiting process.
         self.exit_limit.remove_deadline();
+
         let store = &self.client.store;
         let event = EventKind::Released { held: store.env.now() - self.since, was_ours };
         store.telemetry.report(&key, self.ticket.permits, &Trace::default(), event);
@@ -265,21 +265,21 @@ impl Lease {
             op_timeout,
             keep_for: Duration::ZERO,
         };
+
         let now = client.store.env.now();
-        // The client treats the lease like a new grant from the store. `is_wanted` is false, because we know of no waiter for the lock.
+        // We know of no waiter for the lock.
         let granted =
             Granted { id, fence, now, deadline, ambiguous: request_may_still_arrive, store_clock, is_wanted: false };
-        // This starts the renewals in the background.
         let hold = client.holds.begin(Arc::new(terms), granted);
-        // The new hold has an `ExitLimit` of its own, so that of the lease is no longer needed.
+        // The new hold has an `ExitLimit` of its own.
         exit_limit.remove_deadline();
-        // The guard did not wait in this process's queue of tasks, so it has no entry there.
+
         let task_in_local_queue = None;
         Guard::new(HeldLock::new(client, Some(owner), hold, task_in_local_queue))
     }
 
-    /// Makes the lease last for at least `ttl`, and takes its deadline from the reply. The lease counts as over instead if the store
-    /// no longer has it, or if a release of it got no reply.
+    /// Makes the lease last for at least `ttl`, and takes its deadline from the reply. The lease counts as over instead
+    /// if the store no longer has it, or if a release of it got no reply.
     async fn renew(&mut self, ttl: Duration) -> Result<()> {
         let Ticket { key, id, fence, .. } = self.ticket.clone();
         let sent = self.client.store.env.now();
@@ -289,6 +289,7 @@ impl Lease {
             let why = "its release got no reply, and may still reach the store. Release it again, and take a new lease";
             return Err(Error::new(ErrorKind::Lost, format!("the lease on the lock {key:?} is over: {why}")));
         }
+
         let op = Op::Renew(Renew { id, ttl, fence: fence.get() });
         let reply = ask::apply(&self.client.store, Purpose::Lease, &key, op, self.op_timeout).await?.value;
         let Outcome::Held { fence: stored_fence, until, .. } = reply.outcome else {
@@ -300,9 +301,9 @@ impl Lease {
                 format!("the ticket for {key:?} has another fence than the store: give one that a lease returned");
             return Err(Error::new(ErrorKind::Invalid, message));
         }
+
         let env = &self.client.store.env;
-        // `until` and `reply.now` are on the store's clock. Our deadline counts their difference from when the renewal was sent, and
-        // subtracts a margin for clock drift.
+        // `until` and `reply.now` are on the store's clock, so only their difference means anything here.
         let time_left = Duration::from_micros(until.saturating_sub(reply.now));
         self.deadline = certain_until(sent, time_left);
         self.exit_limit.set_deadline(self.deadline);
@@ -316,7 +317,8 @@ impl Lease {
         self.deadline = moment;
     }
 
-    /// Notes that the store no longer has the lease, so that the process does not wait when it exits. Returns the error for that loss.
+    /// Notes that the store no longer has the lease, so that the process does not wait when it exits. Returns the error
+    /// for that loss.
     fn note_loss_and_make_error(&self) -> Error {
         self.exit_limit.note_loss();
         let message = format!(

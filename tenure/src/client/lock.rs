@@ -1,11 +1,4 @@
 //! A lock, and the builder that sets its options.
-//!
-//! * A *hold* is a granted lock until it ends. Its options are its `Terms`.
-//! * A *lease* is a hold that is not renewed in the background, and outlives its process. Its *term* is the time for which it lasts.
-//! * An *owner* is a name under which requests do not exclude each other.
-//! * The *local queue* has the tasks of this process that wait for one lock. A hold is *passed on* when it goes to the next of them
-//!   without a release in the store. It is *kept* when the client still has it after the last task has released it (`keep_for`).
-//! * The *fallback handler* is the user's function that decides how to go on when the store fails an acquisition.
 
 pub(crate) mod fallback;
 pub(crate) mod options;
@@ -43,8 +36,8 @@ const REENTRY_LIMIT: u32 = 16;
 /// [`LockBuilder::permits`] cannot fail. On a lock that is no semaphore it sets this number, which `build` refuses.
 const INVALID_PERMITS: u32 = 0;
 
-/// A lock that can be acquired any number of times. Creating one does not acquire it. It is cheap to clone, and each acquisition is
-/// independent of the others.
+/// A lock that can be acquired any number of times. Creating one does not acquire it. It is cheap to clone, and each
+/// acquisition is independent of the others.
 #[derive(Clone)]
 pub struct Lock {
     pub(crate) client: Arc<ClientCore>,
@@ -75,9 +68,9 @@ impl Lock {
     ///
     /// # Errors
     ///
-    /// [`Deadlock`](ErrorKind::Deadlock), [`ReentryLimit`](ErrorKind::ReentryLimit) or [`Mismatch`](ErrorKind::Mismatch) if the store
-    /// refuses the request. Another kind if the store fails. After [`NoReply`](ErrorKind::NoReply) the client undoes in the background
-    /// what the store may have done.
+    /// [`Deadlock`](ErrorKind::Deadlock), [`ReentryLimit`](ErrorKind::ReentryLimit) or
+    /// [`Mismatch`](ErrorKind::Mismatch) if the store refuses the request. Another kind if the store fails. After
+    /// [`NoReply`](ErrorKind::NoReply) the client undoes in the background what the store may have done.
     ///
     /// # Cancel safety
     ///
@@ -111,19 +104,19 @@ impl Lock {
     ///
     /// # Errors
     ///
-    /// [`Timeout`](ErrorKind::Timeout) if the lock was busy until the timeout, or until the retries were used up. Also if the timeout
-    /// was too short for the answer of a working store: the message then says so.
-    /// [`Unavailable`](ErrorKind::Unavailable) if the store was failing then. Errors that waiting cannot help with come at once, as from
-    /// [`try_lock`](Self::try_lock).
+    /// [`Timeout`](ErrorKind::Timeout) if the lock was busy until the timeout, or until the retries were used up. Also
+    /// if the timeout was too short for the answer of a working store: the message then says so.
+    /// [`Unavailable`](ErrorKind::Unavailable) if the store was failing then. Errors that waiting cannot help with come
+    /// at once, as from [`try_lock`](Self::try_lock).
     ///
-    /// Without a timeout and without retries the wait lasts through any outage of the store. After 10 s it is reported as
-    /// [`EventKind::Unavailable`](crate::EventKind::Unavailable). A [`fallback`](LockBuilder::fallback) handler is asked when the store
-    /// has failed for the lock's ttl, and for 10 s at least.
+    /// Without a timeout and without retries the wait lasts through any outage of the store. After 10 s it is reported
+    /// as [`EventKind::Unavailable`](crate::EventKind::Unavailable). A [`fallback`](LockBuilder::fallback) handler is
+    /// asked when the store has failed for the lock's ttl, and for 10 s at least.
     ///
     /// # Cancel safety
     ///
-    /// When the future is dropped, its place in the queue goes to the next task of this process, or is given up in the background. So
-    /// does a grant that was on its way.
+    /// When the future is dropped, its place in the queue goes to the next task of this process, or is given up in the
+    /// background. So does a grant that was on its way.
     #[doc(alias("acquire"))]
     pub fn lock(&self) -> Wait<Guard> {
         let lock = self.clone();
@@ -137,16 +130,15 @@ impl Lock {
             Ok(held) => return Ok(Guard::new(held)),
             Err(error) => error,
         };
-        // The wait has failed. `fall_back` asks the handler, or returns the same error if there is none or the store is not to blame.
+
         let time_left = if timeout.is_some() { Some(give_up_at - self.client.store.env.now()) } else { None };
         match fall_back(self, &error, time_left).await? {
             Some(guard) => Ok(guard),
-            // A handler may choose a substitute for this lock. `None` means that the substitute is busy, and no time is left to wait.
+            // The handler's substitute is busy, and no time is left to wait.
             None => Err(error),
         }
     }
 
-    /// When a wait that begins now has to give up.
     fn give_up_at(&self, timeout: Option<Duration>) -> Moment {
         match timeout {
             Some(timeout) => self.client.store.env.now() + timeout,
@@ -166,7 +158,8 @@ impl Lock {
         wait::try_lock(&self.client, &self.request)
     }
 
-    /// Waits until the lock is granted as a [`Lease`], for a term of 10 ms to 7 days. [`Wait::timeout`] limits the wait.
+    /// Waits until the lock is granted as a [`Lease`], for a term of 10 ms to 7 days. [`Wait::timeout`] limits the
+    /// wait.
     ///
     /// # Errors
     ///
@@ -176,15 +169,13 @@ impl Lock {
     ///
     /// As [`lock`](Self::lock).
     pub fn lease(&self, term: Duration) -> Wait<Lease> {
-        // This method returns no `Result`, so the caller gets the error for an invalid term when it awaits the wait.
         let lock_or_error = self.for_lease(term);
         Wait::new(async move |timeout| {
             let lock = lock_or_error?;
             let give_up_at = lock.give_up_at(timeout);
             loop {
                 let held = lock.wait(give_up_at).await?;
-                // This fails if the term is already over, as after a pause of this process. The loop then waits for the lock again,
-                // unless the timeout has passed.
+                // This fails if the term is already over, as after a pause of this process.
                 let lease_or_error = Lease::from_held_lock(held, &lock.request).await;
                 if lease_or_error.is_ok() || lock.client.store.env.now() >= give_up_at {
                     return lease_or_error;
@@ -208,10 +199,11 @@ impl Lock {
         Lease::from_held_lock(held, &lock.request).await.map(Some)
     }
 
-    /// A copy of this lock with the options of a lease: its hold lasts for `term`, and is not renewed, kept or passed on.
+    /// A copy of this lock with the options of a lease: its hold lasts for `term`, and is not renewed, kept or passed
+    /// on.
     fn for_lease(&self, term: Duration) -> Result<Self> {
-        // The term becomes the ttl, so it has to be in the range of valid ttls.
         check_range("term", term, TTL)?;
+
         let terms = Terms {
             ttl: term,
             max_hold: None,
@@ -219,6 +211,7 @@ impl Lock {
             keep_for: Duration::ZERO,
             ..Terms::clone(&self.request.terms)
         };
+
         // A lease always has an owner, because the ticket with which another process resumes it needs the owner's name.
         let owner = self.request.owner.clone().unwrap_or_else(|| random_owner(&self.client));
         let request =
@@ -239,20 +232,21 @@ impl Lock {
     ///
     /// It only reads.
     pub async fn is_locked(&self) -> Result<bool> {
-        // This fails in a forked child, which must not use its parent's client.
         self.client.store.process.check_not_forked()?;
+
         let now = self.client.store.env.now();
         let is_held_by_our_owner = self.client.sharing.is_held(&self.request, now);
         if is_held_by_our_owner {
             return Ok(true);
         }
-        // If this process has the exclusive lock, the local queue knows the answer. It is `true` if a task holds the lock, and `false`
-        // if the client only keeps the lock for a later task (`keep_for`).
+
+        // The local queue says `false` if the client only keeps the lock for a later task (`keep_for`).
         if let Some(is_held) = self.client.queue.is_held_if_known(self.request.key(), now) {
             return Ok(is_held);
         }
-        // This client may be releasing the lock in the background, and a read could still show that hold. So wait until the store
-        // has answered the first attempt of each such release. If that takes too long, read all the same.
+
+        // This client may be releasing the lock in the background, and a read could still show that hold. So wait until
+        // the store has answered the first attempt of each such release. If that takes too long, read all the same.
         if let Some(releases_answered) = self.client.holds.releases_under_way.until_answered(self.request.key()) {
             self.client.store.env.timeout(self.request.terms.op_timeout, releases_answered).await;
         }
@@ -279,8 +273,8 @@ impl fmt::Debug for Lock {
     }
 }
 
-/// Options for one lock, beginning with its client's defaults. Await it to acquire the lock once, or [`build`](Self::build) a
-/// [`Lock`] to acquire it many times.
+/// Options for one lock, beginning with its client's defaults. Await it to acquire the lock once, or
+/// [`build`](Self::build) a [`Lock`] to acquire it many times.
 ///
 /// | option | default | change it to |
 /// | --- | --- | --- |
@@ -366,20 +360,21 @@ impl LockBuilder {
         let permits = valid_permits(&key, permits, limit)?;
         let owner = match owner {
             Some(owner) => Some(valid_owner(owner)?),
-            // Only an owner can acquire a lock again. So a reentrant lock gets one, which the `Lock` and its clones share.
+            // Only an owner can acquire a lock again. So a reentrant lock gets one, which the `Lock` and its clones
+            // share.
             None if options.reentrant.is_some() => Some(random_owner(&client)),
             None => None,
         };
-        // A hold is only passed on under three conditions. The store queues its waiters and has rising fences. The lock is exclusive.
-        // And its tasks wait in the local queue, with neither an owner nor their own delays between retries.
+
         let capabilities = client.store.inner.capabilities();
         let store_allows_passing_on = capabilities.queue && capabilities.fence;
         let is_exclusive = permits == Permits::EXCLUSIVE;
         let options_allow_passing_on = options.local_queue && owner.is_none() && options.retries.is_none();
         let may_pass_on = is_exclusive && options_allow_passing_on && store_allows_passing_on;
-        // The option `keep_for` works only under two conditions. Passing on must be allowed, because a kept hold goes to a later task.
-        // And renewals must be on: with this option, a new hold lasts only for `keep_for`, and a renewal gives it the full ttl.
+        // A kept hold passes on to a later task. And it needs renewals: a new hold lasts only for `keep_for`, until a
+        // renewal gives it the full ttl.
         let may_keep = may_pass_on && options.renewal != Renewal::Off;
+
         let terms = Terms {
             key,
             permits,
@@ -389,9 +384,10 @@ impl LockBuilder {
             op_timeout: options.op_timeout,
             keep_for: if may_keep { options.keep_for } else { Duration::ZERO },
         };
+
         let meta = match &options.meta {
             Some(Ok(meta)) => meta.clone(),
-            // Without metadata of the user, the request names this process. `validate` has already refused an `Err`.
+            // `validate` has already refused an `Err`.
             Some(Err(_)) | None => Meta::encode_for_this_process(options.purpose.as_ref()),
         };
         let request = Request {
@@ -404,8 +400,8 @@ impl LockBuilder {
             retries: options.retries.clone(),
             local_queue: options.local_queue,
             may_pass_on,
-            // If we use `keep_for`, the other processes probably use it too. So when the lock is busy, another process may only be
-            // keeping it, without a task that uses it.
+            // If we use `keep_for`, the other processes probably use it too. So when the lock is busy, another process
+            // may only be keeping it, without a task that uses it.
             may_be_kept: !options.keep_for.is_zero(),
         };
         Ok(Lock { client, request: Arc::new(request), fallback: options.fallback.clone() })

@@ -1,9 +1,7 @@
 //! Several locks at once: all or none.
 //!
-//! A caller that waits takes the locks in the order of their names. So two clients that want some of the same locks never wait for
-//! each other.
-//!
-//! A *hold* is a granted lock until it ends. Dropping its guard releases it in the background.
+//! A caller that waits takes the locks in the order of their names. So two clients that want some of the same locks
+//! never wait for each other.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,10 +19,11 @@ use crate::client::lock::Lock;
 use crate::client::wait::Wait;
 
 impl Client {
-    /// Takes all of the locks if all are free now, or none. Returns `None` if one is busy. The requests are sent together.
+    /// Takes all of the locks if all are free now, or none. Returns `None` if one is busy. The requests are sent
+    /// together.
     ///
-    /// This takes no longer than [`Lock::try_lock`] may take for one of them. Locks that cannot be released by then are released in the
-    /// background.
+    /// This takes no longer than [`Lock::try_lock`] may take for one of them. Locks that cannot be released by then are
+    /// released in the background.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -41,35 +40,38 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] if a name is there twice, or a lock is another client's. Otherwise as [`Lock::try_lock`], for the first
-    /// lock that failed.
+    /// [`ErrorKind::Invalid`] if a name is there twice, or a lock is another client's. Otherwise as [`Lock::try_lock`],
+    /// for the first lock that failed.
     ///
     /// # Cancel safety
     ///
     /// When the future is dropped, the client undoes in the background what the store may have done.
     pub async fn try_lock_all(&self, locks: &[Lock]) -> Result<Option<Guards>> {
         check_names_and_client(&self.core, locks)?;
+
         let env = &self.core.store.env;
         // The whole call, with any releases at its end, gets the time that the slowest lock allows for one reply.
         let longest_op_timeout = locks.iter().map(|lock| lock.request.terms.op_timeout).max().unwrap_or_default();
         let return_by = env.now() + longest_op_timeout;
+
         let mut granted = Vec::new();
         let mut errors = Vec::new();
         for tried in join_all(locks.iter().map(Lock::try_lock)).await {
             match tried {
                 Ok(Some(guard)) => granted.push(guard),
-                // The lock is busy.
                 Ok(None) => {}
                 Err(error) => errors.push(error),
             }
         }
+
         let guards = Guards(granted);
         let are_all_granted = guards.len() == locks.len();
         // A grant is not enough: one hold may have expired while the store took long to grant another.
         if are_all_granted && guards.are_held() {
             return Ok(Some(guards));
         }
-        // A lock is missing, so release the others. A release that is not done by `return_by` goes on in the background.
+
+        // A release that is not done by `return_by` goes on in the background.
         env.timeout(return_by - env.now(), guards.release()).await;
         match errors.into_iter().next() {
             Some(first_error) => Err(first_error),
@@ -77,17 +79,19 @@ impl Client {
         }
     }
 
-    /// Waits until all of the locks are held. [`Wait::timeout`] limits the wait. [`lock_names`](Self::lock_names) takes names
-    /// instead of locks.
+    /// Waits until all of the locks are held. [`Wait::timeout`] limits the wait. [`lock_names`](Self::lock_names) takes
+    /// names instead of locks.
     ///
     /// It takes one after the other. If all are probably free, [`try_lock_all`](Self::try_lock_all) is faster.
     ///
     /// If a hold is lost while others are waited for, as may happen without renewals, it is taken again.
-    /// [`max_hold`](crate::LockBuilder::max_hold) counts for each lock from when it was granted: allow enough time for all.
+    /// [`max_hold`](crate::LockBuilder::max_hold) counts for each lock from when it was granted: allow enough time for
+    /// all.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] as from [`try_lock_all`](Self::try_lock_all), and those of [`Lock::lock`] for each of the locks.
+    /// [`ErrorKind::Invalid`] as from [`try_lock_all`](Self::try_lock_all), and those of [`Lock::lock`] for each of the
+    /// locks.
     ///
     /// # Cancel safety
     ///
@@ -118,14 +122,12 @@ impl Client {
     }
 }
 
-/// A lock that [`lock_all`] has to acquire.
 struct Wanted<'a> {
     /// The lock's index in the caller's list.
     position: usize,
     lock: &'a Lock,
 }
 
-/// A lock that [`lock_all`] has acquired.
 struct Acquired {
     /// The lock's index in the caller's list.
     position: usize,
@@ -138,34 +140,34 @@ pub(crate) async fn lock_all(client: &Arc<ClientCore>, locks: &[Lock], timeout: 
     let env = &client.store.env;
     let give_up_at = timeout.map(|timeout| env.now() + timeout);
     let time_left = || give_up_at.map(|give_up_at| give_up_at - env.now());
+
     let mut wanted: Vec<Wanted> = locks.iter().enumerate().map(|(position, lock)| Wanted { position, lock }).collect();
     wanted.sort_by_key(|wanted| wanted.lock.name());
+
     // `acquired[i]` is the guard of `wanted[i]`.
     let mut acquired: Vec<Acquired> = Vec::new();
     while acquired.len() < wanted.len() {
         let next = &wanted[acquired.len()];
         let guard = next.lock.acquire(time_left()).await?;
         acquired.push(Acquired { position: next.position, guard });
-        // While we waited for `next`, we may have lost an earlier lock. We must not wait for the lost lock while we hold locks with later
-        // names, or two clients could wait for each other for ever. So we try to take the lost lock again without waiting.
+
+        // While we waited for `next`, we may have lost an earlier lock. We must not wait for the lost lock while we
+        // hold locks with later names, or two clients could wait for each other for ever. So we try to take the lost
+        // lock again without waiting.
         while let Some(lost_index) = acquired.iter().position(|acquired| !acquired.guard.is_held()) {
             let time_limit = time_left().unwrap_or(Duration::MAX);
             match env.timeout(time_limit, wanted[lost_index].lock.try_once()).await {
-                // The lock was free.
                 Some(Ok(Some(held))) => acquired[lost_index].guard = Guard::new(held),
-                // The lock is busy, the store failed, or the time is over. Drop the lost guard and all later ones, which releases
-                // their locks. The outer loop then waits for the lost lock.
+                // This releases all later locks, and the outer loop then waits for the lost one.
                 Some(Ok(None) | Err(_)) | None => acquired.truncate(lost_index),
             }
         }
     }
+
     acquired.sort_by_key(|acquired| acquired.position);
     Ok(Guards(acquired.into_iter().map(|acquired| acquired.guard).collect()))
 }
 
-/// # Errors
-///
-/// [`ErrorKind::Invalid`] if a name is there twice, or a lock is another client's.
 fn check_names_and_client(client: &Arc<ClientCore>, locks: &[Lock]) -> Result<()> {
     let mut names = BTreeSet::new();
     for lock in locks {

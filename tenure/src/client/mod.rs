@@ -1,4 +1,4 @@
-//! What users touch: the client, its locks, guards and leases, and their options.
+//! The public API: the client, its locks, guards and leases, and their options.
 //!
 //! It uses all other layers.
 

@@ -1,7 +1,7 @@
 //! Work under a lock in one call: `run`, and its forms that do not wait or are not async.
 //!
-//! The work gets a *view*: a second guard of the same lock, which neither keeps nor releases it. So the work cannot delay the release.
-//! The view is in an `Arc`, because with a reference the compiler would refuse `|guard| async move { … }` and `|_| pay()`.
+//! The work gets only a view of the guard (`Guard::view`), so it cannot delay the release. The view is in an `Arc`,
+//! because with a reference the compiler would refuse `|guard| async move { … }` and `|_| pay()`.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
@@ -19,7 +19,8 @@ use crate::client::lock::{Lock, LockBuilder};
 use crate::client::wait::Wait;
 
 impl LockBuilder {
-    /// Waits for the lock, runs `work`, and releases the lock. If the lock is lost, the work is dropped at its next `await`.
+    /// Waits for the lock, runs `work`, and releases the lock. If the lock is lost, the work is dropped at its next
+    /// `await`.
     ///
     /// ```
     /// # async fn pay(_: u32, _: tenure::Fence) -> std::io::Result<u32> { Ok(1) }
@@ -35,26 +36,27 @@ impl LockBuilder {
     /// # }
     /// ```
     ///
-    /// The result has the work's own error type, which must implement `From<tenure::Error>`. Boxed errors, `anyhow::Error` and
-    /// [`std::io::Error`] do. Rust cannot infer that type between two `?`, so the example names it in the last `Ok`. A plain `Ok` is
-    /// enough if your function returns the result of `run` directly. In a spawned task, the error must be `Send`.
+    /// The result has the work's own error type, which must implement `From<tenure::Error>`. Boxed errors,
+    /// `anyhow::Error` and [`std::io::Error`] do. Rust cannot infer that type between two `?`, so the example names it
+    /// in the last `Ok`. A plain `Ok` is enough if your function returns the result of `run` directly. In a spawned
+    /// task, the error must be `Send`.
     ///
-    /// It calls [`Guard::release`] before it returns, also after an error or a panic of the work. If the store does not answer, the
-    /// release goes on in the background, and you still get the work's result. A clone of the guard does not keep the lock, so a task or
-    /// thread that outlives the work must check [`Guard::is_held`].
+    /// It calls [`Guard::release`] before it returns, also after an error or a panic of the work. If the store does not
+    /// answer, the release goes on in the background, and you still get the work's result. A clone of the guard does
+    /// not keep the lock, so a task or thread that outlives the work must check [`Guard::is_held`].
     ///
     /// To limit the wait, write `.timeout(limit).run(work)`. [`try_run`](Self::try_run) does not wait, and
     /// [`run_blocking`](Self::run_blocking) is for code without async.
     ///
     /// # Errors
     ///
-    /// Those of [`build`](Self::build) and [`Lock::lock`], if the work has not begun. The work's own error, if it returns one.
-    /// Otherwise [`ErrorKind::Lost`], if the client learns that the lock was lost. Some or all of the work may be done then, including
-    /// a commit whose reply was on its way.
+    /// Those of [`build`](Self::build) and [`Lock::lock`], if the work has not begun. The work's own error, if it
+    /// returns one. Otherwise [`ErrorKind::Lost`], if the client learns that the lock was lost. Some or all of the work
+    /// may be done then, including a commit whose reply was on its way.
     ///
-    /// The client always notices an expiry. But if the store loses the lock without a notification, and the hold then stays in this
-    /// process (another task waits for it, its owner has another guard, or `keep_for` keeps it), only the next renewal finds that out.
-    /// To be sure, end the work with [`Guard::refresh`].
+    /// The client always notices an expiry. But if the store loses the lock without a notification, and the hold then
+    /// stays in this process (another task waits for it, its owner has another guard, or `keep_for` keeps it), only the
+    /// next renewal finds that out. To be sure, end the work with [`Guard::refresh`].
     ///
     /// # Cancel safety
     ///
@@ -85,9 +87,11 @@ impl LockBuilder {
         self.build()?.try_run(work).await
     }
 
-    /// Like [`run`](Self::run), for code without async. The work runs on the calling thread, while another thread renews the lock.
+    /// Like [`run`](Self::run), for code without async. The work runs on the calling thread, while another thread
+    /// renews the lock.
     ///
-    /// Nothing can stop such work when the lock is lost. So long work should check [`Guard::is_held`] between its steps.
+    /// Nothing can stop such work when the lock is lost. So long work should check [`Guard::is_held`] between its
+    /// steps.
     ///
     /// ```
     /// # fn main() -> std::io::Result<()> {
@@ -110,7 +114,8 @@ impl LockBuilder {
         run_blocking(block_on(self)?, work)
     }
 
-    /// Like [`run_blocking`](Self::run_blocking), but does not wait. If the lock is busy, it returns `None` and does not call `work`.
+    /// Like [`run_blocking`](Self::run_blocking), but does not wait. If the lock is busy, it returns `None` and does
+    /// not call `work`.
     ///
     /// # Errors
     ///
@@ -212,7 +217,8 @@ impl Wait<Guard> {
 }
 
 impl Wait<Guards> {
-    /// Waits for all locks, runs `work`, and releases them. The work is dropped if any of them is lost. See [`LockBuilder::run`].
+    /// Waits for all locks, runs `work`, and releases them. The work is dropped if any of them is lost. See
+    /// [`LockBuilder::run`].
     ///
     /// # Errors
     ///
@@ -228,58 +234,55 @@ impl Wait<Guards> {
     {
         let guards = self.await?;
         let views = Arc::new(Guards(guards.iter().map(Guard::view).collect()));
-        // `work` may run code or panic before it returns its future. So we call it inside this async block. The call then happens under
-        // `protect`, which stops the work when a lock is lost, and under `catch_unwind`.
-        let work_future = async {
-            // The box keeps a large future from being copied into each future around it, which could overflow the stack.
-            Box::pin(work(views)).await
-        };
-        // A panic of the work is caught, so that the locks are released before `result_of_run` lets the panic go on.
+
+        // The async block, the box and `catch_unwind` have the same reasons as in the function `run` below.
+        let work_future = async { Box::pin(work(views)).await };
         let work_result = AssertUnwindSafe(guards.protect(work_future)).catch_unwind().await;
+
         let releases = join_all(guards.into_vec().into_iter().map(release_after_work)).await;
         let released: Result<()> = releases.into_iter().collect();
         result_of_run(work_result, released)
     }
 }
 
-/// Runs `work` while the lock is held, and then releases the lock.
 async fn run<T, E, F>(guard: Guard, work: impl FnOnce(Arc<Guard>) -> F) -> Result<T, E>
 where
     F: Future<Output = Result<T, E>>,
     E: From<Error>,
 {
-    // `work` may run code or panic before it returns its future. So we call it inside this async block. The call then happens under
-    // `protect`, which stops the work when a lock is lost, and under `catch_unwind`.
+    // `work` may run code or panic before it returns its future, so the call itself has to happen under `protect` and
+    // `catch_unwind`.
     let work_future = async {
         let view = Arc::new(guard.view());
         // The box keeps a large future from being copied into each future around it, which could overflow the stack.
         Box::pin(work(view)).await
     };
-    // A panic of the work could end the process before a release in the background is sent. So the panic is caught here, and
-    // `result_of_run` lets it go on after the release.
+    // A panic of the work could end the process before a release in the background is sent. So the panic is caught
+    // here, and `result_of_run` lets it go on after the release.
     let work_result = AssertUnwindSafe(guard.protect(work_future)).catch_unwind().await;
+
     let released = release_after_work(guard).await;
     result_of_run(work_result, released)
 }
 
-/// As [`run`], on the calling thread. Nothing can stop such work, so this only checks that the lock is held before the work begins.
+/// As [`run`], on the calling thread. Nothing can stop such work, so this only checks that the lock is held before the
+/// work begins.
 fn run_blocking<T, E: From<Error>>(guard: Guard, work: impl FnOnce(&Guard) -> Result<T, E>) -> Result<T, E> {
-    // The outer `Result` says whether the lock was held. The inner one is the work's own, which `result_of_run` returns later.
     let work_if_held = || -> Protected<T, E> {
         guard.check_is_held()?;
         let own_result = guard.span_for_work().in_span(|| work(&guard));
         Ok(own_result)
     };
-    // A panic of the work is caught, so that the lock is released before `result_of_run` lets the panic go on.
     let work_result = catch_unwind(AssertUnwindSafe(work_if_held));
+
     let released = block_on(release_after_work(guard));
     result_of_run(work_result, released)
 }
 
 /// Releases the lock, and fails only if the lock may have been lost during the work.
 ///
-/// It ignores any other error of the release. The client repeats a failed release by itself, and an error would make the caller
-/// repeat work that is done.
+/// It ignores any other error of the release. The client repeats a failed release by itself, and an error would make
+/// the caller repeat work that is done.
 async fn release_after_work(guard: Guard) -> Result<()> {
     let env = guard.store().env.clone();
     let work_ended_at = env.now();
@@ -288,24 +291,27 @@ async fn release_after_work(guard: Guard) -> Result<()> {
         Err(error) if error.is_lost() => error,
         Ok(()) | Err(_) => return Ok(()),
     };
-    // The lock was already lost when the work ended.
+
     if time_left_after_work.is_zero() {
         return Err(lost_error);
     }
-    // The lock still had time left when the work ended. If that time ran out during a slow release, the loss is harmless. Otherwise
-    // the lock was lost before its time, for example because somebody broke it. That may have happened during the work.
+
+    // The lock still had time left when the work ended. If that time ran out during a slow release, the loss is
+    // harmless. Otherwise the lock was lost before its time, for example because somebody broke it. That may have
+    // happened during the work.
     let release_took = env.now() - work_ended_at;
     let ran_out_during_release = release_took >= time_left_after_work;
     if ran_out_during_release { Ok(()) } else { Err(lost_error) }
 }
 
-/// Resumes the work's panic, if there was one. Otherwise it returns the first of these errors: a loss of the lock that stopped the
-/// work, the work's own error, and a loss that the release found.
+/// Resumes the work's panic, if there was one. Otherwise it returns the first of these errors: a loss of the lock that
+/// stopped the work, the work's own error, and a loss that the release found.
 fn result_of_run<T, E: From<Error>>(caught: thread::Result<Protected<T, E>>, released: Result<()>) -> Result<T, E> {
     let protected = match caught {
         Ok(protected) => protected,
         Err(panic) => resume_unwind(panic),
     };
+
     let output_of_work = protected?;
     let value = output_of_work?;
     released?;

@@ -1,6 +1,4 @@
 //! The ticket of a lease, and its text.
-//!
-//! A lease is a lock that stays held when its process ends. Its *term* is the time for which each refresh extends it.
 
 use std::fmt;
 use std::time::{Duration, SystemTime};
@@ -15,10 +13,11 @@ use crate::client::info::to_system_time;
 use crate::hold::terms::TTL;
 use crate::record::{Micros, Owner, Permits, RequestId};
 
-/// The ticket of a [`Lease`](crate::Lease). Anybody who has it can refresh and release the lease, so **keep it secret.**
+/// The ticket of a [`Lease`](crate::Lease). Anybody who has it can refresh and release the lease, so **keep it
+/// secret.**
 ///
-/// Store it as text by [`encode`](Self::encode) and [`decode`](Self::decode), or by `serde`. Invalid tickets are refused.
-/// `Debug` and `Display` do not show the secret part.
+/// Store it as text by [`encode`](Self::encode) and [`decode`](Self::decode), or by `serde`. Invalid tickets are
+/// refused. `Debug` and `Display` do not show the secret part.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Written", into = "Written")]
 pub struct Ticket {
@@ -31,7 +30,7 @@ pub struct Ticket {
     pub(crate) permits: Permits,
     pub(crate) term: Duration,
     pub(crate) expires: Micros,
-    /// Whether the release has to leave a tombstone, which makes the store refuse a late request with this id.
+    /// Whether the release has to leave a tombstone.
     pub(crate) tombstone: bool,
 }
 
@@ -55,7 +54,8 @@ struct Written {
     term_ms: u64,
     /// On the wall clock of the writer, in microseconds since the Unix epoch.
     expires: Micros,
-    /// A request with this id may still arrive after the lease is released. So the release has to make the store refuse that id.
+    /// A request with this id may still arrive after the lease is released. So the release has to make the store refuse
+    /// that id.
     // The alias is the name of this field in tickets of tenure's first version.
     #[serde(alias = "bury")]
     tombstone: bool,
@@ -88,8 +88,8 @@ impl Ticket {
         self.term
     }
 
-    /// When the lease ends unless it is refreshed, by the wall clock of the machine that wrote the ticket. It is for people to
-    /// read: the store decides by its own clock.
+    /// When the lease ends unless it is refreshed, by the wall clock of the machine that wrote the ticket. It is for
+    /// people to read: the store decides by its own clock.
     pub fn expires(&self) -> SystemTime {
         to_system_time(self.expires)
     }
@@ -122,6 +122,7 @@ impl TryFrom<Written> for Ticket {
         if version != VERSION {
             return Err(refused(&format!("has version {version}, and only version {VERSION} is supported")));
         }
+
         let key = Key::new(name)?;
         let id = RequestId::parse(&id).ok_or_else(|| refused("has no valid id"))?;
         let permits =
@@ -129,13 +130,12 @@ impl TryFrom<Written> for Ticket {
         if owner.is_empty() || owner.len() > Owner::MAX {
             return Err(refused("has no valid owner"));
         }
-        // Zero stands for no fence.
         if fence == 0 {
             return Err(refused("has no fence"));
         }
         let term = Duration::from_millis(term_ms);
-        // The term is the ttl of the lease, so it has to be in the range of valid ttls.
         check_range("term", term, TTL)?;
+
         // The first version of tenure wrote `redis-cluster` for a Redis Cluster. That store now has the kind `redis`.
         let store = if store == "redis-cluster" { "redis".to_owned() } else { store };
         Ok(Self {

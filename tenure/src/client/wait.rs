@@ -8,7 +8,8 @@ use futures_util::future::BoxFuture;
 
 use crate::base::error::Result;
 
-/// A wait for a [`Guard`](crate::Guard), a [`Lease`](crate::Lease) or [`Guards`](crate::Guards). It begins when it is awaited.
+/// A wait for a [`Guard`](crate::Guard), a [`Lease`](crate::Lease) or [`Guards`](crate::Guards). It begins when it is
+/// awaited.
 #[must_use = "nothing is requested before it is awaited"]
 pub struct Wait<T> {
     begin: Box<Begin<T>>,
@@ -26,8 +27,8 @@ impl<T> Wait<T> {
         Self { begin: Box::new(|timeout| Box::pin(begin(timeout))), timeout: None }
     }
 
-    /// Gives up after that time. The error's kind says why: [`Timeout`](crate::ErrorKind::Timeout) if the lock was busy for
-    /// all that time, [`Unavailable`](crate::ErrorKind::Unavailable) if the store was failing in the end.
+    /// Gives up after that time. The error's kind says why: [`Timeout`](crate::ErrorKind::Timeout) if the lock was busy
+    /// for all that time, [`Unavailable`](crate::ErrorKind::Unavailable) if the store was failing in the end.
     ///
     /// By default there is no timeout. The wait then also lasts through an outage of the store.
     pub fn timeout(mut self, timeout: Duration) -> Self {

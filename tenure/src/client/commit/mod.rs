@@ -12,11 +12,6 @@
 //! ```
 //!
 //! The data has to be in the store that keeps the locks: one Redis, or one slot of a Redis Cluster.
-//!
-//! * A *hold* is a granted lock until it ends.
-//! * A released hold may be *passed on*: it goes directly to the next task of this process, and the store learns of that later.
-//! * A *verdict* is the store's decision on a transaction: it was committed, or why it was not.
-//! * To *resolve* a transaction is to ask the store for its verdict. The store rolls the transaction back if it is still undecided.
 
 mod report;
 mod writes;
@@ -47,7 +42,6 @@ const DEFAULT_RETENTION: Duration = Duration::from_secs(3600);
 const RETENTION_LIMITS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30 * 24 * 3600));
 /// The store's clock may run faster than ours by a hundredth.
 const FASTEST_CLOCK_RATE: f64 = 1.01;
-/// The delays before the store is asked again.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
 
 /// A fenced commit: writes that the store carries out together, and only while the locks are held.
@@ -76,8 +70,8 @@ pub struct Transaction {
 }
 
 impl Lock {
-    /// Waits for the lock, and begins a transaction under it. The end of the transaction releases the lock. [`Wait::timeout`] limits
-    /// the wait.
+    /// Waits for the lock, and begins a transaction under it. The end of the transaction releases the lock.
+    /// [`Wait::timeout`] limits the wait.
     ///
     /// # Errors
     ///
@@ -116,7 +110,6 @@ impl Guards {
 }
 
 impl Transaction {
-    /// Waits for the locks, and begins a transaction that owns their guards.
     fn take_locks(client: Arc<ClientCore>, locks: Vec<Lock>) -> Wait<Self> {
         Wait::new(async move |timeout| {
             check_has_commits(&client.store)?;
@@ -126,11 +119,11 @@ impl Transaction {
         })
     }
 
-    /// Begins a transaction under the holds of `guards`. The caller keeps the guards.
     fn begin(guards: &[Guard]) -> Result<Self> {
         let holds: Vec<Hold> = guards.iter().map(|guard| guard.held.hold.clone()).collect();
         let Some(first_hold) = holds.first() else { return Err(invalid("a transaction needs at least one lock")) };
         let client = guards[0].held.client.clone();
+
         client.check_open()?;
         let store = &client.store;
         check_has_commits(store)?;
@@ -138,7 +131,7 @@ impl Transaction {
             let message = "a transaction needs its lock, but the guard is degraded: try again later";
             return Err(Error::new(ErrorKind::Unavailable, message));
         }
-        // The id says until when, by the store's clock, the transaction may be committed. Random bits make the id unique.
+
         let until = latest_store_time(store, first_hold) + micros(DEFAULT_RETENTION);
         let txid = Txid { lock: first_hold.key().clone(), until, bits: store.env.random_bits() };
         Ok(Self { txid, client, holds, guards: Vec::new(), steps: Vec::new(), retention: DEFAULT_RETENTION })
@@ -175,7 +168,8 @@ impl Transaction {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::NoReply`]: no reply came, or only an error of a proxy. Either everything was written, or nothing: [`Client::resolve`] finds out.
+    /// [`ErrorKind::NoReply`]: no reply came, or only an error of a proxy. Either everything was written, or nothing:
+    /// [`Client::resolve`] finds out.
     ///
     /// After any other error, nothing was written, and nothing ever will be:
     ///
@@ -191,17 +185,17 @@ impl Transaction {
     /// When the future is dropped, the transaction may have been committed, or may still be until the lock is released.
     /// [`Client::resolve`] returns the outcome.
     pub async fn commit(mut self) -> Result<()> {
-        // `send_to_store` consumes the transaction. The locks that it took itself are taken out first, to be released afterwards.
         let guards = Guards(std::mem::take(&mut self.guards));
-        // The report emits an event with the outcome when it is dropped, also if this future is cancelled.
         let mut report = Report::begin(&self);
         let txid = self.txid.clone();
         let tracing_span = report.span.clone();
         let verdict = tracing_span.instrument(self.send_to_store()).await;
         report.verdict = Some(verdict.clone());
         drop(report);
+
         // A release that fails does not change the outcome, and goes on in the background.
         let _ = guards.release().await;
+
         match verdict {
             Ok(verdict) => match verdict.why_not_committed() {
                 None => Ok(()),
@@ -221,16 +215,16 @@ impl Transaction {
     /// Forgets the staged writes, as dropping it does.
     pub fn rollback(self) {}
 
-    /// Sends the commit, unless a hold is already over, and returns the verdict. If the store no longer has one of the holds, this
-    /// marks that hold as lost.
+    /// Sends the commit, unless a hold is already over, and returns the verdict. If the store no longer has one of the
+    /// holds, this marks that hold as lost.
     async fn send_to_store(self) -> Result<Verdict> {
         let Self { txid, client, holds, steps, retention, .. } = self;
         check_range("outcome_retention", retention, RETENTION_LIMITS)?;
         check_has_commits(&client.store)?;
+
         let now = client.store.env.now();
-        // When a hold is passed on to the next task, the store still sees the same holder. If our commit arrived after that, the store
-        // would accept it while the next task has the lock. So `begin_commit` forbids passing the hold on until `end_commit`.
-        // `begin_commit` returns false if the hold is over already.
+        // When a hold is passed on to the next task, the store still sees the same holder. If our commit arrived after
+        // that, the store would accept it while the next task has the lock. So no hold may pass on until `end_commit`.
         for (index, hold) in holds.iter().enumerate() {
             let has_begun = if hold.is_held(now) { client.holds.begin_commit(hold) } else { false };
             if !has_begun {
@@ -239,19 +233,20 @@ impl Transaction {
                 return Ok(Verdict::NotHeld { lock: hold.key().clone() });
             }
         }
+
         let commit = Commit { txid, holds: holds.iter().map(hold_to_check).collect(), steps, retention };
         let op_timeout = holds.iter().map(|hold| hold.shared.terms.op_timeout).max().unwrap_or_default();
         let verdict = ask_for_verdict(&client.store, op_timeout, Question::Commit(commit)).await;
+
         // A commit with an unknown outcome may still be on its way. Its holds must then never be passed on.
         let may_still_arrive = verdict.as_ref().is_err_and(is_uncertain);
         if !may_still_arrive {
             end_commit(&client, &holds);
         }
-        // If the store no longer has one of the holds, `Event::Gone` marks it as lost, so that its guard learns of that.
+
         if let Ok(Verdict::NotHeld { lock }) = &verdict {
             for hold in &holds {
                 let is_missing_in_store = hold.key() == lock;
-                // `end` is `None` while the client has neither released nor lost the hold.
                 if is_missing_in_store && hold.end().is_none() {
                     client.holds.handle(&hold.shared, Event::Gone);
                 }
@@ -263,14 +258,14 @@ impl Transaction {
 
 /// The latest time that the store's clock can show now, estimated from its last reply for this hold.
 fn latest_store_time(store: &ClientStore, hold: &Hold) -> Micros {
-    // If no reply had the store's time, use the fence: it is derived from the store's time at the grant, in microseconds.
+    // If no reply had the store's time, use the fence: it is derived from the store's time at the grant, in
+    // microseconds.
     let reading_at_grant = ClockReading { now: hold.fence.get(), at: hold.since };
     let reading = hold.shared.store_clock().unwrap_or(reading_at_grant);
     let elapsed = store.env.now() - reading.at;
     reading.now + micros(elapsed.mul_f64(FASTEST_CLOCK_RATE))
 }
 
-/// What the store needs to check a hold.
 fn hold_to_check(hold: &Hold) -> CommitHold {
     CommitHold { lock: hold.key().clone(), id: hold.shared.id, fence: hold.fence.get() }
 }
@@ -288,8 +283,8 @@ fn is_uncertain(error: &Error) -> bool {
 }
 
 impl Client {
-    /// Waits for all of these locks, as [`lock_all`](Self::lock_all) does, and begins a transaction under them. The end of the
-    /// transaction releases the locks.
+    /// Waits for all of these locks, as [`lock_all`](Self::lock_all) does, and begins a transaction under them. The end
+    /// of the transaction releases the locks.
     ///
     /// # Errors
     ///
@@ -335,7 +330,6 @@ impl Client {
         let store = &self.core.store;
         check_has_commits(store)?;
         match ask_for_verdict(store, self.options.op_timeout, Question::Resolve(txid.clone())).await? {
-            // The time for which the store keeps the outcome is over.
             Verdict::TooLate => {
                 let message = format!(
                     "the store has forgotten the outcome of the transaction {txid}, and will not carry it out any more. Resolve \
@@ -364,8 +358,8 @@ impl Question {
     }
 }
 
-/// Asks the store, and asks again when no reply comes. Each attempt may take `op_timeout`, and the last one begins within twice
-/// that time.
+/// Asks the store, and asks again when no reply comes. Each attempt may take `op_timeout`, and the last one begins
+/// within twice that time.
 ///
 /// # Errors
 ///
@@ -376,16 +370,16 @@ async fn ask_for_verdict(store: &Arc<ClientStore>, op_timeout: Duration, questio
     let mut backoff = BACKOFF;
     // The error of the last attempt that got no reply. The store may have carried out that attempt.
     let mut last_no_reply: Option<Error> = None;
+
     loop {
         match ask_once(store, op_timeout, question.clone()).await {
             Ok(answer) => return verdict_if_known(answer, last_no_reply),
-            // No reply came, so ask again.
             Err(error) if error.is_ambiguous() => last_no_reply = Some(error),
             // This attempt certainly did nothing. But an earlier one has left the outcome unknown, so ask again.
             Err(_) if last_no_reply.is_some() => {}
-            // No attempt has done anything.
             Err(error) => return Err(error),
         }
+
         let delay = backoff.next_jittered_delay(&store.env);
         if store.env.now() + delay >= give_up_at {
             return Err(last_no_reply.expect("the loop only goes on after an attempt that got no reply"));
@@ -394,13 +388,14 @@ async fn ask_for_verdict(store: &Arc<ClientStore>, op_timeout: Duration, questio
     }
 }
 
-/// The verdict in an answer, or an error if the outcome stays unknown. `earlier_no_reply` is the error of an earlier attempt that got
-/// no reply.
+/// The verdict in an answer, or an error if the outcome stays unknown. `earlier_no_reply` is the error of an earlier
+/// attempt that got no reply.
 fn verdict_if_known(answer: Answer<Verdict>, earlier_no_reply: Option<Error>) -> Result<Verdict> {
-    // An attempt sends its question twice if the store hangs up. `first_send_error` is set if the first copy got no reply.
+    // An attempt sends its question twice if the store hangs up, so its first copy may have got no reply too.
     let Answer { value: verdict, first_send_error } = answer;
     match earlier_no_reply.or(first_send_error) {
-        // `TooLate` says that the store no longer keeps the outcome. The question that got no reply may have committed the transaction.
+        // `TooLate` says that the store no longer keeps the outcome. The question that got no reply may have committed
+        // the transaction.
         Some(no_reply) if verdict == Verdict::TooLate => Err(no_reply),
         _ => Ok(verdict),
     }
@@ -411,17 +406,11 @@ async fn ask_once(store: &Arc<ClientStore>, op_timeout: Duration, question: Arc<
     ask::one_attempt(store, Purpose::Commit, no_key, op_timeout, move |store| question.clone().send(store)).await
 }
 
-/// Fails with [`ErrorKind::Unsupported`] if the store has no fenced commits.
 fn check_has_commits(store: &ClientStore) -> Result<()> {
     commit_store(&*store.inner)?;
     Ok(())
 }
 
-/// The store's fenced commits.
-///
-/// # Errors
-///
-/// [`ErrorKind::Unsupported`] if it has none.
 fn commit_store(store: &dyn Store) -> Result<&dyn CommitStore> {
     store.commit_store().ok_or_else(|| {
         let kind = store.capabilities().kind;

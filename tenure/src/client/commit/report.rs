@@ -1,6 +1,4 @@
 //! The event that says how a commit ended.
-//!
-//! A *verdict* is the store's decision on a transaction. The `cause` of an event is one word, which becomes a label of the metrics.
 
 use std::sync::Arc;
 
@@ -27,11 +25,12 @@ pub(super) struct Report {
 impl Report {
     pub(super) fn begin(transaction: &Transaction) -> Self {
         let Transaction { client, txid, holds, steps, .. } = transaction;
-        // An event names one lock and its permits, so take the first lock. A transaction always has one: `None` does not occur.
+        // An event names only one lock. A transaction always has one: `None` does not occur.
         let permits = match holds.first() {
             Some(first_hold) => first_hold.shared.terms.permits,
             None => Permits::EXCLUSIVE,
         };
+
         Self {
             store: client.store.clone(),
             txid: txid.clone(),
@@ -48,7 +47,6 @@ impl Drop for Report {
         let txid = self.txid.clone();
         let took = self.store.env.now() - self.since;
         let event = match &self.verdict {
-            // The future of the commit was dropped before there was a verdict.
             None => EventKind::CommitUnknown { txid, took, cause: "cancelled" },
             Some(Err(error)) if is_uncertain(error) => EventKind::CommitUnknown { txid, took, cause: "no_reply" },
             // After any other error, nothing was written. Either the transaction is invalid, or the store is to blame.
@@ -56,12 +54,12 @@ impl Drop for Report {
                 let cause = if error.kind() == ErrorKind::Invalid { "refused" } else { "store" };
                 EventKind::RolledBack { txid, took, cause, message: error.to_string() }
             }
-            // The store has decided.
             Some(Ok(verdict)) => match verdict.why_not_committed() {
                 None => EventKind::Committed { txid, took },
                 Some(why) => EventKind::RolledBack { txid, took, cause: why.metric_label, message: why.message },
             },
         };
+
         self.store.telemetry.report(&self.txid.lock, self.permits, &self.span, event);
     }
 }

@@ -100,10 +100,10 @@ impl Transaction {
     ) -> &mut Self {
         let key = to_bytes(key);
         let args = args.map(Bytes::from);
+
         // Consecutive items of one collection become one command: `RPUSH k a` and `RPUSH k b` become `RPUSH k a b`.
         if let Some(CommitStep::Write { command: last_command, key: last_key, args: last_args }) = self.steps.last_mut()
         {
-            // Only the commands for hashes, lists, sets and sorted sets take several items.
             let takes_several_items = collection_type_of(command).is_some();
             let is_same_command_and_key = *last_command == command && *last_key == key;
             let has_room = last_args.len() + args.len() <= MAX_ARGS;
@@ -112,6 +112,7 @@ impl Transaction {
                 return self;
             }
         }
+
         self.steps.push(CommitStep::Write { command, key, args: Vec::from(args) });
         self
     }

@@ -29,7 +29,8 @@ pub enum Fallback {
     /// Go on without a lock: nobody is excluded. The guard is degraded, and has no fence. It is only lost when its
     /// [`max_hold`](crate::LockBuilder::max_hold) has passed, if that option is set.
     Unlocked,
-    /// Take this lock instead, within what is left of the timeout. After [`Lock::try_lock`], take it only if it is free.
+    /// Take this lock instead, within what is left of the timeout. After [`Lock::try_lock`], take it only if it is
+    /// free.
     ///
     /// It excludes only those who take it too. The guard is degraded and has no fence, because fences of two stores
     /// cannot be compared. The lock may have a fallback of its own.
@@ -51,22 +52,20 @@ impl fmt::Debug for Handler {
     }
 }
 
-/// Asks the handler what to do after an acquisition failed with `error`, and does it. If there is no handler, or the store is not to
-/// blame, this returns `error`.
+/// Asks the handler what to do after an acquisition failed with `error`, and does it. If there is no handler, or the
+/// store is not to blame, this returns `error`.
 ///
-/// `time_left` is the rest of the timeout, or `None` for a wait without one. The result is `None` if the handler named another lock,
-/// that lock is busy, and no time is left.
+/// `time_left` is the rest of the timeout, or `None` for a wait without one. The result is `None` if the handler named
+/// another lock, that lock is busy, and no time is left.
 pub(crate) fn fall_back<'a>(
     lock: &'a Lock,
     error: &'a Error,
     time_left: Option<Duration>,
 ) -> BoxFuture<'a, Result<Option<Guard>>> {
-    // The handler may name a lock that has a handler too. So this future is recursive, and needs a box.
     Box::pin(async move {
         match ask_handler(lock, error).await? {
             Fallback::Unlocked => {
-                // A process that has begun to exit must get no new guard, not even one without a lock. In such a process,
-                // `stop_if_process_exits` never returns `Ok`.
+                // A process that has begun to exit must get no new guard, not even one without a lock.
                 stop_if_process_exits().await?;
                 report(lock, EventKind::Degraded { locked: false, error: error.to_string() });
                 let without_lock = HeldLock::unlocked(lock.client.clone(), lock.request.terms.clone());
@@ -102,14 +101,14 @@ async fn ask_handler(lock: &Lock, error: &Error) -> Result<Fallback> {
         Some(Handler(handler)) if is_store_failure(error) => handler,
         _ => return Err(error.clone()),
     };
+
     let handler_error = match handler(lock.name().to_owned(), error.clone()).await {
         Ok(fallback) => return Ok(fallback),
         Err(handler_error) => handler_error,
     };
+
     match handler_error.downcast::<Error>() {
-        // The handler returned one of this crate's errors, perhaps the one that it got. The caller gets that error unchanged.
         Ok(tenure_error) => Err(*tenure_error),
-        // The handler returned an error of another type, which becomes the source of ours.
         Err(user_error) => {
             let name = lock.name();
             let message = format!("lock {name:?}: {user_error} (the fallback handler was asked because of: {error})");

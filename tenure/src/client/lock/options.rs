@@ -62,18 +62,22 @@ impl Options {
         check_range("ttl", self.ttl, TTL)?;
         check_range("queue_ttl", self.queue_ttl, Waiting::QUEUE_TTL)?;
         check_range("op_timeout", self.op_timeout, Self::OP_TIMEOUT)?;
-        // Zero turns `keep_for` off. With any other value, a new hold uses `keep_for` in place of `ttl` until its first renewal.
-        // So `keep_for` has to be a valid ttl, and must not be longer than `ttl`.
+
+        // Zero turns `keep_for` off. With any other value, a new hold uses `keep_for` in place of `ttl` until its first
+        // renewal. So `keep_for` has to be a valid ttl, and must not be longer than `ttl`.
         if !self.keep_for.is_zero() {
             let (shortest_ttl, _) = TTL;
             check_range("keep_for", self.keep_for, (shortest_ttl, self.ttl))?;
         }
+
         if let Renewal::Every(interval) = self.renewal {
             let shortest = self.ttl / 100;
-            // The client trusts a hold for its ttl minus a margin for clock drift. The renewal has to begin before that time is over.
+            // The client trusts a hold for its ttl minus a margin for clock drift. The renewal has to begin before that
+            // time is over.
             let longest = certain_for(self.ttl) - Duration::from_millis(1);
             check_range("watchdog_interval", interval, (shortest, longest))?;
         }
+
         if let Some(max_hold) = self.max_hold
             && max_hold < Duration::from_millis(1)
         {
@@ -84,6 +88,7 @@ impl Options {
         if self.reentrant == Some(0) {
             return Err(invalid("reentrant(0) allows no request at all: give at least 1"));
         }
+
         match &self.meta {
             Some(Err(encoding_error)) => return Err(encoding_error.clone()),
             Some(Ok(meta)) if meta.len() > META_MAX => {
@@ -103,15 +108,15 @@ impl Options {
 /// The setters that a client's and a lock's builder share.
 macro_rules! option_setters {
     () => {
-        /// The options of this builder, for a change. It copies them first if a client or another builder shares them.
         fn options_mut(&mut self) -> &mut $crate::client::lock::options::Options {
             std::sync::Arc::make_mut(&mut self.options)
         }
 
-        /// The time for which the store keeps the lock for a holder that does not renew it: 30 s by default, 10 ms to 7 days.
+        /// The time for which the store keeps the lock for a holder that does not renew it: 30 s by default, 10 ms to 7
+        /// days.
         ///
-        /// After a crash of the holder, others wait this long. And a holder that is cut off from the store loses the lock
-        /// after this time.
+        /// After a crash of the holder, others wait this long. And a holder that is cut off from the store loses the
+        /// lock after this time.
         #[doc(alias("expiry", "with_expiry", "with_ttl", "lease_time"))]
         pub fn ttl(mut self, ttl: Duration) -> Self {
             self.options_mut().ttl = ttl;
@@ -121,17 +126,18 @@ macro_rules! option_setters {
         /// How long a waiter stays queued without refreshing its entry: 3 s by default, 10 ms to 1 h. If the
         /// [`ttl`](Self::ttl) is shorter, that counts.
         ///
-        /// Waiters refresh their entry after a third of this time. If one dies at the head of the queue, the others wait this long at
-        /// most. One that was paused for longer is queued again at the back.
+        /// Waiters refresh their entry after a third of this time. If one dies at the head of the queue, the others
+        /// wait this long at most. One that was paused for longer is queued again at the back.
         ///
-        /// A waiter with 16 or more ahead of it asks more rarely the longer it waits. Its entry lasts up to four times as long.
+        /// A waiter with 16 or more ahead of it asks more rarely the longer it waits. Its entry lasts up to four times
+        /// as long.
         pub fn queue_ttl(mut self, queue_ttl: Duration) -> Self {
             self.options_mut().queue_ttl = queue_ttl;
             self
         }
 
-        /// Whether the lock is renewed in the background for as long as its guard lives: it is by default, at adaptive times.
-        /// Without, call [`Guard::refresh`](crate::Guard::refresh).
+        /// Whether the lock is renewed in the background for as long as its guard lives: it is by default, at adaptive
+        /// times. Without, call [`Guard::refresh`](crate::Guard::refresh).
         pub fn watchdog(mut self, on: bool) -> Self {
             use $crate::hold::terms::Renewal;
             self.options_mut().renewal = if on { Renewal::Adaptive } else { Renewal::Off };
@@ -140,8 +146,8 @@ macro_rules! option_setters {
 
         /// Renews the lock in the background at a fixed interval, from a hundredth of the ttl to less than the ttl.
         ///
-        /// By default the interval adapts to the store: a third of the ttl, and less if the store answers slowly or fails often,
-        /// so that three attempts always fit into the remaining time:
+        /// By default the interval adapts to the store: a third of the ttl, and less if the store answers slowly or
+        /// fails often, so that three attempts always fit into the remaining time:
         ///
         /// ```text
         /// interval = min(ttl/3, ttl − margin − 5·attempt) · (1 − failures), and at least ttl/10
@@ -149,8 +155,8 @@ macro_rules! option_setters {
         /// failures = the share of recent requests that failed
         /// ```
         ///
-        /// [`Client::health`](crate::Client::health) has the measured values. If one attempt takes longer than a sixth of the
-        /// ttl, three do not fit: the ttl is too short for this store.
+        /// [`Client::health`](crate::Client::health) has the measured values. If one attempt takes longer than a sixth
+        /// of the ttl, three do not fit: the ttl is too short for this store.
         pub fn watchdog_interval(mut self, interval: Duration) -> Self {
             self.options_mut().renewal = $crate::hold::terms::Renewal::Every(interval);
             self
@@ -158,19 +164,20 @@ macro_rules! option_setters {
 
         /// The longest time for which the lock may be held at all. By default there is no limit.
         ///
-        /// After this time the hold is over, even if all renewals succeeded: [`Guard::lost`](crate::Guard::lost) completes with
-        /// [`Loss::MaxHold`](crate::Loss::MaxHold), and the lock is released in the background. Without this limit, a
-        /// program that hangs keeps its lock, because renewals do not depend on it. So does a guard that is leaked.
+        /// After this time the hold is over, even if all renewals succeeded: [`Guard::lost`](crate::Guard::lost)
+        /// completes with [`Loss::MaxHold`](crate::Loss::MaxHold), and the lock is released in the background. Without
+        /// this limit, a program that hangs keeps its lock, because renewals do not depend on it. So does a guard that
+        /// is leaked.
         pub fn max_hold(mut self, limit: Duration) -> Self {
             self.options_mut().max_hold = Some(limit);
             self
         }
 
-        /// Asks the store again after each of these delays, and gives up when they end. By default the client asks as often as
-        /// needed, and never gives up.
+        /// Asks the store again after each of these delays, and gives up when they end. By default the client asks as
+        /// often as needed, and never gives up.
         ///
-        /// A notification still wakes the waiter at once. A delay is at least a millisecond. The closure makes the delays for each
-        /// wait, for example with the crate `backon`:
+        /// A notification still wakes the waiter at once. A delay is at least a millisecond. The closure makes the
+        /// delays for each wait, for example with the crate `backon`:
         ///
         /// ```
         /// # #[tokio::main(flavor = "current_thread")]
@@ -204,12 +211,13 @@ macro_rules! option_setters {
             self.retry(move || std::iter::repeat_n(interval, times as usize))
         }
 
-        /// Whether tasks of this process that want the same lock queue up locally, so that only a few of them ask the store: they
-        /// do by default.
+        /// Whether tasks of this process that want the same lock queue up locally, so that only a few of them ask the
+        /// store: they do by default.
         ///
-        /// An exclusive lock may then pass from task to task without the store, each time with a later fence, until another process
-        /// asks for it. If the notification of that is lost, the other process waits up to 5 s longer. This does not apply to a
-        /// quorum, a ring or Kubernetes, to an [owner](crate::Client::owner), and with [`retry`](Self::retry).
+        /// An exclusive lock may then pass from task to task without the store, each time with a later fence, until
+        /// another process asks for it. If the notification of that is lost, the other process waits up to 5 s longer.
+        /// This does not apply to a quorum, a ring or Kubernetes, to an [owner](crate::Client::owner), and with
+        /// [`retry`](Self::retry).
         ///
         /// If the process has more than eight readers, further ones may share a hold and its fence.
         ///
@@ -231,8 +239,8 @@ macro_rules! option_setters {
         /// If this client already holds the lock for the owner with the same permits and options, it is acquired again
         /// without asking the store: the guards share one hold.
         ///
-        /// Two counts are limited, and a request fails as [`ReentryLimit`](crate::ErrorKind::ReentryLimit) if one of them is at
-        /// `max`:
+        /// Two counts are limited, and a request fails as [`ReentryLimit`](crate::ErrorKind::ReentryLimit) if one of
+        /// them is at `max`:
         ///
         /// * the owner's guards of **this client**;
         /// * the owner's holds and waiters in the store, of all clients. Guards that share a hold count as one there.
@@ -243,18 +251,18 @@ macro_rules! option_setters {
             self
         }
 
-        /// How long the client keeps the lock after it was released, so that this process can take it again without asking the
-        /// store: zero by default, up to the [`ttl`](Self::ttl).
+        /// How long the client keeps the lock after it was released, so that this process can take it again without
+        /// asking the store: zero by default, up to the [`ttl`](Self::ttl).
         ///
-        /// If another process asks for the lock meanwhile, the client releases it at once. Programs that use another library have to
-        /// wait, and so has everybody if the store has no notifications.
+        /// If another process asks for the lock meanwhile, the client releases it at once. Programs that use another
+        /// library have to wait, and so has everybody if the store has no notifications.
         ///
-        /// If this process crashes, others wait for that time at most, or for the [`queue_ttl`](Self::queue_ttl) if that is longer: a
-        /// hold has this time as its ttl at first, and its whole ttl when it is renewed. So choose it longer than the store ever
-        /// pauses: a second rather than 100 ms.
+        /// If this process crashes, others wait for that time at most, or for the [`queue_ttl`](Self::queue_ttl) if
+        /// that is longer: a hold has this time as its ttl at first, and its whole ttl when it is renewed. So choose it
+        /// longer than the store ever pauses: a second rather than 100 ms.
         ///
-        /// Use the same time in all processes: then [`try_lock`](crate::Lock::try_lock) asks twice, because the lock may be free a
-        /// moment later. It has no effect without the [local queue](Self::local_queue).
+        /// Use the same time in all processes: then [`try_lock`](crate::Lock::try_lock) asks twice, because the lock
+        /// may be free a moment later. It has no effect without the [local queue](Self::local_queue).
         pub fn keep_for(mut self, time: Duration) -> Self {
             self.options_mut().keep_for = time;
             self
@@ -262,8 +270,8 @@ macro_rules! option_setters {
 
         /// The time limit for one reply of the store: 2 s by default, 1 ms to 10 min.
         ///
-        /// A `try_lock` or a read fails after it. A renewal or the request of a wait is repeated, but its late reply still counts.
-        /// A release, a `refresh` and a job get more time while the store is known to be slow.
+        /// A `try_lock` or a read fails after it. A renewal or the request of a wait is repeated, but its late reply
+        /// still counts. A release, a `refresh` and a job get more time while the store is known to be slow.
         pub fn op_timeout(mut self, timeout: Duration) -> Self {
             self.options_mut().op_timeout = timeout;
             self
@@ -281,7 +289,8 @@ macro_rules! option_setters {
             self
         }
 
-        /// The same for a value of your own type, in the format of `codec`. A value that cannot be encoded is an invalid option.
+        /// The same for a value of your own type, in the format of `codec`. A value that cannot be encoded is an
+        /// invalid option.
         pub fn meta_as<T: serde::Serialize>(mut self, codec: &impl $crate::Codec, value: &T) -> Self {
             self.options_mut().meta = Some(codec.encode(value).map(bytes::Bytes::from));
             self
@@ -289,12 +298,12 @@ macro_rules! option_setters {
 
         /// A handler that decides how to go on when the store fails an acquisition, after all retries.
         ///
-        /// It gets the name of the lock and the error. It returns a [`Fallback`](crate::Fallback), to go on without the lock or to
-        /// take another one. Or it returns an error, which becomes the [source](std::error::Error::source) of the acquisition's
-        /// error; if it returns the error that it got, the acquisition fails with that one.
+        /// It gets the name of the lock and the error. It returns a [`Fallback`](crate::Fallback), to go on without the
+        /// lock or to take another one. Or it returns an error, which becomes the [source](std::error::Error::source)
+        /// of the acquisition's error; if it returns the error that it got, the acquisition fails with that one.
         ///
-        /// The handler is not called if the lock was busy, or if the request was refused. It may take longer than the timeout.
-        /// [`EventKind::Degraded`](crate::EventKind::Degraded) reports what it allowed, and
+        /// The handler is not called if the lock was busy, or if the request was refused. It may take longer than the
+        /// timeout. [`EventKind::Degraded`](crate::EventKind::Degraded) reports what it allowed, and
         /// [`Guard::is_degraded`](crate::Guard::is_degraded) is true. The next acquisition asks the store again. A
         /// [lease](crate::Lock::lease) never uses the handler.
         ///
