@@ -1,10 +1,7 @@
 //! Decides which slots were missed or skipped, and why, and adds them to the job's [gaps](super::gaps).
 //!
-//! A *slot* is a scheduled time, and a *gap* is slots in a row that did not run. Such a slot was *skipped* if the user has asked for
-//! that, and otherwise it was *missed*. The job's *state* in the store names the slot that is *expected* to run next.
-//!
-//! A *cause* is a reason together with the time that it covers. A slot gets the first cause that covers its time, or else a *fallback*.
-//! A cause needs evidence: the job's pause, its latest run, or an [obstacle](super::obstacle) that has kept a machine from starting it.
+//! A slot gets the first cause that covers its time, or else a fallback. A cause needs evidence: the job's pause, its
+//! latest run, or an [obstacle](super::obstacle) that has kept a machine from starting it.
 
 use std::time::Duration;
 
@@ -76,8 +73,8 @@ struct Findings {
 }
 
 impl Visit<'_> {
-    /// Finds the expected slots that did not run, and adds them to the stored gaps. If that changes the gaps, it has the job's alerts
-    /// checked again.
+    /// Finds the expected slots that did not run, and adds them to the stored gaps. If that changes the gaps, it has
+    /// the job's alerts checked again.
     pub(super) async fn record_gaps(&self) -> Result<()> {
         let Plan { client, key, alerts, .. } = self.plan;
         let stored_text = &self.state.timetable.schedule;
@@ -85,22 +82,21 @@ impl Visit<'_> {
             // The job is new, so no slot was expected.
             return Ok(());
         }
-        // We record the slots of the stored schedule. We only have to parse that schedule if it differs from ours.
+
+        // The gaps are slots of the stored schedule. Ours stands in if that one is the same, or cannot be parsed.
         let parsed_schedule =
             if self.plan.has_same_schedule(self.state) { None } else { Schedule::of_text(stored_text) };
-        // Our own schedule stands in if the stored one is the same, or cannot be parsed.
         let schedule = parsed_schedule.as_ref().unwrap_or(&self.plan.schedule);
         let slots = self.slots(schedule)?;
         let findings = self.findings(&slots).await?;
 
-        // This machine has a local copy of the stored gaps. `alerts` keeps that copy, because the gaps are a source of alerts.
         let gaps_before = alerts.gaps.local_copy();
         let add_findings = |gaps: &mut Gaps| self.add_to(gaps, &slots, &findings);
-        // `change` reads the stored gaps, applies `add_findings`, and writes the result to the local copy and to the store.
         let write_gaps = || alerts.gaps.change(client, key, Part::Gaps, add_findings);
-        // The gaps are a part of the job's history. `try_write_history` calls `write_gaps`, and only fails if the whole store is down.
         let written = try_write_history(client, key, write_gaps).await;
-        // The local copy has the change even if the write has failed. So we ask for the check before we return the error.
+
+        // The local copy has the change even if the write has failed. So we ask for the check before we return the
+        // error.
         let has_left_out_slots = slots.expected < findings.left_out_until;
         if has_left_out_slots && alerts.gaps.local_copy() != gaps_before {
             alerts.look_again();
@@ -112,10 +108,10 @@ impl Visit<'_> {
     fn slots<'s>(&self, schedule: &'s Schedule) -> Result<Slots<'s>> {
         let is_other_schedule = !self.plan.has_same_schedule(self.state);
         let now = self.clock.now();
-        // We round the stored time to the nearest slot, because it may come from a machine with different data for the time zone.
+        // We round the stored time to the nearest slot, because it may come from a machine with different data for the
+        // time zone.
         let expected = schedule.nearest(self.state.timetable.next)?;
-        // Usually the present slot is that of our visit, `self.at`. But that is a slot of our own schedule. If the stored schedule is
-        // another one, we take its latest slot that is due now.
+        // `self.at` is a slot of our own schedule, and need not be one of the stored schedule.
         let present_time = if is_other_schedule { now } else { self.at };
         let (present, next) = schedule.around(present_time)?;
         let our_previous_slot = self.plan.schedule.slot_before(self.at)?;
@@ -128,6 +124,7 @@ impl Visit<'_> {
         if let Some(cause) = self.latest_run_as_cause(slots).await? {
             causes.push(cause);
         }
+
         // The present slot will not run if we skip it, or if it belongs to a schedule that ours replaces.
         let is_present_left_out = slots.is_other_schedule || self.skip_reason.is_some();
         let left_out_until = if is_present_left_out { slots.next } else { slots.present };
@@ -141,26 +138,29 @@ impl Visit<'_> {
     /// The causes that the user has asked for: a pause, and a new schedule.
     fn intended_causes(&self, slots: &Slots<'_>) -> Vec<Entry> {
         let mut causes = vec![Entry::cause_without_detail(self.pause.span(), GapReason::Paused)];
-        // If we skip the present slot, our reason is its cause. Being too late is the exception: it only counts if nothing else explains
-        // the slot, so `fallback_for_present` deals with it.
+
+        // If we skip the present slot, our reason is its cause. Being too late is the exception: it only counts if
+        // nothing else explains the slot, so `fallback_for_present` deals with it.
         if let Some(reason) = self.skip_reason
             && !self.is_late()
         {
             causes.push(Entry::cause_without_detail(slots.present..slots.next, reason));
         }
-        // If an obstacle has kept us from running our previous slot, the job is stuck, and its slots must count as missed. The cause
-        // `ScheduleChanged` would make them count as skipped, so we do not add it for a stuck job.
+
+        // If an obstacle has kept us from running our previous slot, the job is stuck, and its slots must count as
+        // missed. The cause `ScheduleChanged` would make them count as skipped, so we do not add it for a stuck job.
         let was_kept_from_running = slots.is_our_previous_slot_left_out() && self.obstacle.is_some();
         if slots.is_other_schedule && !was_kept_from_running {
-            // Nobody knows when the schedule was edited. We assume that the edit came right after our previous slot, so the old
-            // schedule's slots from then on count as skipped.
+            // Nobody knows when the schedule was edited. We assume that the edit came right after our previous slot, so
+            // the old schedule's slots from then on count as skipped.
             let after_our_previous = slots.our_previous_slot + 1;
             causes.push(Entry::cause_without_detail(after_our_previous..slots.next, GapReason::ScheduleChanged));
         }
         causes
     }
 
-    /// The latest run as the cause for the slots that it has blocked. `None` if there is no run, or nothing needs a cause.
+    /// The latest run as the cause for the slots that it has blocked. `None` if there is no run, or nothing needs a
+    /// cause.
     async fn latest_run_as_cause(&self, slots: &Slots<'_>) -> Result<Option<Entry>> {
         let Some(run) = &self.state.run else { return Ok(None) };
         let has_left_out_slots = slots.expected < slots.present;
@@ -169,20 +169,21 @@ impl Visit<'_> {
         if !needs_cause {
             return Ok(None);
         }
+
         // For a run without a recorded end, we only know that it has started.
         let ended = run.ended.unwrap_or(run.started);
-        // The slot in which the run ended could still have started after the run. So the run has only blocked the earlier slots.
+        // The slot in which the run ended could still have started after the run. So the run has only blocked the
+        // earlier slots.
         let mut blocked_until = slots.containing(ended)?;
         if let Some(allowed_delay) = self.plan.late {
-            // The option `late` limits how long after its time a slot may start. Slots that were older than that when the run ended could
-            // not start any more. So the run has blocked all of them.
+            // Slots that were older than `late` allows when the run ended could not start any more.
             let oldest_startable_time = ended.saturating_sub(allowed_delay.as_micros() as Micros);
             blocked_until = blocked_until.max(oldest_startable_time);
         }
-        // A run that still holds the lock also blocks the present slot.
         if is_running(&self.plan.client, &self.plan.key, run).await? {
             blocked_until = slots.next;
         }
+
         Ok(Some(Entry::cause(run.started..blocked_until, GapReason::Busy, Some(&run.describe()))))
     }
 
@@ -190,32 +191,33 @@ impl Visit<'_> {
     fn add_obstacle(&self, findings: &mut Findings, obstacle: &Obstacle, slots: &Slots<'_>) -> Result<()> {
         let run = self.state.run.as_ref();
         let obstacle_began = self.clock.wall_time_of(obstacle.span.start);
-        // An obstacle that is still there ends in the future, and `wall_time_of` caps that end at the present time. So `until` is only in
-        // the past if the obstacle is over.
+        // An obstacle that is still there ends in the future, and `wall_time_of` caps that end at the present time. So
+        // `until` is only in the past if the obstacle is over.
         let until = self.clock.wall_time_of(obstacle.span.end);
         let is_over = until < slots.now;
+
         let first_blocked = slots.containing(obstacle_began)?;
-        // A range does not include its end, but the cause has to cover `until` too.
         let just_after_obstacle = until + 1;
         findings.causes.push(obstacle.cause(first_blocked..just_after_obstacle, run, self.clock));
         if is_over {
             return Ok(());
         }
 
-        // A daily job must not wait a day for its alert, so we may count the present slot as missed before the next one is due.
+        // A daily job must not wait a day for its alert, so we may count the present slot as missed before the next one
+        // is due.
         let present_blocked_since = obstacle_began.max(slots.present);
         let tried_for = self.clock.since(present_blocked_since);
-        // The job must also be overdue. We ask the pause, because a job is not overdue during a pause or shortly after it.
+        // A job is not overdue during a pause or shortly after it.
         let is_stuck = tried_for >= MISSED_AFTER && self.pause.is_job_overdue(self.state, slots.now);
-        // We only get here after the store has answered. So if the obstacle is an outage of the store, it has just ended, and the slot is
-        // about to start.
+        // We only get here after the store has answered. So if the obstacle is an outage of the store, it has just
+        // ended, and the slot is about to start.
         let is_present_missed = is_stuck && obstacle.reason != GapReason::StoreFailed;
         if is_present_missed {
             findings.left_out_until = slots.next;
         }
 
-        // The present slot may still run. If it is missed later, this machine may be gone by then. So we store our obstacle now, and the
-        // machine that records the gap can name it as the cause.
+        // The present slot may still run. If it is missed later, this machine may be gone by then. So we store our
+        // obstacle now, and the machine that records the gap can name it as the cause.
         let is_present_expected = slots.expected <= slots.present;
         let is_present_left_out = findings.left_out_until > slots.present;
         if is_present_expected && !is_present_left_out {
@@ -227,21 +229,19 @@ impl Visit<'_> {
     /// Corrects the gaps, and adds the findings to them.
     fn add_to(&self, gaps: &mut Gaps, slots: &Slots<'_>, findings: &Findings) {
         let run = self.state.run.as_ref();
-        // A slot may have run after it was recorded in a gap, as after the end of a pause.
         gaps.remove_slot_of(run);
-        // With a right clock, no gap lies after both the next slot and the present time. The `horizon` adds the allowed difference
-        // between clocks to that limit. So a gap beyond the `horizon` was recorded with a wrong clock.
+        // With a right clock, no gap lies after both the next slot and the present time.
         let clock_difference = MAX_SKEW.as_micros() as Micros;
         let horizon = slots.next.max(slots.now).saturating_add(clock_difference);
         gaps.drop_after(horizon);
 
-        // We ignore the errors of `add`. It only fails for a time that the schedule's calendar does not reach, and the calendar has
-        // already answered for these times.
+        // We ignore the errors of `add`. It only fails for a time that the schedule's calendar does not reach, and the
+        // calendar has already answered for these times.
         let before_present = slots.expected..slots.present;
         let _ = gaps.add(slots.schedule, before_present, run, &findings.causes, Fallback::UNKNOWN);
+
         // The present slot needs a second `add`, because its fallback depends on the gaps that we have just added.
         let fallback = self.fallback_for_present(gaps, slots);
-        // `add` skips the slots that are in a gap already. So of this range, it adds at most the present slot.
         let all_left_out = slots.expected..findings.left_out_until;
         let _ = gaps.add(slots.schedule, all_left_out, run, &findings.causes, fallback);
 
@@ -255,18 +255,19 @@ impl Visit<'_> {
         if !self.is_late() {
             return Fallback::UNKNOWN;
         }
-        // The option `late` *excuses* a slot that is too late: the slot counts as skipped, and not as missed.
+
+        // An excused slot counts as skipped, and not as missed.
         let excused = Fallback { reason: GapReason::TooLate, detail: None };
         if !slots.is_our_previous_slot_left_out() {
             return excused;
         }
-        // The slot before this one did not run either. The option `late` only excuses this slot if the job was paused then. Otherwise a
-        // job could be too late for ever, and nobody would know.
+
+        // The slot before this one did not run either. The option `late` only excuses this slot if the job was paused
+        // then. Otherwise a job could be too late for ever, and nobody would know.
         match gaps.latest_reason() {
             Some(GapReason::Paused) => excused,
             // The cause of the slot before is unknown, and this slot joins that gap.
             Some(reason) if reason == Fallback::UNKNOWN.reason => Fallback::UNKNOWN,
-            // `CannotStart` makes this slot count as missed.
             _ => Fallback { reason: GapReason::CannotStart, detail: Some(LATE_AGAIN) },
         }
     }

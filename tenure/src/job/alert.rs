@@ -1,7 +1,4 @@
 //! An alert is an entry of a job's history that nobody has reported yet. Nothing here reads the store or a clock.
-//!
-//! A *slot* is a scheduled time, and a *gap* is slots in a row that did not run. They were *skipped* if the user has asked for that,
-//! and otherwise they were *missed*.
 
 #![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports some of this"))]
 
@@ -40,26 +37,29 @@ pub struct Alert {
 impl Alert {
     /// All entries of the history that need a report, the oldest of each kind first.
     ///
-    /// `attempts` is how many attempts the job allows for a slot. If the slot of the job's latest run is in the future, the job is
-    /// blocked. `future_run` is then that run, and otherwise `None`.
+    /// `attempts` is how many attempts the job allows for a slot. If the slot of the job's latest run is in the future,
+    /// the job is blocked. `future_run` is then that run, and otherwise `None`.
     pub(super) fn all(key: &Key, attempts: u32, history: &History, future_run: Option<&RunInfo>) -> Vec<Self> {
-        // The last failure may be too old to be in `history.runs`. If it is in both, its alert is listed twice. That does no harm,
-        // because both copies have the same id, and each id is reported once.
+        // The last failure may be too old to be in `history.runs`. If it is in both, its alert is listed twice. That
+        // does no harm, because both copies have the same id, and each id is reported once.
         let runs = history.runs.iter().chain(&history.last_failure);
         let mut all: Vec<Self> = runs.filter_map(|run| Self::of_attempt(key, run)).collect();
+
         for gap in &history.gaps {
-            // To save space, old gaps with different reasons are joined into one, with the reason `Various`. Such a gap may contain
-            // slots that were skipped or have run, so we do not report it as missed.
+            // To save space, old gaps with different reasons are joined into one, with the reason `Various`. Such a gap
+            // may contain slots that were skipped or have run, so we do not report it as missed.
             let needs_no_report = gap.reason.is_skipped() || gap.reason == GapReason::Various;
             if !needs_no_report {
                 all.push(Self::of_gap(key, attempts, gap));
             }
         }
+
         if let Some(run) = future_run {
             let id = Id { kind: Kind::Blocked, position: Position::of_run(run) };
             let cause = "overdue: its last run had a clock that was far ahead".to_owned();
             all.push(Self::overdue(key, attempts, run.slot, id, cause));
         }
+
         all.sort_by_key(|alert| alert.id);
         all
     }
@@ -67,13 +67,13 @@ impl Alert {
     /// The alert for an attempt that has failed or was interrupted. `None` if the attempt runs or has succeeded.
     fn of_attempt(key: &Key, run: &RunInfo) -> Option<Self> {
         let cause = run.cause()?.to_owned();
-        // Only an interrupted attempt needs a line for the log. The machine of a failed attempt has logged the failure itself.
         let message = if run.result == RunResult::Interrupted {
             let slot = timestamp(micros(run.slot));
             Some(format!("the job {key:?} was interrupted on {:?}, in the slot {slot}: {cause}", run.host))
         } else {
             None
         };
+
         Some(Self {
             slot: run.slot,
             attempt: run.attempt,
@@ -95,6 +95,7 @@ impl Alert {
             format!("the slot {first}")
         };
         let cause = format!("overdue: {slots} did not begin in time: {}", gap.cause());
+
         let id = Id { kind: Kind::Gap, position: Position::of_slot(micros(gap.first)) };
         let blames_store = gap.reason == GapReason::StoreFailed;
         Self { blames_store, ..Self::overdue(key, attempts, gap.first, id, cause) }

@@ -1,11 +1,10 @@
 //! Gives each [alert](super::alert) to one machine, until a report has succeeded.
 //!
-//! An *alert* is about a failed or interrupted attempt, or about a *gap*, which is scheduled times (*slots*) in a row that did not run.
-//! A machine reports an alert to its log or to a *hook*, which is a command of the user. It first *claims* the alert, so that no other
-//! machine reports it at the same time. Each claim begins a *try*.
+//! A machine reports an alert to its log or to a *hook*, which is a command of the user. It first *claims* the alert,
+//! so that no other machine reports it at the same time. Each claim begins a *try*, which is one call of the hook.
 //!
-//! The [marks](super::marks) are a value in the store that says which alerts have been reported, and which are still *open*. If the
-//! store refuses to write the marks, each machine keeps its own, because several reports are better than none.
+//! If the store refuses to write the [marks](super::marks), each machine keeps its own, because several reports are
+//! better than none.
 
 #![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports some of this"))]
 
@@ -35,7 +34,8 @@ use crate::record::Micros;
 const PAUSE_AFTER_ERROR: Duration = Duration::from_secs(10);
 /// After an outage, a run that has lost its lock gets this time to record its end.
 const WAIT_FOR_LATE_END: Duration = Duration::from_millis(2_500);
-/// A claim adds a random time to the marks, so that two machines never write the same marks. That time is less than one second.
+/// A claim adds a random time to the marks, so that two machines never write the same marks. That time is less than one
+/// second.
 const RANDOM_DELAY_LIMIT: Micros = 1_000_000;
 /// The value of `Alerts::due_at` while no alert is open.
 const NOTHING_DUE: u64 = 0;
@@ -46,8 +46,8 @@ pub struct Alerts {
     client: Client,
     key: Key,
     attempts: u32,
-    /// Whether the alerts go to a hook. A machine that only logs has marks of its own, so that it takes no alert from one that has
-    /// a hook.
+    /// Whether the alerts go to a hook. A machine that only logs has marks of its own, so that it takes no alert from
+    /// one that has a hook.
     pub(super) has_hook: bool,
     pub(super) gaps: Kept<Gaps>,
     marks: Kept<Option<Marks>>,
@@ -69,7 +69,8 @@ struct Reading {
     horizon: Micros,
     /// The slot of the latest attempt, or 0.
     latest_slot: Micros,
-    /// Whether `alerts` covers all stored gaps. It does not if the store has failed, or if we have left out gaps in the future.
+    /// Whether `alerts` covers all stored gaps. It does not if the store has failed, or if we have left out gaps in the
+    /// future.
     has_all_gaps: bool,
 }
 
@@ -78,10 +79,10 @@ impl Reading {
         self.alerts.iter().any(|alert| self.marks.is_new_interruption(alert))
     }
 
-    /// Brings the marks up to date with this reading: it opens the new alerts, and drops those that have left the history.
     fn update_marks(&self, marks: &mut Marks) {
         marks.reset_future_gap(self.horizon.max(self.latest_slot), self.latest_slot);
-        // Gaps that are missing from this reading may be real, as when our own clock is behind. Their alerts must stay open.
+        // Gaps that are missing from this reading may be real, as when our own clock is behind. Their alerts must stay
+        // open.
         if self.has_all_gaps {
             marks.drop_vanished(&self.alerts, &self.marks);
         }
@@ -123,8 +124,8 @@ impl Alerts {
         }
     }
 
-    /// Claims an alert that the caller is to report, and then to [`settle`](Self::settle). It also sets the time until which
-    /// [`until_due`](Self::until_due) waits.
+    /// Claims an alert that the caller is to report, and then to [`settle`](Self::settle). It also sets the time until
+    /// which [`until_due`](Self::until_due) waits.
     ///
     /// # Errors
     ///
@@ -191,6 +192,7 @@ impl Alerts {
         if let Some(marks) = self.marks.local_copy() {
             return marks;
         }
+
         let first = self.first_marks(state).await;
         let create = |marks: &mut Option<Marks>| {
             // Another machine may have created them meanwhile.
@@ -202,12 +204,14 @@ impl Alerts {
         self.marks.local_copy().unwrap_or(first)
     }
 
-    /// Builds the first marks of a job. They treat all that has ended in `state` as reported, so that a new hook gets no old alerts.
+    /// Builds the first marks of a job. They treat all that has ended in `state` as reported, so that a new hook gets
+    /// no old alerts.
     async fn first_marks(&self, state: &State) -> Marks {
         let run = state.run.clone().unwrap_or_default();
-        // A machine with version 0.1.3 may have reported alerts already. That version has no marks, but stores a list such as
-        // `[{"fence": 7}, {"fence": 9}]`. The first item is for the last alert about an overdue slot, and the second item is for the last
-        // alert about an interrupted run. The fence names the run that was the job's latest run when the alert was reported.
+        // A machine with version 0.1.3 may have reported alerts already. That version has no marks, but stores a list
+        // such as `[{"fence": 7}, {"fence": 9}]`. The first item is for the last alert about an overdue slot, and the
+        // second item is for the last alert about an interrupted run. The fence names the run that was the job's latest
+        // run when the alert was reported.
         let old_reports = match Companion::<Value>::read(&self.client, &self.key, Part::Claims, ReadFor::Display).await
         {
             Ok(stored) => stored.data,
@@ -229,8 +233,8 @@ impl Alerts {
     async fn claim(&self) -> Result<Claim> {
         let Some(mut reading) = self.read().await? else { return Ok(Claim::Nothing) };
         let store_health = &self.client.core.store.health;
-        // A run cannot record its end during an outage of the store. Afterwards it looks interrupted, although it may be about to
-        // record its end. So we wait, and read again.
+        // A run cannot record its end during an outage of the store. Afterwards it looks interrupted, although it may
+        // be about to record its end. So we wait, and read again.
         if let Some(recovered_at) = store_health.recovered_at()
             && reading.has_new_interruption()
         {
@@ -240,7 +244,6 @@ impl Alerts {
         }
 
         let reporter = Reporter { host: host_name(), has_failed: self.has_failed.load(Relaxed) };
-        // A claim stores the time of the alert's next try. It adds a random delay, so that two machines never write the same marks.
         let random_number = self.env().random_bits() as Micros;
         let random_delay = random_number % RANDOM_DELAY_LIMIT;
         let claim_in = |marks: &mut Marks| {
@@ -248,14 +251,15 @@ impl Alerts {
             marks.claim(&reading.alerts, &reporter, reading.now, random_delay)
         };
 
-        // We first claim in a copy of the marks. If that changes nothing, we have nothing to write.
+        // If the claim changes nothing in a copy of the marks, we save the write.
         let mut copy = reading.marks.clone();
         let result_in_copy = claim_in(&mut copy);
         if copy == reading.marks {
             return Ok(result_in_copy);
         }
+
         // Another machine may have changed the marks since we read them. So we claim again, in the stored marks.
-        // `change_marks` calls the closure at least once, and the closure leaves its result in this variable.
+        // `change_marks` calls the closure at least once.
         let mut result_in_store = Claim::Nothing;
         let claim_in_store = |stored: &mut Option<Marks>| {
             result_in_store = match stored {
@@ -274,18 +278,16 @@ impl Alerts {
         let Some(observed) = observe(client, key).await? else { return Ok(None) };
         let marks = self.ensure_marks(&observed.state).await;
         let now = self.now().await;
-        // A machine with a wrong clock may have run a slot that is still in the future. That blocks the job, and needs an alert.
         let has_future_run = observed.state.has_future_run(now);
         let latest_slot = observed.state.run.as_ref().map_or(0, Record::slot);
 
-        // In a ring or a cluster, the history of the attempts may be stored on another server than the job's state. If only the
-        // history's server is down, we go on without the attempts.
+        // In a ring or a cluster, the history of the attempts may be stored on another server than the job's state. If
+        // only the history's server is down, we go on without the attempts.
         let attempts = unless_its_server_is_down(client, key, || self.read_attempts(&marks)).await?;
         let (pages, latest_failure) = attempts.unwrap_or_default();
 
         // If the store fails, we go on with our own copy of the gaps.
         let gaps_synced = self.gaps.sync(client, key, Part::Gaps).await;
-        // A gap that is far in the future was recorded with a wrong clock, so we leave it out.
         let horizon = now + MAX_SKEW.as_micros() as Micros;
         let mut gaps_to_horizon = self.gaps.local_copy();
         gaps_to_horizon.drop_after(horizon);
@@ -294,11 +296,11 @@ impl Alerts {
 
         let history = History::of(observed, gaps_to_horizon, pages, latest_failure);
         let mut alerts = self.alerts_of(&history, has_future_run);
-        // A failing store may be the real cause of missed slots. For example, a run cannot release the job's lock, which then blocks
-        // the next slots. So if the store has just failed, we add its error to the alerts about missed slots.
+        // A failing store may be the real cause of missed slots. For example, a run cannot release the job's lock,
+        // which then blocks the next slots. So if the store has just failed, we add its error to the alerts about
+        // missed slots.
         if let Err(error) = gaps_synced {
             for alert in &mut alerts {
-                // Only an alert about an attempt has a `run`.
                 let is_about_slots = alert.run.is_none();
                 if is_about_slots && !alert.blames_store {
                     alert.cause += &format!(". The store fails now: {error}");
@@ -308,7 +310,8 @@ impl Alerts {
         Ok(Some(Reading { alerts, marks, now, horizon, latest_slot, has_all_gaps }))
     }
 
-    /// Reads the latest failure. It also reads the pages with the other attempts, but only if a failure may still need a report.
+    /// Reads the latest failure. It also reads the pages with the other attempts, but only if a failure may still need
+    /// a report.
     async fn read_attempts(&self, marks: &Marks) -> Result<(Pages, Option<RunInfo>)> {
         let latest_failure = read_failure(&self.client, &self.key).await?;
         let needs_pages = latest_failure.as_ref().is_some_and(|run| marks.may_lack_report(run));
@@ -317,12 +320,14 @@ impl Alerts {
         Ok((pages, latest_failure))
     }
 
-    /// The alerts that this machine may report. `has_future_run` says whether the slot of the latest run is in the future.
+    /// The alerts that this machine may report. `has_future_run` says whether the slot of the latest run is in the
+    /// future.
     fn alerts_of(&self, history: &History, has_future_run: bool) -> Vec<Alert> {
         let future_run = if has_future_run { history.runs.first() } else { None };
         let mut alerts = Alert::all(&self.key, self.attempts, history, future_run);
         if !self.has_hook {
-            // Without a hook we only log. A failed attempt has no message for the log, because its own machine has logged it.
+            // Without a hook we only log. A failed attempt has no message for the log, because its own machine has
+            // logged it.
             alerts.retain(|alert| alert.message.is_some());
         }
         alerts

@@ -1,7 +1,4 @@
 //! An attempt that has begun, and the record of its end.
-//!
-//! An *attempt* is one start of a job's work. The store has the latest attempt in the job's *state*, and the earlier ones in the
-//! *pages* of the job's history. A job is *forgotten* when an operator deletes all of that.
 
 #![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports some of this"))]
 
@@ -68,8 +65,8 @@ impl Attempt<'_> {
         to_system_time(self.run.shown_numbers().slot)
     }
 
-    /// Records the end: a success, unless there is an `error`. It needs no lock, so a late success still counts. With a failure, it
-    /// also stores the last part of `output`. If the job was forgotten during the run, it records nothing.
+    /// Records the end: a success, unless there is an `error`. It needs no lock, so a late success still counts. With a
+    /// failure, it also stores the last part of `output`. If the job was forgotten during the run, it records nothing.
     ///
     /// Returns `Ok(Some(error))` if the end is in the job's state, but the history could not be written.
     ///
@@ -90,10 +87,12 @@ impl Attempt<'_> {
         let found_job = repeat_in_outage(client, KEEP_WRITING_END_FOR, try_write).await?;
         match found_job {
             FoundJob::Same => {}
-            // We drop the pages that we read before the run, because writing them would restore the history that was forgotten.
+            // We drop the pages that we read before the run, because writing them would restore the history that was
+            // forgotten.
             FoundJob::New => history = Pages::default(),
             FoundJob::Gone => return Ok(None),
         }
+
         // The end is in the state by now, so a failure to write the history does not fail this call.
         match history.add(client, key, &run, output).await {
             Ok(()) => Ok(None),
@@ -121,34 +120,38 @@ enum FoundJob {
     Gone,
 }
 
-/// Writes an attempt that has ended into the job's state, unless the job is gone. `begun` is the state that we stored when the
-/// attempt began.
+/// Writes an attempt that has ended into the job's state, unless the job is gone. `begun` is the state that we stored
+/// when the attempt began.
 async fn write_end(client: &Client, key: &Key, run: &Record, begun: &State) -> Result<FoundJob> {
     // We read the state again, because another machine may have stored a new schedule during the run.
     let Some(stored) = State::read(client, key).await? else { return Ok(FoundJob::Gone) };
-    // The version of a state only rises. A lower one shows that the job was forgotten and created again, without our attempt.
+    // The version of a state only rises. A lower one shows that the job was forgotten and created again, without our
+    // attempt.
     let is_new_job = stored.version() < begun.version();
     // The state of a new job does not know our attempt, so we then build on the state from our beginning.
     let mut state = if is_new_job { begun.clone() } else { stored };
+
     state.run = Some(run.clone());
     // `previous_failure` is only shown while an attempt runs, and our attempt has ended.
     state.previous_failure = None;
     if run.has_succeeded() {
         state.success = run.ended;
-        // After a success, an operator's pending request for one more attempt is dropped.
         state.retry = false;
     }
-    // The store only takes a higher version. Versions are ordered by the attempt, then by whether it has ended, and last by the revision,
-    // which counts other changes, such as an operator's. So this state is newer than `begun`, whichever revision we give it.
+
+    // The store only takes a higher version. Versions are ordered by the attempt, then by whether it has ended, and
+    // last by the revision, which counts other changes, such as an operator's. So this state is newer than `begun`,
+    // whichever revision we give it.
     //
-    // We may repeat this write after a lost reply, and an operator may have changed the state in between. That change has a revision
-    // above 0. So with revision 0, the repeated write cannot overwrite it.
+    // We may repeat this write after a lost reply, and an operator may have changed the state in between. That change
+    // has a revision above 0. So with revision 0, the repeated write cannot overwrite it.
     state.revision = 0;
     state.write_if_newer(client, key).await?;
     Ok(if is_new_job { FoundJob::New } else { FoundJob::Same })
 }
 
-/// The store has accepted the attempt's beginning. So a denial may come from a password or a certificate in rotation, and may pass.
+/// The store has accepted the attempt's beginning. So a denial may come from a password or a certificate in rotation,
+/// and may pass.
 fn denial_as_outage(error: Error) -> Error {
     if error.is_denial() { error.with_kind(ErrorKind::Unavailable) } else { error }
 }

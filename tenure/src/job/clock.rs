@@ -42,18 +42,19 @@ impl Clock {
 
     /// Reads the store's clock. For a store without a wall clock, this returns `fallback`.
     ///
-    /// The reply takes some time to get here. So the returned clock is a little behind that of the store, and never ahead of it.
+    /// The reply takes some time to get here. So the returned clock is a little behind that of the store, and never
+    /// ahead of it.
     pub(super) async fn of_store_or(client: &Client, key: &Key, fallback: Self) -> Result<Self> {
         let store = &client.core.store;
         if store.properties.wall_clock == WallClock::None {
             return Ok(fallback);
         }
+
         // We read the job's lock only because the reply has the store's time.
         let snapshot =
             ask::for_job_with_timeout(store, key, client.options.op_timeout, |store, key| store.read(key)).await?;
         let clock = Self::at(&store.env, snapshot.now);
         if store.properties.wall_clock == WallClock::Common {
-            // All locks of this store have the same clock, so we keep the reading for the client's other jobs. They get it from `recent`.
             store.wall_clock.send_replace(Some(WallClockReading { time: clock.time, read_at: clock.read_at }));
         }
         Ok(clock)
@@ -98,7 +99,6 @@ pub(super) fn micros(time: SystemTime) -> Micros {
     time.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as Micros
 }
 
-/// The time in a form that can be printed.
 pub(super) fn timestamp(time: Micros) -> Timestamp {
     Timestamp::from_microsecond(time as i64).unwrap_or(Timestamp::MAX)
 }

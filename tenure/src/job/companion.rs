@@ -1,9 +1,9 @@
 //! A job's further notes, its *companions*: its pause, its history, its alerts and its source.
 //!
-//! A *note* is a small value with a version in the store, which only takes a write with a higher version. The note with the job's own
-//! name is its *state*. The version of a companion counts its writes, so a write only succeeds if nobody has written since the read.
+//! The version of a companion counts its writes, so a write only succeeds if nobody has written since the read.
 //!
-//! Clients of 0.1.1 list every note as a job. For them, each companion is also the state of a job that has never run and is never overdue.
+//! Clients of 0.1.1 list every note as a job. For them, each companion is also the state of a job that has never run
+//! and is never overdue.
 
 use futures_util::future::try_join_all;
 use serde::de::DeserializeOwned;
@@ -44,8 +44,8 @@ pub(super) enum Part {
 }
 
 impl Part {
-    /// The name of this companion's note, such as `tenure-job:NAME:HASH:pause`. A key is limited in length, so `NAME` is only the first
-    /// 48 characters of the job's name, and the hash identifies the job.
+    /// The name of this companion's note, such as `tenure-job:NAME:HASH:pause`. A key is limited in length, so `NAME`
+    /// is only the first 48 characters of the job's name, and the hash identifies the job.
     pub(super) fn key(self, job: &Key) -> Key {
         let name = job.as_str();
         let hash = hash(job);
@@ -61,6 +61,7 @@ impl Part {
             Self::Source => "source".to_owned(),
             Self::Changes => "changes".to_owned(),
         };
+
         Key::new(format!("{PREFIX}{name:.48}:{hash:032x}:{part}")).expect("48 characters have at most 192 bytes")
     }
 }
@@ -72,12 +73,10 @@ pub(super) fn hash(job: &Key) -> u128 {
 /// Whether the name has the form of a companion's, with any part.
 pub(super) fn is_companion(key: &Key) -> bool {
     let Some(rest) = key.as_str().strip_prefix(PREFIX) else { return false };
-    // The hash is the second field from the end.
     let Some(hash) = rest.rsplit(':').nth(1) else { return false };
     hash.len() == 32 && hash.bytes().all(|digit| digit.is_ascii_hexdigit())
 }
 
-/// Deletes all companions of the job.
 pub(super) async fn remove_all(client: &Client, job: &Key) -> Result<()> {
     let parts = [Part::Pause, Part::Failure, Part::Gaps, Part::Claims, Part::Reported, Part::Logged, Part::Source];
     let pages = (0..PAGES).map(Part::Page);
@@ -90,8 +89,8 @@ pub(super) async fn remove(client: &Client, key: &Key) -> Result<()> {
     with_notes(client, key, |notes, key| notes.remove(key)).await
 }
 
-/// The result of a request for a companion, or `None` if only its server is down. In a ring or a cluster, a companion may be on
-/// another server than its job, and that server must not stop the job.
+/// The result of a request for a companion, or `None` if only its server is down. In a ring or a cluster, a companion
+/// may be on another server than its job, and that server must not stop the job.
 pub(super) async fn unless_its_server_is_down<T, F>(
     client: &Client,
     job: &Key,
@@ -106,16 +105,15 @@ where
             Err(error) if !error.is_transient() => return Err(error),
             Err(_) => {}
         }
-        // We read the job's state only to see whether the job's own server answers. If this read fails too, the whole store is down,
-        // and we return the error of this read.
+
+        // This read only tests the job's own server. If it fails too, the whole store is down.
         let _state = State::peek(client, job).await?;
     }
-    // Each time, the companion's server has failed while the job's server has answered.
     Ok(None)
 }
 
-/// Calls `write`, which writes a part of the job's history. If that fails, this logs a warning and returns `None`, because the job
-/// goes on without its history. Only an outage of the whole store is an error.
+/// Calls `write`, which writes a part of the job's history. If that fails, this logs a warning and returns `None`,
+/// because the job goes on without its history. Only an outage of the whole store is an error.
 pub(super) async fn try_write_history<T, F>(client: &Client, job: &Key, write: impl Fn() -> F) -> Result<Option<T>>
 where
     F: Future<Output = Result<T>>,
@@ -124,10 +122,10 @@ where
         Ok(Some(written)) => return Ok(Some(written)),
         // A transient error only gets here if the job's own server is down too. The job cannot go on then.
         Err(outage) if outage.is_transient() => return Err(outage),
-        // In the two remaining cases, only the history is affected.
         Ok(None) => "its server is down".to_owned(),
         Err(error) => error.to_string(),
     };
+
     tracing::warn!(lock = job.as_str(), %error, "the job's history may be incomplete");
     Ok(None)
 }
@@ -183,7 +181,8 @@ pub(super) fn fits_with_spare(data: &impl Serialize, spare: usize) -> bool {
     encode(longest_revision, data).len() + spare <= Note::MAX
 }
 
-/// The data with the longest texts that fit into a companion. `shortened` makes the data for a limit of characters in each text.
+/// The data with the longest texts that fit into a companion. `shortened` makes the data for a limit of characters in
+/// each text.
 pub(super) fn shorten_to_fit<T: Serialize>(shortened: impl Fn(usize) -> T) -> T {
     shorten_to_fit_with_spare(shortened, 0)
 }
@@ -208,12 +207,13 @@ pub(super) fn data_of<T: DeserializeOwned>(note: &Note) -> Option<T> {
 impl<T: Default + Serialize + DeserializeOwned> Companion<T> {
     pub(super) async fn read(client: &Client, job: &Key, part: Part, purpose: ReadFor) -> Result<Self> {
         let key = part.key(job);
-        // In a store of several nodes, an earlier write may have reached only some of them. `get` completes that write, so it needs
-        // the right to write. `peek` never writes, but a later read may then return an older note.
+        // In a store of several nodes, an earlier write may have reached only some of them. `get` completes that write,
+        // so it needs the right to write. `peek` never writes, but a later read may then return an older note.
         let note = match purpose {
             ReadFor::Decision => with_notes(client, &key, |notes, key| notes.get(key)).await?,
             ReadFor::Display => with_notes(client, &key, |notes, key| notes.peek(key)).await?,
         };
+
         let mut companion = Self { key, version: 0, data: T::default(), is_damaged: false };
         if let Some(note) = &note {
             companion.set_from(note);
@@ -242,7 +242,8 @@ impl<T: Default + Serialize + DeserializeOwned> Companion<T> {
         Note::new(self.version, encode(self.version as u32, &self.data))
     }
 
-    /// Writes the data, unless `should_stay` is true of the stored data. If another write comes first, it asks `should_stay` again.
+    /// Writes the data, unless `should_stay` is true of the stored data. If another write comes first, it asks
+    /// `should_stay` again.
     pub(super) async fn write_unless(
         &mut self,
         client: &Client,
@@ -271,8 +272,8 @@ impl<T: Default + Serialize + DeserializeOwned> Companion<T> {
             remove(client, &self.key).await?;
             1
         };
+
         let note = Note::new(u128::from(next_version), encode(next_version, data))?;
-        // The store only takes the note if its version is higher, and returns the note that it has afterwards.
         let stored = raise_note(client, &self.key, note.clone()).await?;
         self.set_from(&stored);
         Ok(stored == note)

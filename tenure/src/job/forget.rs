@@ -1,4 +1,4 @@
-//! An operator deletes a job: its *state*, which has the latest attempt, and its *companions*, such as its history and its pause.
+//! An operator deletes a job: its state and its companions.
 
 use std::time::Duration;
 
@@ -11,23 +11,27 @@ use crate::client::client::Client;
 /// How long a run may take to record its end, after it has seen that the job exists.
 const WAIT_FOR_LAST_WRITES: Duration = Duration::from_secs(2);
 
-/// Deletes the job from the store. If a run is just ending, this deletes the job a second time after that run has written.
+/// Deletes the job from the store. If a run is just ending, this deletes the job a second time after that run has
+/// written.
 pub(super) async fn forget(client: &Client, key: &Key) -> Result<()> {
     let job_exists = readable_state(client, key).await.is_some();
     if job_exists {
-        // A machine may hold the job's lock, and be about to record an attempt. That would write the job again after we have deleted it.
+        // A machine may hold the job's lock, and be about to record an attempt. That would write the job again after we
+        // have deleted it.
         holder::until_lock_free_or_attempt_recorded(client, key).await;
     }
+
     let unfinished = unfinished_run(client, key).await;
     remove(client, key).await?;
     let Some(unfinished) = unfinished else { return Ok(()) };
 
-    // Before a run records its end, it checks that the job exists. If the unfinished run made that check just before our deletion, its
-    // write brings the job back. So we wait until the run has released the lock, and then delete what it has written.
+    // Before a run records its end, it checks that the job exists. If the unfinished run made that check just before
+    // our deletion, its write brings the job back. So we wait until the run has released the lock, and then delete what
+    // it has written.
     holder::until_released(client, key, &unfinished, WAIT_FOR_LAST_WRITES).await;
     let run_may_have_written = match State::read(client, key).await? {
-        // If the state names the unfinished run, that run has written it. Any other state is from a machine that has scheduled the
-        // job again, and has to stay.
+        // If the state names the unfinished run, that run has written it. Any other state is from a machine that has
+        // scheduled the job again, and has to stay.
         Some(state) => state.run.is_some_and(|run| run.id() == unfinished.id()),
         // The run may have written only its history.
         None => true,

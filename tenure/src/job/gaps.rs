@@ -1,12 +1,10 @@
-//! The slots of a job that did not run, in bounded space.
+//! The slots of a job that did not run, in the bounded space of one note.
 //!
-//! A *slot* is a scheduled time, and a *gap* is slots in a row that did not run. A job's gaps are in one *note*, which is a small value
-//! in the store. A *cause* is a reason together with the time that it covers.
+//! The job's state names the first slot that has not begun. Before a machine lets the state pass over a slot without an
+//! attempt, it adds the slot to the gaps. So a crash between the two writes loses no slot.
 //!
-//! The job's state names the first slot that has not begun. Before a machine lets the state pass over a slot without an attempt, it
-//! adds the slot to the gaps. So a crash between the two writes loses no slot.
-//!
-//! The latest slot of a gap may still run, as after a resume. Each reader and writer then takes that slot out of the gap.
+//! The latest slot of a gap may still run, as after a resume. Each reader and writer then takes that slot out of the
+//! gap.
 
 use std::fmt;
 use std::ops::Range;
@@ -66,7 +64,8 @@ pub enum GapReason {
     StoreFailed,
     /// `tenure cron` ran as many other jobs as `--parallel` allows.
     NoRoom,
-    /// The cause is unknown. Perhaps no machine kept the schedule, or the machine that tried could not record why it failed.
+    /// The cause is unknown. Perhaps no machine kept the schedule, or the machine that tried could not record why it
+    /// failed.
     #[default]
     NotStarted,
     /// Old gaps with different reasons were joined to save space. Some slots between them may have run.
@@ -174,13 +173,13 @@ impl Entry {
         }
     }
 
-    /// The same without a detail.
     pub(super) fn cause_without_detail(time: Range<Micros>, reason: GapReason) -> Self {
         Self::cause(time, reason, None)
     }
 
-    /// The gap that begins with the first slot of the range. Its reason is that of the first cause that covers this slot, or else that
-    /// of `fallback`. It ends when the range ends, when its cause ends, or before another cause begins.
+    /// The gap that begins with the first slot of the range. Its reason is that of the first cause that covers this
+    /// slot, or else that of `fallback`. It ends when the range ends, when its cause ends, or before another cause
+    /// begins.
     fn first_gap(schedule: &Schedule, slots: Range<Micros>, causes: &[&Cause], fallback: &Cause) -> Result<Self> {
         let first_slot = slots.start;
         let cause = causes.iter().copied().find(|cause| cause.covers(first_slot)).unwrap_or(fallback);
@@ -192,7 +191,7 @@ impl Entry {
                 last_time = last_time.min(other_cause.first - 1);
             }
         }
-        // `last_time` need not be a slot, so we round it down to one. `max` makes sure that the gap does not end before it begins.
+
         let last_slot = schedule.slot_at(last_time)?.max(first_slot);
         let slot_count = schedule.count(first_slot, last_slot);
         Ok(Self { first: first_slot, last: last_slot, slots: slot_count, ..cause.clone() })
@@ -255,9 +254,11 @@ impl Gaps {
             self.entries.remove(index);
             return;
         }
+
         // `second_last_slot` is the last slot but one of the newest gap. No older gap ends after that slot.
         let is_newest_gap = self.second_last_slot < entry.last;
-        // The gap has to end one slot earlier. We only know that slot for the newest gap, so an older gap stays as it is.
+        // The gap has to end one slot earlier. We only know that slot for the newest gap, so an older gap stays as it
+        // is.
         if is_newest_gap {
             entry.last = self.second_last_slot;
             entry.slots = entry.slots.map(|slots| slots.saturating_sub(1));
@@ -269,7 +270,8 @@ impl Gaps {
         self.entries.retain(|entry| entry.last <= horizon);
     }
 
-    /// Adds the slots of the range as gaps. It skips all slots up to the end of the newest gap. The range must begin with a slot.
+    /// Adds the slots of the range as gaps. It skips all slots up to the end of the newest gap. The range must begin
+    /// with a slot.
     ///
     /// Each slot gets the first of the causes that covers it, or else the fallback. `run` is the latest attempt.
     pub(super) fn add(
@@ -280,23 +282,25 @@ impl Gaps {
         causes: &[Entry],
         fallback: Fallback,
     ) -> Result<()> {
-        // A machine that could not start a slot may have stored its cause. The caller's causes have priority over the stored one.
+        // The caller's causes have priority over the stored one.
         let stored_cause = self.stored_cause.clone();
         let causes: Vec<&Cause> = causes.iter().chain(&stored_cause).collect();
         let fallback = Entry::cause(slots.clone(), fallback.reason, fallback.detail);
+
         // Each round adds the slots in a row that have the same cause.
         loop {
             let unrecorded = self.first_unrecorded(schedule, slots.start, run)?;
             if unrecorded.slot >= slots.end {
                 return Ok(());
             }
+
             let gap = Entry::first_gap(schedule, unrecorded.slot..slots.end, &causes, &fallback)?;
-            // This gap becomes the newest one. If its last slot runs after all, `remove_slot_of` needs the slot before that one.
             self.second_last_slot = schedule.slot_before(gap.last)?;
             // The stored cause has served its purpose once its slot is in a gap.
             if self.stored_cause.as_ref().is_some_and(|stored| stored.first <= gap.last) {
                 self.stored_cause = None;
             }
+
             match self.entries.last_mut() {
                 Some(newest) if unrecorded.follows_newest_gap && newest.reason == gap.reason => newest.extend(&gap),
                 _ => self.entries.push(gap),
@@ -310,28 +314,29 @@ impl Gaps {
         let Some(newest) = self.entries.last() else {
             return Ok(Unrecorded { slot: start, follows_newest_gap: false });
         };
-        // `around` returns the latest slot up to a time, and the slot after that one.
         let (slot_up_to_gap_end, first_slot_after_gap) = schedule.around(newest.last)?;
         let slot = start.max(first_slot_after_gap);
 
         // `slot` can extend the newest gap if no slot has run between them. We can know that in two ways.
         //
-        // First, `slot` may come directly after the gap's last slot. For that, the gap has to end on a slot. After a change of the
-        // schedule, it may end at another time.
+        // First, `slot` may come directly after the gap's last slot. For that, the gap has to end on a slot. After a
+        // change of the schedule, it may end at another time.
         let gap_ends_on_slot = slot_up_to_gap_end == newest.last;
         let are_neighbours = gap_ends_on_slot && slot == first_slot_after_gap;
-        // Second, the caller knows that no slot has run from `start` on. If the gap ends at `start` or later, no slot has run after the
-        // gap. This is true even if the gap was recorded under another schedule.
+        // Second, the caller knows that no slot has run from `start` on. If the gap ends at `start` or later, no slot
+        // has run after the gap. This is true even if the gap was recorded under another schedule.
         let reaches_start = newest.last >= start;
-        // A run that an operator has started uses up no slot. It still ends the gap, so that the next missed slot raises a new alert.
-        // `retries` is above zero for such a run, whether the operator has retried the job or triggered it.
+
+        // A run that an operator has started uses up no slot. It still ends the gap, so that the next missed slot
+        // raises a new alert. `retries` is above zero for such a run, whether the operator has retried the job or
+        // triggered it.
         let extra_run = run.filter(|run| run.retries > 0);
         let has_run_between = extra_run.is_some_and(|run| (newest.last..slot).contains(&run.started));
         Ok(Unrecorded { slot, follows_newest_gap: (are_neighbours || reaches_start) && !has_run_between })
     }
 
-    /// Keeps the cause of the present slot. The cause of the first machine stays, because machines with different causes would
-    /// otherwise keep overwriting each other.
+    /// Keeps the cause of the present slot. The cause of the first machine stays, because machines with different
+    /// causes would otherwise keep overwriting each other.
     pub(super) fn keep_cause(&mut self, cause: Entry) {
         let has_cause = self.stored_cause.as_ref().is_some_and(|stored| stored.first == cause.first);
         if !has_cause {
@@ -347,6 +352,7 @@ impl Gaps {
                 entry.detail = None;
                 continue;
             }
+
             // With fewer than two gaps, nothing is left to join, so we give up.
             let [oldest, second, ..] = &mut self.entries[..] else { return };
             oldest.extend(second);

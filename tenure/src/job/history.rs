@@ -1,10 +1,11 @@
 //! A job's latest attempts and its latest failure, in bounded space.
 //!
-//! An *attempt* is one start of the job's work. The latest one is in the job's *state*, which is a small value in the store, a *note*.
-//! A job's further notes are its [companions](super::companion). One of them has the latest failure, and up to six others, the *pages*,
-//! have the attempts. When the newest page is full, the oldest one is used again, unless that would leave fewer than 20 attempts.
+//! The latest attempt is in the job's state. One [companion](super::companion) has the latest failure, and up to six
+//! others, the *pages*, have the attempts. When the newest page is full, the oldest one is used again, unless that
+//! would leave fewer than 20 attempts.
 //!
-//! An attempt is added to a page when it ends. If it is missing, as after a crash or a run of an older client, the next attempt adds it.
+//! An attempt is added to a page when it ends. If it is missing, as after a crash or a run of an older client, the next
+//! attempt adds it.
 
 use std::cmp::Reverse;
 
@@ -50,7 +51,8 @@ impl History {
         Ok(Some(Self::of(observed, gaps, pages, failure)))
     }
 
-    /// Puts the history together from its notes. `observed` has the job's state, and `failure` is from the note of the latest failure.
+    /// Puts the history together from its notes. `observed` has the job's state, and `failure` is from the note of the
+    /// latest failure.
     pub(super) fn of(observed: Observed, gaps: Gaps, pages: Pages, failure: Option<RunInfo>) -> Self {
         let gaps = gaps.into_list(observed.state.run.as_ref());
         let mut runs = Vec::new();
@@ -59,8 +61,9 @@ impl History {
         }
         runs.extend(pages.entries().map(|entry| RunInfo::of_past(entry.record())));
 
-        // An attempt may be in several notes, so `runs` may have several copies of it. We will keep only the first copy, which should
-        // have the longest texts. The failure's note has longer texts than the state, and the state has longer ones than a page.
+        // An attempt may be in several notes, so `runs` may have several copies of it. We will keep only the first
+        // copy, which should have the longest texts. The failure's note has longer texts than the state, and the state
+        // has longer ones than a page.
         let mut unlisted_failure = None;
         if let Some(failure) = failure {
             if runs.iter().any(|run| run.id() == failure.id()) {
@@ -70,17 +73,16 @@ impl History {
                 unlisted_failure = Some(failure);
             }
         }
-        // One thing matters more than long texts: a copy that knows the attempt's end goes before a copy that does not. The sort is
-        // stable, so the copies keep their order otherwise.
+
+        // One thing matters more than long texts: a copy that knows the attempt's end goes before a copy that does not.
+        // The sort is stable, so the copies keep their order otherwise.
         runs.sort_by_key(|run| {
             let newest_first = Reverse(run.id());
             let lacks_end = run.duration.is_none();
             (newest_first, lacks_end)
         });
-        // This keeps the first copy of each attempt.
         runs.dedup_by_key(|run| run.id());
 
-        // Only an attempt that has failed or was interrupted has a cause.
         let listed_failures = runs.iter().filter(|run| run.cause().is_some());
         let last_failure = listed_failures.chain(&unlisted_failure).max_by_key(|run| run.id()).cloned();
         Self { runs, last_failure, gaps }
@@ -114,7 +116,7 @@ impl Entry {
             attempts: run.attempts,
             fence: run.fence,
             pid: run.pid,
-            // If the attempt started before its slot, the subtraction wraps around, and the cast turns the result into a negative number.
+            // This wraps around to a negative number if the attempt started before its slot.
             delay: run.started.wrapping_sub(run.slot()) as i64,
             duration: run.ended.map(|ended| ended.saturating_sub(run.started)),
             exit_code: run.exit_code,
@@ -176,8 +178,8 @@ pub(super) struct Pages {
 }
 
 impl Pages {
-    /// Reads the pages up to the first one that is missing, because pages are created in order. It reads one at a time, because each
-    /// parallel request would cost the process of a run another connection to Postgres.
+    /// Reads the pages up to the first one that is missing, because pages are created in order. It reads one at a time,
+    /// because each parallel request would cost the process of a run another connection to Postgres.
     pub(super) async fn read(client: &Client, key: &Key, purpose: ReadFor) -> Result<Self> {
         let mut pages = Vec::new();
         for number in 0..PAGES {
@@ -203,8 +205,8 @@ impl Pages {
         self.entries().any(|entry| entry.covers(run))
     }
 
-    /// Adds the attempt before ours, because our attempt is about to replace it in the job's state. Returns the pages, or the default
-    /// if they could not be written. Only an outage of the whole store is an error.
+    /// Adds the attempt before ours, because our attempt is about to replace it in the job's state. Returns the pages,
+    /// or the default if they could not be written. Only an outage of the whole store is an error.
     pub(super) async fn add_previous(client: &Client, key: &Key, previous: &Record) -> Result<Self> {
         let add = || async {
             let mut pages = Self::default();
@@ -216,25 +218,28 @@ impl Pages {
         Ok(pages.unwrap_or_default())
     }
 
-    /// Writes an attempt that no longer runs into a page, unless it is there. If it has failed, it also becomes the latest failure.
+    /// Writes an attempt that no longer runs into a page, unless it is there. If it has failed, it also becomes the
+    /// latest failure.
     pub(super) async fn add(&mut self, client: &Client, key: &Key, run: &Record, output: Option<&str>) -> Result<()> {
-        // After a read, the list has at least one page. So if it is empty, we have not read the pages yet.
+        // After a read, the list has at least one page.
         if self.pages.is_empty() {
             *self = Self::read(client, key, ReadFor::Decision).await?;
         }
-        // Every writer stores a failure in the failure's note before it writes a page. So if a page has the attempt already, the
-        // failure's note only needs a write if we have output to add.
+
+        // Every writer stores a failure in the failure's note before it writes a page. So if a page has the attempt
+        // already, the failure's note only needs a write if we have output to add.
         let failure_note_may_be_outdated = !self.has(run) || output.is_some();
         if !run.has_succeeded() && failure_note_may_be_outdated {
             store_failure(client, key, run, output).await?;
         }
+
         for _ in 0..MAX_ROUNDS {
             if self.has(run) {
                 return Ok(());
             }
+
             let (page, entries) = self.choose_page_for(run);
-            // The write only succeeds if nobody has changed the page since we read it. After a success, our copy of the page has the
-            // attempt, so the next round returns.
+            // After a success, our copy of the page has the attempt, so the next round returns.
             let is_written = self.pages[page].write_and_reload(client, &entries).await?;
             if !is_written {
                 *self = Self::read(client, key, ReadFor::Decision).await?;
@@ -243,19 +248,22 @@ impl Pages {
         Err(contended(key))
     }
 
-    /// The number of the page for the attempt, and the new entries of that page. It chooses the page that has an earlier copy of the
-    /// attempt, or else the newest page if that has room. Otherwise it takes an unused page, or overwrites the oldest one.
+    /// The number of the page for the attempt, and the new entries of that page. It chooses the page that has an
+    /// earlier copy of the attempt, or else the newest page if that has room. Otherwise it takes an unused page, or
+    /// overwrites the oldest one.
     fn choose_page_for(&self, run: &Record) -> (usize, Vec<Entry>) {
         let used = self.used_oldest_first();
         let has_attempt = |page: usize| self.entries_of(page).iter().any(|entry| entry.id() == run.id());
         if let Some(page) = used.iter().copied().find(|&page| has_attempt(page)) {
             return (page, entries_with(self.entries_of(page), run));
         }
+
         if let Some(&newest) = used.last()
             && has_room(self.entries_of(newest), run)
         {
             return (newest, entries_with(self.entries_of(newest), run));
         }
+
         (self.page_to_begin(&used), entries_with(&[], run))
     }
 
@@ -266,8 +274,8 @@ impl Pages {
         used
     }
 
-    /// The page that follows a full one. That is the oldest page, unless the history would be too short without its entries. `used`
-    /// has the numbers of the pages with entries, the oldest first.
+    /// The page that follows a full one. That is the oldest page, unless the history would be too short without its
+    /// entries. `used` has the numbers of the pages with entries, the oldest first.
     fn page_to_begin(&self, used: &[usize]) -> usize {
         let oldest = used.first().copied().unwrap_or(0);
         let on_other_pages = self.entries().count() - self.entries_of(oldest).len();
@@ -275,6 +283,7 @@ impl Pages {
         if with_new_attempt >= MIN_ATTEMPTS {
             return oldest;
         }
+
         let unused = (0..self.pages.len()).find(|page| !used.contains(page));
         unused.unwrap_or(oldest)
     }
@@ -285,7 +294,8 @@ fn has_room(entries: &[Entry], run: &Record) -> bool {
     entries.len() < PER_PAGE || fits_with_spare(&(entries, Entry::of(run, MAX_TEXT)), SPARE)
 }
 
-/// The entries of a page with that attempt at their end, in place of an earlier copy. All texts are shortened until they fit.
+/// The entries of a page with that attempt at their end, in place of an earlier copy. All texts are shortened until
+/// they fit.
 fn entries_with(entries: &[Entry], run: &Record) -> Vec<Entry> {
     let others = entries.iter().filter(|entry| entry.id() != run.id());
     let mut runs: Vec<Record> = others.map(Entry::record).collect();
@@ -316,8 +326,8 @@ impl From<Failure> for StoredFailure {
     }
 }
 
-/// Stores the attempt as the latest failure, with as much of the end of its output as fits. It writes nothing if the stored failure is
-/// a later attempt, or if it is this attempt and we have nothing to add.
+/// Stores the attempt as the latest failure, with as much of the end of its output as fits. It writes nothing if the
+/// stored failure is a later attempt, or if it is this attempt and we have nothing to add.
 async fn store_failure(client: &Client, key: &Key, run: &Record, output: Option<&str>) -> Result<()> {
     let entry = shorten_to_fit_with_spare(|max_chars| Entry::of(run, max_chars), SPARE);
     let output = output.and_then(|output| end_that_fits(&entry, output));
@@ -334,11 +344,11 @@ async fn store_failure(client: &Client, key: &Key, run: &Record, output: Option<
     stored.write_unless(client, key, &ours, should_stay).await
 }
 
-/// The longest end of the output that fits into a companion together with the entry. `None` if not even one character fits.
+/// The longest end of the output that fits into a companion together with the entry. `None` if not even one character
+/// fits.
 fn end_that_fits(entry: &Entry, output: &str) -> Option<String> {
     let starts: Vec<usize> = output.char_indices().map(|(start, _)| start).collect();
     let is_too_long = |&start: &usize| !fits(&(entry, &output[start..]));
-    // A later start gives a shorter end, so a binary search finds the first start that fits.
     let first_that_fits = starts.partition_point(is_too_long);
     let start = *starts.get(first_that_fits)?;
     Some(output[start..].to_owned())

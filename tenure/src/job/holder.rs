@@ -1,7 +1,7 @@
 //! An operator's change waits for the holder of the job's lock.
 //!
-//! A machine decides on an attempt while it holds the lock, and records the attempt some round trips later. A change that comes in
-//! between cannot stop that attempt. So the operator waits until the attempt shows in the job's state.
+//! A machine decides on an attempt while it holds the lock, and records the attempt some round trips later. A change
+//! that comes in between cannot stop that attempt. So the operator waits until the attempt shows in the job's state.
 
 use std::time::Duration;
 
@@ -25,13 +25,11 @@ pub(super) async fn lock_info(client: &Client, key: &Key) -> Result<LockInfo> {
     Ok(LockInfo::new(key, snapshot, Freshness::Current))
 }
 
-/// Whether the attempt still holds the job's lock.
 pub(super) async fn holds_lock(client: &Client, key: &Key, run: &Record) -> Result<bool> {
     let holders = lock_info(client, key).await?.holders;
     Ok(holders.iter().any(|holder| Some(holder.id.without_attempt()) == run.holder()))
 }
 
-/// Waits until the attempt no longer holds the job's lock, but for no longer than `limit`.
 pub(super) async fn until_released(client: &Client, key: &Key, run: &Record, limit: Duration) {
     let check_released = || async {
         let is_holder = holds_lock(client, key, run).await?;
@@ -52,8 +50,8 @@ async fn is_free_or_recorded(client: &Client, key: &Key) -> Result<bool> {
     Ok(latest_run.is_some_and(|run| run.holder() == Some(holder.id.without_attempt())))
 }
 
-/// Calls `ask` with growing pauses until the answer is `true`. Returns `false` after the `limit`, and after an error that is not
-/// transient.
+/// Calls `ask` with growing pauses until the answer is `true`. Returns `false` after the `limit`, and after an error
+/// that is not transient.
 async fn poll_until<F>(client: &Client, limit: Duration, ask: impl Fn() -> F) -> bool
 where
     F: Future<Output = Result<bool>>,

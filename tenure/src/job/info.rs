@@ -1,7 +1,4 @@
 //! Reads the state of jobs for display. That needs no schedule and no right to write.
-//!
-//! The store keeps a job in small values, its *notes*. One note is the job's *state*, with the schedule and the latest attempt. The
-//! others are its *companions*, such as its pause and its *source*, which is the line of the crontab that the job comes from.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -58,8 +55,8 @@ pub struct JobInfo {
     pub next_slot: Option<SystemTime>,
     /// Whether the next slot should have begun by now, or the job is `blocked`. A paused job is never overdue.
     pub overdue: bool,
-    /// Whether the last run had a wrong clock, so that its slot is in the future. Nothing starts until then, or until the job is
-    /// [forgotten](super::Job::forget).
+    /// Whether the last run had a wrong clock, so that its slot is in the future. Nothing starts until then, or until
+    /// the job is [forgotten](super::Job::forget).
     pub blocked: bool,
     /// The pause, while it lasts.
     pub paused: Option<PauseInfo>,
@@ -103,7 +100,8 @@ pub struct RunInfo {
     pub exit_code: Option<u8>,
     /// Why it failed, in at most 200 characters.
     pub error: Option<String>,
-    /// The end of its output. Only the latest failure in a [`History`](super::History) has it, after `tenure run --keep-output`.
+    /// The end of its output. Only the latest failure in a [`History`](super::History) has it, after
+    /// `tenure run --keep-output`.
     pub output: Option<String>,
 }
 
@@ -117,7 +115,8 @@ pub enum RunResult {
     Succeeded,
     /// The work failed, or was stopped.
     Failed,
-    /// It no longer holds the lock, and recorded no end. Its process died or was cut off, so nobody knows how far it got.
+    /// It no longer holds the lock, and recorded no end. Its process died or was cut off, so nobody knows how far it
+    /// got.
     Interrupted,
 }
 
@@ -143,6 +142,7 @@ impl JobInfo {
         let list = |store: Arc<dyn Store>| async move { notes_of(&*store)?.list().await };
         let keys = ask::list(&client.core.store, client.options.op_timeout, list).await?;
         let (companions, jobs): (Vec<Key>, Vec<Key>) = keys.into_iter().partition(is_companion);
+
         // A `JobInfo` only needs these two companions. Knowing which of them exist saves up to two reads for each job.
         let is_pause_or_source = |key: &Key| key.as_str().ends_with(":pause") || key.as_str().ends_with(":source");
         let pauses_and_sources = companions.into_iter().filter(is_pause_or_source).collect();
@@ -161,16 +161,17 @@ impl JobInfo {
         // One reading of the clock serves all jobs, unless each job has the clock of its own node.
         let common_clock = match client.core.store.properties.wall_clock {
             WallClock::PerNode => None,
-            // `clock_of` needs the key of a job, and any job will do. If the store has no wall clock, it gives the clock of this machine.
             WallClock::Common | WallClock::None => Some(clock_of(client, first).await?),
         };
         let common_clock = common_clock.as_ref();
+
         let reads = stream::iter(keys).map(|key| Self::read(client, key, companions, common_clock));
         let infos: Vec<Option<Self>> = reads.buffered(PARALLEL_READS).try_collect().await?;
         Ok(infos.into_iter().flatten().collect())
     }
 
-    /// Reads one job; `None` if the store does not know it. A damaged job is no error, but has the field `unreadable` set.
+    /// Reads one job; `None` if the store does not know it. A damaged job is no error, but has the field `unreadable`
+    /// set.
     async fn read(
         client: &Client,
         key: Key,
@@ -181,12 +182,14 @@ impl JobInfo {
             Some(clock) => clock.now(),
             None => clock_of(client, &key).await?.now(),
         };
+
         let mut info = match Self::read_without_source(client, &key, companions, now).await {
             Ok(Some(info)) => info,
             Ok(None) => return Ok(None),
             Err(error) if is_unreadable(&error) => Self::of_unreadable(&key, error.to_string(), now),
             Err(error) => return Err(error),
         };
+
         if companions.may_have(&key, Part::Source) {
             info.source = Source::read(client, &key).await;
         }
@@ -205,10 +208,10 @@ impl JobInfo {
         } else {
             Pause::default()
         };
+
         let blocked = state.has_future_run(now);
         let overdue = pause.is_job_overdue(&state, now);
-        // `JobInfo::previous_failure` must only be set while the latest attempt runs. An attempt clears `state.previous_failure` when it
-        // records its end. An interrupted attempt has recorded no end, so we leave the value out here.
+        // An attempt clears `previous_failure` when it records its end, which an interrupted attempt has not done.
         let previous_failure = if is_interrupted { None } else { state.previous_failure };
         Ok(Some(Self {
             name: key.as_str().to_owned(),
@@ -268,14 +271,14 @@ impl Observed {
     }
 }
 
-/// Reads the job's state, and finds out whether its latest attempt was interrupted. `None` if the store does not know the job.
+/// Reads the job's state, and finds out whether its latest attempt was interrupted. `None` if the store does not know
+/// the job.
 pub(super) async fn observe(client: &Client, key: &Key) -> Result<Option<Observed>> {
     let Some(state) = State::peek(client, key).await? else { return Ok(None) };
     observe_run(client, key, state).await
 }
 
-/// Finds out whether the latest attempt was interrupted. That is so if the attempt has recorded no end, and no longer holds the lock. The
-/// caller must just have read `state`. The result is `None` if the job was deleted meanwhile.
+/// As [`observe`], for a `state` that the caller has just read. `None` if the job was deleted meanwhile.
 pub(super) async fn observe_run(client: &Client, key: &Key, state: State) -> Result<Option<Observed>> {
     let seems_interrupted = match &state.run {
         Some(run) if run.ended.is_none() => !holder::holds_lock(client, key, run).await?,
@@ -284,14 +287,13 @@ pub(super) async fn observe_run(client: &Client, key: &Key, state: State) -> Res
     if !seems_interrupted {
         return Ok(Some(Observed { state, is_interrupted: false }));
     }
+
     // The attempt may have ended and released the lock after we read the state, so we read the state again.
     let Some(again) = State::peek(client, key).await? else { return Ok(None) };
-    // If the attempt's record is unchanged, the attempt has lost its lock without recording an end.
     let is_unchanged = again.run == state.run;
     Ok(Some(Observed { state: again, is_interrupted: is_unchanged }))
 }
 
-/// Whether the attempt has no end, and holds the job's lock.
 pub(super) async fn is_running(client: &Client, key: &Key, run: &Record) -> Result<bool> {
     Ok(run.ended.is_none() && holder::holds_lock(client, key, run).await?)
 }
@@ -319,8 +321,7 @@ impl RunInfo {
             Some(_) if run.has_succeeded() => RunResult::Succeeded,
             Some(_) => RunResult::Failed,
         };
-        // The record of a triggered run has the slot and the attempt number of the run before it. `shown_numbers` gives a triggered run
-        // its own slot and attempt number.
+
         let shown = run.shown_numbers();
         Self {
             slot: to_system_time(shown.slot),

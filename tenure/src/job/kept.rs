@@ -1,6 +1,5 @@
-//! A [companion](super::companion) of which this machine keeps a copy, so that it can go on while the store refuses its writes.
-//!
-//! A *note* is a small value with a version in the store. A *companion* is one of a job's notes, and a `Part` says which one.
+//! A [companion](super::companion) of which this machine keeps a copy, so that it can go on while the store refuses its
+//! writes.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -51,27 +50,27 @@ impl<T: Clone + Default + PartialEq + Serialize + DeserializeOwned> Kept<T> {
         let mut stored = match Companion::<T>::read(client, job, part, ReadFor::Decision).await {
             Ok(stored) => stored,
             Err(error) => {
-                // We cannot read the note, so we only change our copy. A later call writes it.
+                // A later call writes the change.
                 let mut local = self.local.lock();
                 change(&mut local.data);
                 local.is_unwritten = true;
                 return Err(error);
             }
         };
+
         for _ in 0..MAX_ROUNDS {
-            // Our copy may have earlier changes that the store lacks. We start from that copy, unless somebody has written the note since.
             let mut new = self.unwritten_changes_to(stored.version()).unwrap_or_else(|| stored.data.clone());
             change(&mut new);
+
             // The write may fail, so we first save the change in our copy.
             *self.local.lock() = Local { version: stored.version(), data: new.clone(), is_unwritten: true };
             if new != stored.data {
-                // Afterwards `stored` is the store's latest note with its new version, whether or not our write has won.
                 let is_written = stored.write_and_reload(client, &new).await?;
                 if !is_written {
-                    // Another write came first.
                     continue;
                 }
             }
+
             *self.local.lock() = Local { version: stored.version(), data: new, is_unwritten: false };
             return Ok(());
         }

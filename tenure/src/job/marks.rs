@@ -1,9 +1,7 @@
 //! The note that says which [alerts](super::alert) have been reported, and when the others get their next try.
 //!
-//! An *alert* is about an entry of a job's history: a failed attempt, or a *gap* of scheduled times (*slots*) that did not run. The
-//! *marks* are a small value in the store, a *note*. They name the latest entry of each kind that some machine has *seen*, and list the
-//! alerts that are *open*, which means seen but not yet reported. A *hook* is the user's command that reports an alert, and a *try* is
-//! one call of a hook for one alert. Nothing here reads the store or a clock.
+//! These *marks* name the latest entry of each kind that some machine has *seen*, and list the alerts that are *open*,
+//! which means seen but not yet reported. Nothing here reads the store or a clock.
 
 #![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports some of this"))]
 
@@ -58,16 +56,16 @@ impl Marks {
         Position::of_run(run) > self.seen.attempt
     }
 
-    /// Moves the mark of the gaps back to `slot` if it is after `horizon`. A machine with a wrong clock has set such a mark, and
-    /// the mark would hide all gaps before it.
+    /// Moves the mark of the gaps back to `slot` if it is after `horizon`. A machine with a wrong clock has set such a
+    /// mark, and the mark would hide all gaps before it.
     pub(super) fn reset_future_gap(&mut self, horizon: Micros, slot: Micros) {
         if self.seen.gap.fence_or_slot > horizon {
             self.seen.gap.fence_or_slot = slot;
         }
     }
 
-    /// Drops the open alerts that the history no longer has. `alerts` are those of the history, and `before` are the marks from
-    /// before the history was read. An alert that another machine has opened or tried since then stays.
+    /// Drops the open alerts that the history no longer has. `alerts` are those of the history, and `before` are the
+    /// marks from before the history was read. An alert that another machine has opened or tried since then stays.
     pub(super) fn drop_vanished(&mut self, alerts: &[Alert], before: &Self) {
         let has_vanished = |open: &Open| before.open.contains(open) && open.find_in(alerts).is_none();
         self.open.retain(|open| !has_vanished(open));
@@ -81,11 +79,14 @@ impl Marks {
             if position <= *latest_seen {
                 continue;
             }
+
             if self.open.len() >= MAX_OPEN {
-                // To make room, we give up an alert that has had a try. If there is none, the new alerts wait in the history.
+                // To make room, we give up an alert that has had a try. If there is none, the new alerts wait in the
+                // history.
                 let Some(tried) = self.open.iter().position(|open| open.tries_begun > 0) else { return };
                 self.open.remove(tried);
             }
+
             *latest_seen = position;
             let at_once = 0;
             self.open.push(Open { kind: kind as usize, position, tries_begun: 0, next_try_at: at_once });
@@ -96,12 +97,12 @@ impl Marks {
     ///
     /// `alerts` are those of the history.
     ///
-    /// Two machines may claim an alert at the same moment. Each writes the note, and believes that it has won if the stored note equals
-    /// the one that it wrote. With equal notes, both would win, and both would report the alert. So `random_delay` is added to the
-    /// alert's `next_try_at`, which makes the notes differ.
+    /// Two machines may claim an alert at the same moment. Each writes the note, and believes that it has won if the
+    /// stored note equals the one that it wrote. With equal notes, both would win, and both would report the alert. So
+    /// `random_delay` is added to the alert's `next_try_at`, which makes the notes differ.
     pub(super) fn claim(&mut self, alerts: &[Alert], reporter: &Reporter, now: Micros, random_delay: Micros) -> Claim {
-        // An alert stays open while it has tries left, or while its last try may still run. During a try, `next_try_at` is the time at
-        // which that try counts as dead.
+        // An alert stays open while it has tries left, or while its last try may still run. During a try, `next_try_at`
+        // is the time at which that try counts as dead.
         self.open.retain(|open| open.tries_begun < MAX_TRIES || open.next_try_at > now);
 
         let due_at = |open: &Open| match open.find_in(alerts) {
@@ -120,7 +121,6 @@ impl Marks {
             return Claim::Due(Box::new(alert.clone()));
         }
 
-        // No alert is due now.
         let soonest = self.open.iter().map(due_at).min();
         match soonest {
             Some(time) => Claim::DueIn(Duration::from_micros(time.saturating_sub(now))),
@@ -132,7 +132,7 @@ impl Marks {
     pub(super) fn settle(&mut self, alert: &Alert, end: TryEnd) {
         let Some(index) = self.open.iter().position(|open| open.is_about(alert)) else { return };
         let open = &mut self.open[index];
-        // `RETRIES[0]` is the pause after the first try. The last try has no pause in `RETRIES`, so `get` returns `None` for it.
+        // The last try has no pause in `RETRIES`.
         let index_of_try = open.tries_begun.saturating_sub(1);
         if let TryEnd::FailedAt(failed_at) = end
             && let Some(pause) = RETRIES.get(index_of_try)
@@ -224,15 +224,15 @@ pub(super) struct Reporter {
 }
 
 impl Reporter {
-    /// The time from which this machine may begin the next try. That is later than the stored time if other machines go first.
+    /// The time from which this machine may begin the next try. That is later than the stored time if other machines go
+    /// first.
     fn may_try_at(&self, open: &Open, alert: &Alert) -> Micros {
         let mut time = open.next_try_at;
-        // Our hook has failed last time, so we leave a repeated try to the other machines at first.
         if self.has_failed && open.tries_begun > 0 {
             time = time.saturating_add(OTHERS_FIRST);
         }
-        // If the attempt has failed on another machine, that machine gets a head start. It gets none if the attempt has no duration:
-        // such an attempt was interrupted, so its machine may be dead.
+
+        // An attempt without a duration was interrupted. Its machine may be dead, and gets no head start.
         if let Some(run) = &alert.run
             && run.host != self.host
             && let Some(duration) = run.duration
@@ -254,7 +254,6 @@ pub(super) enum Claim {
     Nothing,
 }
 
-/// How a try has ended.
 #[derive(Clone, Copy)]
 pub(super) enum TryEnd {
     Succeeded,

@@ -1,11 +1,11 @@
 //! Jobs: every machine has the schedule, and one of them runs each *slot*, which is a scheduled time.
 //!
 //! Begin at [`Client::job`] and [`Client::jobs`]. The lock of the job's name keeps runs from overlapping, and a
-//! [note](crate::store::Note) beside it says which slot has begun. Further notes hold its history and its pause. It is a layer
-//! above the client.
+//! [note](crate::store::Note) beside it says which slot has begun. Further notes hold its history and its pause. It is
+//! a layer above the client.
 //!
-//! An *attempt* is one start of the work for a slot. Slots that did not run are recorded as *gaps*. An *alert* reports a failed
-//! attempt or missed slots. A *lasting error* is one that waiting cannot help with, so it ends the schedule.
+//! An *attempt* is one start of the work for a slot. Slots that did not run are recorded as *gaps*. An *alert* reports
+//! a failed attempt or missed slots. A *lasting error* is one that waiting cannot help with, so it ends the schedule.
 
 mod account;
 mod alert;
@@ -106,7 +106,6 @@ impl Client {
             when: None,
             zone: None,
             attempts: 1,
-            // By default, there is no limit on how long after its slot an attempt may start.
             late: None,
             ttl: self.options.ttl,
             max_hold: self.options.max_hold,
@@ -130,8 +129,8 @@ impl Client {
 
 /// A job and its options.
 ///
-/// Of the client's options it uses `ttl`, `max_hold`, `queue_ttl`, `op_timeout` and `purpose`. It ignores the others, and the
-/// owner: with an owner or a fallback, runs could overlap.
+/// Of the client's options it uses `ttl`, `max_hold`, `queue_ttl`, `op_timeout` and `purpose`. It ignores the others,
+/// and the owner: with an owner or a fallback, runs could overlap.
 #[derive(Clone, Debug)]
 #[must_use = "nothing runs before `start`, `run` or `run_once`"]
 pub struct Job {
@@ -154,17 +153,18 @@ enum When {
 }
 
 impl Job {
-    /// One slot in each period of 10 ms to 366 days, counted from 1970 in UTC. Whole days need a [`time_zone`](Self::time_zone),
-    /// and begin at its midnight.
+    /// One slot in each period of 10 ms to 366 days, counted from 1970 in UTC. Whole days need a
+    /// [`time_zone`](Self::time_zone), and begin at its midnight.
     pub fn every(mut self, period: Duration) -> Self {
         self.when = Some(When::Every(period));
         self
     }
 
-    /// The slots of a cron expression with five fields, such as `30 1 * * *`. It needs a [`time_zone`](Self::time_zone).
+    /// The slots of a cron expression with five fields, such as `30 1 * * *`. It needs a
+    /// [`time_zone`](Self::time_zone).
     ///
-    /// When daylight saving time skips a fixed time, its slot is right after the gap. When it repeats one, only the first is a
-    /// slot. An expression with `*` or a step in its minute or hour has slots in both hours.
+    /// When daylight saving time skips a fixed time, its slot is right after the gap. When it repeats one, only the
+    /// first is a slot. An expression with `*` or a step in its minute or hour has slots in both hours.
     #[cfg(feature = "calendar")]
     pub fn cron(mut self, expression: impl Into<String>) -> Self {
         self.when = Some(When::Cron(expression.into()));
@@ -179,8 +179,8 @@ impl Job {
 
     /// How often a slot may be started, on all machines together: 1 by default, which is at most once, and up to 1,000.
     ///
-    /// With more, the slot is started again after a failure or a crash. The crash may have come after the work was done, so the
-    /// work must be safe to repeat.
+    /// With more, the slot is started again after a failure or a crash. The crash may have come after the work was
+    /// done, so the work must be safe to repeat.
     pub fn attempts(mut self, attempts: u32) -> Self {
         self.attempts = attempts;
         self
@@ -188,8 +188,8 @@ impl Job {
 
     /// Starts no attempt later than this after its slot. By default the latest slot is run, however old it is.
     ///
-    /// A slot that is too late is skipped. It is missed, and raises an alert, if something kept it from starting in time, or if the
-    /// slot before it did not run either.
+    /// A slot that is too late is skipped. It is missed, and raises an alert, if something kept it from starting in
+    /// time, or if the slot before it did not run either.
     pub fn late(mut self, limit: Duration) -> Self {
         self.late = Some(limit);
         self
@@ -201,7 +201,8 @@ impl Job {
         self
     }
 
-    /// Stops a run after this time, which then has failed: the client's [`max_hold`](crate::ClientBuilder::max_hold) by default.
+    /// Stops a run after this time, which then has failed: the client's [`max_hold`](crate::ClientBuilder::max_hold) by
+    /// default.
     pub fn max_hold(mut self, limit: Duration) -> Self {
         self.max_hold = Some(limit);
         self
@@ -213,17 +214,19 @@ impl Job {
         self
     }
 
-    /// Keeps the schedule in the background, also through outages, and runs `work` for each slot that this machine gets.
+    /// Keeps the schedule in the background, also through outages, and runs `work` for each slot that this machine
+    /// gets.
     ///
-    /// **Each run gets a fresh clone of the closure**, so `cursor += 1` compiles, but starts from zero in each run. State of this
-    /// process belongs in an `Arc`. State that the next run needs belongs in a database, because that run may be on another machine.
-    /// A value without `Clone`, such as the receiver of a channel, needs an `Arc<tokio::sync::Mutex<_>>`.
+    /// **Each run gets a fresh clone of the closure**, so `cursor += 1` compiles, but starts from zero in each run.
+    /// State of this process belongs in an `Arc`. State that the next run needs belongs in a database, because that run
+    /// may be on another machine. A value without `Clone`, such as the receiver of a channel, needs an
+    /// `Arc<tokio::sync::Mutex<_>>`.
     ///
-    /// The work is dropped if the lock is lost. An error or a panic of the work is a failed attempt, which is recorded, and logged by
-    /// `tracing`.
+    /// The work is dropped if the lock is lost. An error or a panic of the work is a failed attempt, which is recorded,
+    /// and logged by `tracing`.
     ///
-    /// A new job, or one whose schedule has changed, begins with the next slot. Otherwise the latest slot is caught up if it was
-    /// missed.
+    /// A new job, or one whose schedule has changed, begins with the next slot. Otherwise the latest slot is caught up
+    /// if it was missed.
     ///
     /// If the closure ends in `Ok(())`, name its error type there.
     ///
@@ -250,13 +253,14 @@ impl Job {
     /// | borrowed value does not live long enough | Write `move`, and give the closure clones in place of references. |
     /// | `dyn Error` cannot be sent between threads safely | Return `WorkError` in place of `Box<dyn Error>`, or convert the error with `to_string()`. |
     ///
-    /// The work runs in the caller's tokio runtime. If the caller has none, it runs in the runtime of [`block_on`](crate::block_on).
+    /// The work runs in the caller's tokio runtime. If the caller has none, it runs in the runtime of
+    /// [`block_on`](crate::block_on).
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] for a wrong name, schedule, zone or other option, [`ErrorKind::Unsupported`] if the store has no
-    /// notes, and [`ErrorKind::Closed`] if the client is closed. It does not ask the store. If a [lasting error](Self::run) ends the
-    /// schedule later, it is logged, and [`Started::wait`] returns it.
+    /// [`ErrorKind::Invalid`] for a wrong name, schedule, zone or other option, [`ErrorKind::Unsupported`] if the store
+    /// has no notes, and [`ErrorKind::Closed`] if the client is closed. It does not ask the store. If a [lasting
+    /// error](Self::run) ends the schedule later, it is logged, and [`Started::wait`] returns it.
     pub fn start<W, F, E>(&self, work: W) -> Result<Started>
     where
         W: FnOnce(Run) -> F + Clone + Send + 'static,
@@ -274,15 +278,17 @@ impl Job {
         })
     }
 
-    /// Keeps the schedule as [`start`](Self::start) does, but in the caller's task, so that the work can borrow local variables.
+    /// Keeps the schedule as [`start`](Self::start) does, but in the caller's task, so that the work can borrow local
+    /// variables.
     ///
     /// Write the closure as `async |run| { …; Ok(()) }`, without `move`. If it has to own its values, use `start`.
     ///
     /// # Errors
     ///
-    /// Only lasting errors, which it also logs, such as [`ErrorKind::Invalid`], [`ErrorKind::Unsupported`] and [`ErrorKind::Closed`].
-    /// [`ErrorKind::Denied`] at once if the store has never accepted this client, and otherwise after a minute: a new password may
-    /// be on its way. The same is true of the errors for a bad or missing certificate or password file.
+    /// Only lasting errors, which it also logs, such as [`ErrorKind::Invalid`], [`ErrorKind::Unsupported`] and
+    /// [`ErrorKind::Closed`]. [`ErrorKind::Denied`] at once if the store has never accepted this client, and otherwise
+    /// after a minute: a new password may be on its way. The same is true of the errors for a bad or missing
+    /// certificate or password file.
     ///
     /// # Panics
     ///
@@ -298,8 +304,8 @@ impl Job {
         self.run_until(pending::<()>(), work).await
     }
 
-    /// Like [`run`](Self::run), until `shutdown` completes. A run that has begun is finished first. If the store is down then, the
-    /// job tries for 5 s to record the result.
+    /// Like [`run`](Self::run), until `shutdown` completes. A run that has begun is finished first. If the store is
+    /// down then, the job tries for 5 s to record the result.
     ///
     /// # Errors
     ///
@@ -333,15 +339,16 @@ impl Job {
         let mut shutdown = pin!(shutdown.map(drop).fuse());
         let mut scheduler = Scheduler::new(&plan);
         let closing = &self.client.core.closing;
-        // `wait_for` returns a guard at once. It makes `Client::close` wait until the guard is dropped, for up to `op_timeout`.
         let _delays_close = closing.wait_for(self.client.options.op_timeout);
-        // This future never ends. Both `select!`s below poll it, so alerts are logged between runs and during them.
+
+        // Both `select!`s below poll this, so alerts are logged between runs and during them.
         let mut log_alerts: BoxFuture<'_, Infallible> = Box::pin(async {
             loop {
                 plan.alerts.until_due().await;
                 plan.alerts.log().await;
             }
         });
+
         while !shutdown.is_terminated() {
             let (slot, guard) = tokio::select! {
                 biased;
@@ -349,22 +356,22 @@ impl Job {
                 due = next_run(&mut scheduler, &lock) => due?,
                 never = &mut log_alerts => match never {},
             };
-            // During a run, `Client::close` also waits for the run, for up to one ttl.
             let _run_delays_close = closing.wait_for(self.ttl);
 
-            // A shutdown lets the run finish. The attempt then records its end in the store, and keeps trying while the store is down.
-            // `give_up_recording` ends those tries: it completes a short time after `beside_attempt` has seen the shutdown.
+            // A shutdown lets the run finish, but limits the tries to record its end while the store is down.
             let shutdown_seen = Notify::new();
             let give_up_recording = async {
                 shutdown_seen.notified().await;
                 plan.env().sleep(RECORD_AFTER_SHUTDOWN).await;
             };
+
             let log = |notice| log_notice(&lock, notice);
-            // This future runs beside the attempt, and records gaps and logs alerts. After the shutdown it does neither, because an
-            // operator may then delete the job or change its schedule.
+            // After the shutdown we neither record gaps nor log alerts, because an operator may then delete the job or
+            // change its schedule.
             let beside_attempt = async {
                 let time_to_next_slot = slot.until_next();
-                // The run keeps the lock busy. So slots that become due during the run cannot start, and are recorded as gaps.
+                // The run keeps the lock busy. So slots that become due during the run cannot start, and are recorded
+                // as gaps.
                 let record_gaps = scheduler.watch(time_to_next_slot, GapReason::Busy, log);
                 tokio::select! {
                     biased;
@@ -375,6 +382,7 @@ impl Job {
                 // Only the attempt may end the `select!` below.
                 pending().await
             };
+
             let outcome = tokio::select! {
                 biased;
                 outcome = make_attempt(&slot, guard, self.max_hold, &mut work, give_up_recording) => outcome,
@@ -385,14 +393,15 @@ impl Job {
         Ok(())
     }
 
-    /// Tries the current slot once, for programs with a scheduler of their own. This machine's clock chooses the slot, so call it
-    /// at the scheduled time or later. A call up to 5 s before a slot, and at most a tenth of the period, waits for that slot.
+    /// Tries the current slot once, for programs with a scheduler of their own. This machine's clock chooses the slot,
+    /// so call it at the scheduled time or later. A call up to 5 s before a slot, and at most a tenth of the period,
+    /// waits for that slot.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Lost`] if the lock was lost, so that the work was dropped. [`ErrorKind::Timeout`] if the lock was busy until the
-    /// [`timeout`](Self::timeout). [`ErrorKind::Mismatch`] if this machine's clock and the store's are more than 5 minutes apart.
-    /// Another kind for an invalid option, and if the store fails.
+    /// [`ErrorKind::Lost`] if the lock was lost, so that the work was dropped. [`ErrorKind::Timeout`] if the lock was
+    /// busy until the [`timeout`](Self::timeout). [`ErrorKind::Mismatch`] if this machine's clock and the store's are
+    /// more than 5 minutes apart. Another kind for an invalid option, and if the store fails.
     ///
     /// # Cancel safety
     ///
@@ -406,16 +415,13 @@ impl Job {
         let now = to_system_time(env.wall());
         let period = plan.schedule.period_at(now)?;
         let longest_wait = self.timeout.unwrap_or(period);
-        // `of_caller` chooses the slot that was due at `started_at`. If the next slot is only a few seconds ahead, it chooses that one
-        // instead, and waits for it.
+
         let started_at = now;
         let mut slot = Slot::of_caller(&plan, started_at, now, longest_wait).await?;
         let give_up_at = env.now() + longest_wait;
 
-        // The check stores our schedule, and returns a reason if the slot is not to be run.
         let skipped = slot.check(longest_wait, |message| tracing::warn!("{message}")).await?;
-        // The check may have recorded missed slots, which may raise an alert. We poll `until_due` only once, so we log an alert that is
-        // due now, and do not wait for a later one.
+        // The check may have recorded missed slots. We log an alert that is due now, and do not wait for a later one.
         let may_have_alerts = plan.alerts.until_due().now_or_never().is_some();
         if may_have_alerts {
             plan.alerts.log().await;
@@ -427,10 +433,9 @@ impl Job {
         // We try without waiting first, so that a free lock is taken even if no time is left.
         let guard = match lock.try_lock().await {
             Ok(Some(guard)) => guard,
-            // The lock is busy, or the store has failed. In both cases we keep asking until the time is up.
+            // We also keep asking after a failure of the store, until the time is up.
             Ok(None) | Err(_) => {
-                // This future only runs beside our wait for the lock, and never ends. It records who holds the lock, so that a slot that
-                // is missed meanwhile has a known cause.
+                // This gives a known cause to a slot that is missed meanwhile.
                 let record_holders = slot.wait_for_lock();
                 tokio::select! {
                     biased;
@@ -439,11 +444,9 @@ impl Job {
                 }
             }
         };
-        // `Client::close` waits for the run, for up to one ttl.
+
         let _run_delays_close = self.client.core.closing.wait_for(self.ttl);
-        // If a later slot has become due while we waited, we run that slot instead.
         slot.catch_up(to_system_time(env.wall()))?;
-        // There is no shutdown here that could cut short the recording of the attempt's end.
         let never_give_up_recording = pending();
         make_attempt(&slot, guard, self.max_hold, work, never_give_up_recording).await
     }
@@ -461,7 +464,8 @@ impl Job {
         JobInfo::read_one(&self.client, self.key()?).await
     }
 
-    /// The job's latest attempts, its latest failure and the slots that did not run; `None` if the store does not know the job. It needs no schedule.
+    /// The job's latest attempts, its latest failure and the slots that did not run; `None` if the store does not know
+    /// the job. It needs no schedule.
     ///
     /// # Errors
     ///
@@ -474,8 +478,9 @@ impl Job {
         History::read(&self.client, &self.key()?).await
     }
 
-    /// Allows the latest slot one more attempt, even if it has succeeded, has no attempts left, or is too [`late`](Self::late). A
-    /// machine that keeps the schedule makes the attempt within 5 s. Further calls before that change nothing.
+    /// Allows the latest slot one more attempt, even if it has succeeded, has no attempts left, or is too
+    /// [`late`](Self::late). A machine that keeps the schedule makes the attempt within 5 s. Further calls before that
+    /// change nothing.
     ///
     /// # Errors
     ///
@@ -490,8 +495,8 @@ impl Job {
         retry::retry(&self.client, &self.key()?, None).await
     }
 
-    /// The same, but only if the latest attempt has that [fence](RunInfo::fence). Otherwise another attempt has begun since, and
-    /// it does nothing. So any number of calls allow one attempt in all.
+    /// The same, but only if the latest attempt has that [fence](RunInfo::fence). Otherwise another attempt has begun
+    /// since, and it does nothing. So any number of calls allow one attempt in all.
     ///
     /// # Errors
     ///
@@ -504,14 +509,15 @@ impl Job {
         retry::retry(&self.client, &self.key()?, Some(fence)).await
     }
 
-    /// Asks for a run now, on one of the machines that keep the schedule, and returns that run when it has begun. The run has one
-    /// attempt, shows in the [history](Self::history), and uses up no slot. Calls at the same moment share one run. If a
-    /// failed slot is waiting for its next attempt, that attempt begins instead.
+    /// Asks for a run now, on one of the machines that keep the schedule, and returns that run when it has begun. The
+    /// run has one attempt, shows in the [history](Self::history), and uses up no slot. Calls at the same moment share
+    /// one run. If a failed slot is waiting for its next attempt, that attempt begins instead.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] if the store does not know the job, or the job is paused or running. [`ErrorKind::Timeout`] if no machine
-    /// has taken the run within 10 s. Another kind if the store fails. The run may begin then.
+    /// [`ErrorKind::Invalid`] if the store does not know the job, or the job is paused or running.
+    /// [`ErrorKind::Timeout`] if no machine has taken the run within 10 s. Another kind if the store fails. The run may
+    /// begin then.
     ///
     /// # Cancel safety
     ///
@@ -522,13 +528,13 @@ impl Job {
 
     /// Lets no attempt begin for that long, or until [`resume`](Self::resume). It replaces an earlier pause.
     ///
-    /// A run that has begun goes on, and [`info`](Self::info) shows it after this has returned. For that, it waits up to 5 s if
-    /// somebody holds the job's lock without a run.
+    /// A run that has begun goes on, and [`info`](Self::info) shows it after this has returned. For that, it waits up
+    /// to 5 s if somebody holds the job's lock without a run.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] if the store does not know the job, the reason has more than 200 characters, or the duration is
-    /// zero. Another kind if the store fails.
+    /// [`ErrorKind::Invalid`] if the store does not know the job, the reason has more than 200 characters, or the
+    /// duration is zero. Another kind if the store fails.
     ///
     /// # Cancel safety
     ///
@@ -537,7 +543,8 @@ impl Job {
         pause::pause(&self.client, &self.key()?, reason, duration).await
     }
 
-    /// Ends the pause, and returns whether there was one. A machine that keeps the schedule catches up the latest slot within 5 s.
+    /// Ends the pause, and returns whether there was one. A machine that keeps the schedule catches up the latest slot
+    /// within 5 s.
     ///
     /// # Errors
     ///
@@ -550,8 +557,8 @@ impl Job {
         pause::resume(&self.client, &self.key()?).await
     }
 
-    /// Deletes the job's state, history and pause, so that a job that was retired is no longer overdue. A run that has begun
-    /// goes on, and records no result. If a machine still has the job, the current slot can run again.
+    /// Deletes the job's state, history and pause, so that a job that was retired is no longer overdue. A run that has
+    /// begun goes on, and records no result. If a machine still has the job, the current slot can run again.
     ///
     /// # Errors
     ///
@@ -578,6 +585,7 @@ impl Job {
             Some(When::Cron(expression)) => Schedule::cron(expression, zone.as_deref())?,
             None => return Err(invalid(format!("the job {name:?} has no schedule: call `every` or `cron`"))),
         };
+
         for warning in schedule.warnings() {
             tracing::warn!(lock = name.as_ref(), "{warning}");
         }
@@ -596,14 +604,17 @@ async fn next_run<'a>(scheduler: &mut Scheduler<'a>, lock: &Lock) -> Result<(Slo
         let slot = scheduler.due(log).await?;
         let env = slot.plan.env();
         let asked_at = env.now();
-        // The wait is limited, so that the scheduler reads the job again when the slot is over, and at least once a minute.
+        // The wait is limited, so that the scheduler reads the job again when the slot is over, and at least once a
+        // minute.
         let locked = lock.lock().timeout(slot.time_left().min(LONGEST_SLEEP)).await;
-        // A denial is an error about a login, a right or a certificate. The scheduler gives up after a long series of denials. A denial
-        // would have ended our wait within `op_timeout`. So a longer wait shows that the store has accepted us, which ends the series.
+
+        // A denial would have ended our wait within `op_timeout`, so a longer wait shows that the store has accepted
+        // us.
         let had_access = env.now() - asked_at > slot.plan.client.options.op_timeout;
         if had_access {
             scheduler.denials.end_series();
         }
+
         match locked {
             Ok(guard) => return Ok((slot, guard)),
             Err(error) if error.is_timeout() => {
@@ -615,7 +626,8 @@ async fn next_run<'a>(scheduler: &mut Scheduler<'a>, lock: &Lock) -> Result<(Slo
     }
 }
 
-/// Tells the scheduler how an attempt has ended, so that it can choose when to read the job again. It only returns lasting errors.
+/// Tells the scheduler how an attempt has ended, so that it can choose when to read the job again. It only returns
+/// lasting errors.
 fn report_outcome(
     scheduler: &mut Scheduler<'_>,
     slot: &Slot<'_>,
@@ -625,16 +637,18 @@ fn report_outcome(
     if outcome.is_ok() {
         scheduler.end_error_series();
     }
+
     match outcome {
         Ok(Outcome::Succeeded) => scheduler.finish_slot(slot, Skip::Done),
         Ok(Outcome::Skipped(skip)) => scheduler.finish_slot(slot, skip),
-        // Only the attempt has ended, and the slot may get another one. `ended` sets the pause before that next attempt.
+        // The slot may get another attempt.
         Ok(Outcome::Failed(_)) => scheduler.ended(slot),
         Err(error) => {
             let severity = scheduler.record_error(&error);
             if severity == Severity::Lasting {
                 return Err(error);
             }
+
             // A lost lock counts like a failed attempt. With any other error, the attempt could not begin.
             if error.is_lost() {
                 scheduler.ended(slot);

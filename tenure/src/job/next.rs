@@ -1,7 +1,4 @@
 //! The rule that says which attempt may begin, as a function of the job's state.
-//!
-//! A *slot* is a scheduled time, and an *attempt* is one start of the job's work for a slot. The job's *state* in the store has the
-//! latest attempt. An operator can allow one more attempt by a *retry*, or ask for a run outside the schedule by a *trigger*.
 
 use std::fmt;
 use std::ops::Range;
@@ -63,9 +60,10 @@ impl NextAttempt {
         match latest {
             Some(run) => Self { slot: run.slot(), retries: run.retries + 1, attempt: run.attempt, attempts: TRIGGERED },
             None => {
-                // The job has never run, so there is no attempt to retry, and we make up a slot. An attempt is stored under the time
-                // `slot + retries`, in microseconds. If that time reached the present slot, the present slot would count as begun. So
-                // the made-up slot lies far enough back for the highest number of retries.
+                // The job has never run, so there is no attempt to retry, and we make up a slot. An attempt is stored
+                // under the time `slot + retries`, in microseconds. If that time reached the present slot, the present
+                // slot would count as begun. So the made-up slot lies far enough back for the highest number of
+                // retries.
                 let room_for_retries: Micros = MAX_RETRIES + 1;
                 let slot = present_slot.saturating_sub(room_for_retries);
                 Self { slot, retries: 1, attempt: 0, attempts: TRIGGERED }
@@ -91,18 +89,20 @@ impl Next {
 
         let first_attempt = NextAttempt { slot, retries: 0, attempt: 1, attempts: plan.attempts };
         let Some(run) = &state.run else { return Ok(begin_unless_late(first_attempt)) };
-        // Another machine may have different rules for the time zone, and so may have stored this same slot under an earlier time.
-        // `has_begun` detects that.
+        // Another machine may have different rules for the time zone, and so may have stored this same slot under an
+        // earlier time.
         let has_run_this_slot_or_later = run.slot() >= slot || zone_data::has_begun(plan, state, slot);
         if !has_run_this_slot_or_later {
             return Ok(begin_unless_late(first_attempt));
         }
-        // A machine with a wrong clock has run a slot in the future. Without an error, the job would be skipped silently until then.
+
+        // A machine with a wrong clock has run a slot in the future. Without an error, the job would be skipped
+        // silently until then.
         if state.has_future_run(clock.now()) {
             return Err(blocked_by(plan, run, clock));
         }
+
         let Some(skip) = why_finished(plan, run, slot) else {
-            // The slot has not succeeded, and has attempts left.
             let attempt = run.attempt.saturating_add(1);
             return Ok(begin_unless_late(NextAttempt {
                 slot: run.slot(),
@@ -111,8 +111,10 @@ impl Next {
                 attempts: plan.attempts,
             }));
         };
-        // Only an operator's retry can start the job now. A retry repeats the latest run, unless that run belongs to a later period.
-        // We do not test `run.slot() == slot`: after a change of the schedule, the run's slot may lie anywhere in the present period.
+
+        // Only an operator's retry can start the job now. A retry repeats the latest run, unless that run belongs to a
+        // later period. We do not test `run.slot() == slot`: after a change of the schedule, the run's slot may lie
+        // anywhere in the present period.
         let is_before_next_slot = run.slot() < period.end;
         if state.retry && is_before_next_slot {
             return Ok(Self::Begin(NextAttempt::retry_of(run)));
@@ -123,13 +125,14 @@ impl Next {
     /// The run that a trigger asks for. `period` is the time from the present slot to the next one.
     pub(super) fn for_trigger(plan: &Plan, state: &State, period: Range<Micros>, clock: &Clock) -> Result<Self> {
         let slot = period.start;
-        // The slot may be waiting for a second or later attempt, or for a retry. A triggered run would end the slot's attempts, so
-        // that attempt would be lost. So we begin that attempt instead of the triggered run.
+        // The slot may be waiting for a second or later attempt, or for a retry. A triggered run would end the slot's
+        // attempts, so that attempt would be lost. So we begin that attempt instead of the triggered run.
         if let Self::Begin(next) = Self::for_slot(plan, state, period, clock)?
             && (next.attempt > 1 || state.retry)
         {
             return Ok(Self::Begin(next));
         }
+
         if state.has_trigger_at(clock.now()) {
             return Ok(Self::Begin(NextAttempt::triggered(state.run.as_ref(), slot)));
         }
@@ -145,7 +148,6 @@ fn why_finished(plan: &Plan, run: &Record, slot: Micros) -> Option<Skip> {
     } else if run.has_succeeded() {
         Some(Skip::Done)
     } else if run.attempt >= plan.attempts || run.retries > 0 {
-        // The slot has used all of its attempts, or it has had a retry or a trigger, which `retries` counts.
         Some(Skip::NoAttemptsLeft)
     } else {
         None

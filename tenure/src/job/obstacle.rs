@@ -1,4 +1,4 @@
-//! What keeps this machine from starting a job. It is the evidence for the cause of a [gap](super::gaps).
+//! The evidence for the cause of a [gap](super::gaps).
 
 use std::ops::Range;
 use std::time::Duration;
@@ -48,7 +48,7 @@ impl Obstacle {
         let mut holders = lock_info(&plan.client, &plan.key).await?.holders;
         // A job takes its lock alone, so there is normally at most one holder.
         let Some(holder) = holders.pop() else { return Ok(None) };
-        // A quorum gives a request a new id whenever it tries the request again. `without_attempt` is the same for all these ids.
+
         let seen = SeenHolder { request: holder.id.without_attempt(), seen_at: asked_at };
         let detail = match (holder.pid, holder.host) {
             (Some(pid), Some(host)) => Some(format!("the process {pid} on {host:?}")),
@@ -62,8 +62,8 @@ impl Obstacle {
         self.reason == earlier.reason && self.span.start <= earlier.span.end
     }
 
-    /// This obstacle as the cause for the slots of that time. `run` is the latest attempt. If the obstacle is a lock which that attempt
-    /// could not release, the cause blames the store.
+    /// This obstacle as the cause for the slots of that time. `run` is the latest attempt. If the obstacle is a lock
+    /// which that attempt could not release, the cause blames the store.
     pub(super) fn cause(&self, time: Range<Micros>, run: Option<&Record>, clock: &Clock) -> Entry {
         if let Some(run) = run
             && self.is_unreleased_lock_of(run, clock)

@@ -1,8 +1,6 @@
 //! An operator's pause: while it lasts, no attempt begins.
 //!
-//! A *slot* is a scheduled time. The job's *state* in the store has a *timetable*: `next` is the slot that is expected to run, and
-//! `overdue` is the time from which the job is overdue without that slot. The pause is a stored value of its own, a *companion* of the
-//! state, and may be on another server. Another companion has the *gaps*, which are the slots that did not run.
+//! The pause is a companion of the job's state, and may be on another server.
 
 use std::ops::Range;
 use std::time::{Duration, SystemTime};
@@ -88,11 +86,13 @@ impl Pause {
         if self.lasts_at(now) {
             return false;
         }
-        // A machine with a wrong clock has run a slot that is still in the future. No attempt starts before that slot, so the job
-        // misses all slots until then, and counts as overdue.
+
+        // A machine with a wrong clock has run a slot that is still in the future. No attempt starts before that slot,
+        // so the job misses all slots until then, and counts as overdue.
         if state.has_future_run(now) {
             return true;
         }
+
         let is_overdue_without_pause = now > state.timetable.overdue;
         is_overdue_without_pause && now > self.postponed_overdue(&state.timetable)
     }
@@ -105,7 +105,9 @@ impl Pause {
             // There was no pause, or it ended before the expected slot. That excuses nothing.
             _ => return overdue_at,
         };
-        // If the pause covers the expected slot, we expect the first slot after the pause instead. The job is overdue that much later.
+
+        // If the pause covers the expected slot, we expect the first slot after the pause instead. The job is overdue
+        // that much later.
         if self.span().contains(&timetable.next)
             && let Some(schedule) = Schedule::of_text(&timetable.schedule)
             && let Ok(first_after_pause) = schedule.slot_at_or_after(end)
@@ -113,6 +115,7 @@ impl Pause {
             let postponed_by = first_after_pause.saturating_sub(timetable.next);
             overdue_at = overdue_at.saturating_add(postponed_by);
         }
+
         // The machines need time to notice the end of the pause.
         let noticed_by = end.saturating_add(MAX_SKEW.as_micros() as Micros);
         overdue_at.max(noticed_by)
@@ -143,6 +146,7 @@ pub(super) async fn pause(client: &Client, key: &Key, reason: &str, duration: Op
             "the pause is too short or too long: give more than 0s and at most 36500d, or no duration",
         ));
     }
+
     let since = Clock::of_store(client, key).await?.now();
     let until = duration.map(|duration| since + duration.as_micros() as Micros);
     let pause = Pause { reason: reason.to_owned(), host: host_name(), since, until, is_active: true };
@@ -150,25 +154,28 @@ pub(super) async fn pause(client: &Client, key: &Key, reason: &str, duration: Op
     if reason.chars().count() > MAX_TEXT || !fits(&pause) {
         return Err(invalid(format!("the reason for the pause is too long: give at most {MAX_TEXT} plain characters")));
     }
+
     record_gaps_of_last_pause(client, key, since).await?;
     let always_replace = |_stored: &Companion<Pause>| Some(pause.clone());
-    // The job's state gets a copy of the pause's end, for readers that cannot reach the server of the pause.
     let end_for_state = Some(until.unwrap_or(UNTIL_RESUMED));
     replace_pause(client, key, end_for_state, always_replace).await?;
+
     if until.is_some() {
-        // We wake the job's schedulers, because they may be sleeping until the end of a longer pause that this one replaces.
+        // We wake the job's schedulers, because they may be sleeping until the end of a longer pause that this one
+        // replaces.
         wake::announce(client, key).await;
     }
-    // A machine may hold the job's lock, and have decided on an attempt before the pause. We wait until that machine has recorded the
-    // attempt, so that our caller can see it.
+
+    // A machine may hold the job's lock, and have decided on an attempt before the pause. We wait until that machine
+    // has recorded the attempt, so that our caller can see it.
     holder::until_lock_free_or_attempt_recorded(client, key).await;
     Ok(())
 }
 
 /// Records the slots of the last pause as gaps, and moves the timetable on to the slot after those gaps.
 ///
-/// Usually a machine that runs the job records the gaps, but perhaps no machine has done so yet. A new pause is about to replace the
-/// last one. After that, nothing would say why the slots of the last pause did not run.
+/// Usually a machine that runs the job records the gaps, but perhaps no machine has done so yet. A new pause is about
+/// to replace the last one. After that, nothing would say why the slots of the last pause did not run.
 async fn record_gaps_of_last_pause(client: &Client, key: &Key, now: Micros) -> Result<()> {
     let state = State::read_existing(client, key).await?;
     let last_pause = Companion::<Pause>::read(client, key, Part::Pause, ReadFor::Decision).await?;
@@ -180,32 +187,29 @@ async fn record_gaps_of_last_pause(client: &Client, key: &Key, now: Micros) -> R
     if time_of_gaps.is_empty() {
         return Ok(());
     }
+
     let Ok(last_slot) = schedule.slot_before(time_of_gaps.end) else { return Ok(()) };
     let Ok(next_slot) = schedule.slot_at_or_after(time_of_gaps.end) else { return Ok(()) };
-    // If even the last of these slots was before the pause, the pause has covered none of them, and there is nothing to explain.
+    // The pause has nothing to explain if it has covered none of these slots.
     let are_all_slots_before_pause = last_slot < pause_span.start;
     if are_all_slots_before_pause {
         return Ok(());
     }
 
-    // The slots within the pause get the reason `Paused`.
     let causes = [Entry::cause_without_detail(pause_span, GapReason::Paused)];
     let add_slots = |gaps: &mut Gaps| {
         let latest_run = state.run.as_ref();
-        // A slot may be recorded in a gap, and then run after all. So we take the slot of the latest run out of its gap.
         gaps.remove_slot_of(latest_run);
-        // We do not know why the slots before the pause did not run.
         let reason_before_pause = Fallback::UNKNOWN;
         // `add` fails if the schedule cannot compute a slot. The gaps then stay incomplete.
         let _calendar_error = gaps.add(&schedule, time_of_gaps.clone(), latest_run, &causes, reason_before_pause);
     };
-    // `Kept` is a local copy of a stored value. We need no copy here, but only its `change`, which reads the stored gaps, applies
-    // `add_slots`, and writes the gaps back.
+
+    // We need only the read-modify-write of `Kept`, and not its copy.
     let unused_copy = Kept::<Gaps>::default();
     // We go on after errors, because the new pause matters more than the history.
     let _ = unused_copy.change(client, key, Part::Gaps, add_slots).await;
 
-    // The state now expects the slot after the gaps, and the job becomes overdue that much later.
     let postponed_by = next_slot - state.timetable.next;
     let overdue = state.timetable.overdue.saturating_add(postponed_by);
     let timetable = Timetable { next: next_slot, overdue, ..state.timetable };
@@ -224,7 +228,7 @@ pub(super) async fn resume(client: &Client, key: &Key) -> Result<bool> {
         let ended = Pause { since: stored.data.since, until: Some(now), is_active: false, ..Pause::default() };
         is_paused.then_some(ended)
     };
-    // This removes the copy of the pause's end from the job's state.
+
     let end_for_state = None;
     let was_paused = replace_pause(client, key, end_for_state, end_pause).await?;
     wake::announce(client, key).await;
@@ -241,6 +245,7 @@ async fn replace_pause(
 ) -> Result<bool> {
     let state = State::read_existing(client, key).await?;
     let is_replaced = write_pause(client, key, replacement).await?;
+
     // We correct the copy even if the pause has stayed as it was, because an earlier write of the copy may have failed.
     if state.paused_until != paused_until {
         let new_state = State { paused_until, ..state };
@@ -259,7 +264,6 @@ async fn write_pause(
     let mut stored = Companion::<Pause>::read(client, key, Part::Pause, ReadFor::Decision).await?;
     for _ in 0..MAX_ROUNDS {
         let Some(new_pause) = replacement(&stored) else { return Ok(false) };
-        // If another client writes first, our write fails. `stored` then has that client's pause, and the next round starts from it.
         let is_written = stored.write_and_reload(client, &new_pause).await?;
         if is_written {
             return Ok(true);

@@ -26,8 +26,8 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Checks the options. `attempts` is how often the job may be started for one scheduled time. `late` is the longest allowed delay
-    /// between that time and a start.
+    /// Checks the options. `attempts` is how often the job may be started for one scheduled time. `late` is the longest
+    /// allowed delay between that time and a start.
     ///
     /// # Errors
     ///
@@ -37,16 +37,17 @@ impl Plan {
             return Err(invalid(format!("{attempts} attempts are out of range: give 1 to {MAX_ATTEMPTS}")));
         }
         if late.is_some_and(|late| late.is_zero()) {
-            // A run always starts a little after its time, if only because the machines' clocks differ. So zero would allow no run.
+            // A run always starts a little after its time, if only because the machines' clocks differ. So zero would
+            // allow no run.
             return Err(invalid("with `late` of 0s, every run would be too late: give more than the clocks differ"));
         }
+
         let key = Key::new(name)?;
-        // A job's history and pause are stored under names of a special form, which a job itself must not have.
         if is_companion(&key) {
             return Err(invalid(format!("the name {key:?} is reserved for the data of another job: use another name")));
         }
-        // A job needs notes, which are small values that outlast its lock.
         check_has_notes(client)?;
+
         let alerts = Alerts::new(client.clone(), key.clone(), attempts);
         Ok(Self { client: client.clone(), key, schedule, attempts, late, alerts })
     }
@@ -68,7 +69,6 @@ impl Plan {
         &self.client.core.store.env
     }
 
-    /// Whether the state has our schedule.
     pub(super) fn has_same_schedule(&self, state: &State) -> bool {
         self.schedule.as_str() == state.timetable.schedule
     }
@@ -78,6 +78,7 @@ impl Plan {
         if self.has_same_schedule(state) {
             return None;
         }
+
         let key = &self.key;
         let ours = self.schedule.as_str();
         let theirs = &state.timetable.schedule;

@@ -1,6 +1,5 @@
-//! An operator's retry: the flag `retry` in the job's stored state, which allows one more attempt. That attempt clears the flag.
-//!
-//! A *slot* is a scheduled time of the job. A *trigger* is an operator's request for a run outside the schedule.
+//! An operator's retry: the flag `retry` in the job's stored state, which allows one more attempt. That attempt clears
+//! the flag.
 
 use std::time::Duration;
 
@@ -17,8 +16,8 @@ use crate::client::client::Client;
 /// How long the flag is written again while the store fails.
 const LONGEST_WRITE: Duration = Duration::from_secs(10);
 
-/// Allows one attempt after the latest one, and wakes the job's schedulers. With `required_fence`, it does nothing unless the latest
-/// attempt has that fence.
+/// Allows one attempt after the latest one, and wakes the job's schedulers. With `required_fence`, it does nothing
+/// unless the latest attempt has that fence.
 pub(super) async fn retry(client: &Client, key: &Key, required_fence: Option<Fence>) -> Result<()> {
     let mut stored = State::read_existing(client, key).await?;
     let latest_id = stored.run.as_ref().map(Record::id);
@@ -29,23 +28,28 @@ pub(super) async fn retry(client: &Client, key: &Key, required_fence: Option<Fen
             return Ok(());
         }
     }
+
     check_idle(client, key, &stored, "retry").await?;
-    // A retry repeats the latest slot, and a triggered run has no slot of its own. So a retry cannot make up for a failed triggered run.
+    // A retry repeats the latest slot, and a triggered run has no slot of its own. So a retry cannot make up for a
+    // failed triggered run.
     let is_failed_triggered_run = stored.run.as_ref().is_some_and(|run| run.is_triggered() && !run.has_succeeded());
     if is_failed_triggered_run {
         return Err(invalid(format!(
             "the failed run of the job {key:?} was triggered, and a retry would repeat the slot before it: trigger the job again"
         )));
     }
-    // Our write has no effect if another write comes first. So each round checks `stored`, and writes again if the flag is missing.
+
+    // Our write has no effect if another write comes first. So each round checks `stored`, and writes again if the flag
+    // is missing.
     for _ in 0..MAX_ROUNDS {
-        // The flag may also be missing because a new attempt has used it up, as can happen while we repeat a write whose reply was
-        // lost. We must not set the flag again then.
+        // The flag may also be missing because a new attempt has used it up, as can happen while we repeat a write
+        // whose reply was lost. We must not set the flag again then.
         let has_new_attempt_begun = stored.run.as_ref().map(Record::id) != latest_id;
         if stored.retry || has_new_attempt_begun {
             wake::announce(client, key).await;
             return Ok(());
         }
+
         let with_flag = State { retry: true, ..stored };
         stored = repeat_in_outage(client, LONGEST_WRITE, || with_flag.clone().write_revision(client, key)).await?;
     }

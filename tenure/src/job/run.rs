@@ -1,4 +1,4 @@
-//! Runs the work of a program as one attempt at a *slot*, which is a scheduled time of a job.
+//! Runs the work of a program as one attempt at a slot.
 
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, resume_unwind};
@@ -30,7 +30,6 @@ pub(super) async fn make_attempt<F>(
 where
     F: Future<Output = Result<(), WorkError>>,
 {
-    // `begin` records the attempt in the store. It returns the inner `Err` if the slot is no longer to be run.
     let attempt = match slot.begin(&guard).await? {
         Ok(attempt) => attempt,
         Err(skipped) => {
@@ -38,7 +37,6 @@ where
             return Ok(Outcome::Skipped(skipped.skip));
         }
     };
-    // If the previous attempt has recorded no end, it counts as interrupted, and we log that.
     if let Some(earlier) = attempt.interrupted() {
         tracing::warn!(lock = guard.name(), attempt = earlier.attempt, host = earlier.host, "the job was interrupted");
     }
@@ -47,8 +45,7 @@ where
     let guard = Arc::new(guard);
     let run =
         Run { slot: attempt.slot(), attempt: attempt.number(), fence: guard.fence(), guard: Arc::downgrade(&guard) };
-    // `protect` drops the work if the lock is lost. From the outside in, the three results are those of `catch_unwind`, of `protect`,
-    // and of the work.
+    // From the outside in, the three results are those of `catch_unwind`, of `protect`, and of the work.
     let end = match AssertUnwindSafe(guard.protect(async { work(run).await })).catch_unwind().await {
         Ok(Ok(Ok(()))) => WorkEnd::Succeeded,
         Ok(Ok(Err(error))) => WorkEnd::Failed(error),
@@ -60,6 +57,7 @@ where
     if let Some(error) = &error {
         tracing::warn!(lock = guard.name(), attempt = attempt.number(), %error, "the job failed");
     }
+
     let recorded = tokio::select! {
         biased;
         recorded = attempt.end_work(error.as_deref()) => recorded.map_err(|error| error.to_string()),
@@ -69,11 +67,13 @@ where
         tracing::warn!(lock = guard.name(), %error, "the job's result was not recorded, so it counts as interrupted");
     }
 
-    // `into_inner` fails if another thread is using the guard in `Run::is_held` at this moment. The lock is then released in the
-    // background when the guard is dropped. The release also goes on in the background if the store fails.
+    // `into_inner` fails if another thread is using the guard in `Run::is_held` at this moment. The lock is then
+    // released in the background when the guard is dropped. The release also goes on in the background if the store
+    // fails.
     if let Some(guard) = Arc::into_inner(guard) {
         let _ = guard.release().await;
     }
+
     match end {
         WorkEnd::Succeeded => Ok(Outcome::Succeeded),
         WorkEnd::Failed(error) => Ok(Outcome::Failed(error)),
@@ -82,7 +82,6 @@ where
     }
 }
 
-/// How the work of an attempt has ended.
 enum WorkEnd {
     Succeeded,
     Failed(WorkError),
@@ -103,7 +102,8 @@ impl WorkEnd {
     }
 }
 
-/// Why the lock was lost, in words: somebody broke it, the run took longer than `max_hold`, or else what the error says.
+/// Why the lock was lost, in words: somebody broke it, the run took longer than `max_hold`, or else what the error
+/// says.
 fn cause_of_loss(error: &Error, guard: &Guard, max_hold: Option<Duration>) -> String {
     let broken_by = guard.broken_by();
     // The lock is lost already, so this future has the reason at once.
@@ -135,9 +135,11 @@ impl Run {
         self.slot
     }
 
-    /// The scheduled time as text in UTC, such as `2026-03-29T00:30:00Z`. The command passes the same text as `TENURE_SLOT`.
+    /// The scheduled time as text in UTC, such as `2026-03-29T00:30:00Z`. The command passes the same text as
+    /// `TENURE_SLOT`.
     ///
-    /// Together with the job's name, it can serve as an idempotency key. It has a fraction only if the slot is not on a whole second.
+    /// Together with the job's name, it can serve as an idempotency key. It has a fraction only if the slot is not on a
+    /// whole second.
     pub fn slot_id(&self) -> String {
         jiff::Timestamp::try_from(self.slot).unwrap_or(jiff::Timestamp::MAX).to_string()
     }
@@ -152,8 +154,8 @@ impl Run {
         self.fence
     }
 
-    /// Whether the job's lock is certainly still held. Work on other threads or tasks is not dropped, so it has to check this
-    /// before each step. Does not ask the store.
+    /// Whether the job's lock is certainly still held. Work on other threads or tasks is not dropped, so it has to
+    /// check this before each step. Does not ask the store.
     pub fn is_held(&self) -> bool {
         self.guard.upgrade().is_some_and(|guard| guard.is_held())
     }

@@ -1,4 +1,4 @@
-//! A job's schedule: which times are its *slots*, the times at which the job is due.
+//! A job's schedule: which times are its slots.
 
 #![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports some of this"))]
 
@@ -53,6 +53,7 @@ impl Schedule {
             }
             return Ok(Self::in_utc(period, every_text));
         }
+
         match required_zone(zone)?.as_str() {
             "UTC" => Ok(Self::in_utc(period, format!("{every_text} in UTC"))),
             #[cfg(feature = "calendar")]
@@ -84,11 +85,13 @@ impl Schedule {
             return Err(invalid(why));
         }
         let zone = zone_in_expression.or(zone);
+
         match when {
             When::Period(period) if is_whole_days(period) => Self::every(period, zone),
             When::Period(period) => {
-                // A period that is no whole number of days counts in UTC, and `every` refuses another zone for it. But a crontab gives
-                // its zone to all of its lines. So we only check that the zone exists, and leave it out.
+                // A period that is no whole number of days counts in UTC, and `every` refuses another zone for it. But
+                // a crontab gives its zone to all of its lines. So we only check that the zone exists, and leave it
+                // out.
                 if let Some(name) = zone {
                     zone::find(&canonical_zone_name(name))?;
                 }
@@ -101,19 +104,21 @@ impl Schedule {
                     let why = format!("the cron expression {expression:?} never matches: give a day that exists");
                     return Err(invalid(why));
                 }
+
                 let calendar = Calendar::cron(parsed.cron, &required_zone(zone)?)?;
                 Ok(Self::on_calendar(calendar, &parsed.text, fields::warnings(&parsed.text)))
             }
         }
     }
 
-    /// Parses the text of a schedule as it is stored, such as `every 15m` or `30 1 * * * in Europe/Berlin`. `None` if this program cannot
-    /// read it.
+    /// Parses the text of a schedule as it is stored, such as `every 15m` or `30 1 * * * in Europe/Berlin`. `None` if
+    /// this program cannot read it.
     pub(super) fn of_text(text: &str) -> Option<Self> {
         let (when, zone) = match text.rsplit_once(" in ") {
             Some((when, zone)) => (when, Some(zone)),
             None => (text, None),
         };
+
         match when.strip_prefix("every ") {
             Some(period) => Self::every(parse(period).ok()?, zone).ok(),
             #[cfg(feature = "calendar")]
@@ -138,13 +143,15 @@ impl Schedule {
         &self.text
     }
 
-    /// Whether a cron expression is valid but has no day, such as the 31st of February. People switch a line off in that way.
+    /// Whether a cron expression is valid but has no day, such as the 31st of February. People switch a line off in
+    /// that way.
     #[cfg(all(feature = "calendar", feature = "internals"))]
     pub fn never_matches(expression: &str) -> bool {
         fields::read(&expression.to_lowercase()).is_ok_and(|parsed| parsed.never_matches())
     }
 
-    /// Whether a word could be a weekday or a year of a cron expression. A crontab needs this to see where its command begins.
+    /// Whether a word could be a weekday or a year of a cron expression. A crontab needs this to see where its command
+    /// begins.
     #[cfg(all(feature = "calendar", feature = "internals"))]
     pub fn is_last_field(word: &str) -> bool {
         fields::may_be_last_field(&word.to_lowercase())
@@ -210,7 +217,6 @@ impl Schedule {
     pub(super) fn count(&self, first: Micros, last: Micros) -> Option<u64> {
         match &self.slots {
             Slots::Every(period) => {
-                // If `last` is before `first`, there is no count either.
                 let span = last.checked_sub(first)?;
                 Some(span / period + 1)
             }
@@ -253,8 +259,8 @@ fn is_whole_days(period: Duration) -> bool {
     period.as_nanos().is_multiple_of(DAY.as_nanos())
 }
 
-/// The canonical name of a zone that must be given. There is no default: with days of UTC, a job that cron starts at 01:30 in Berlin would
-/// miss a day each year.
+/// The canonical name of a zone that must be given. There is no default: with days of UTC, a job that cron starts at
+/// 01:30 in Berlin would miss a day each year.
 fn required_zone(zone: Option<&str>) -> Result<String> {
     let zone = zone.ok_or_else(|| {
         invalid("days and cron expressions need a time zone: give one, such as Europe/Berlin or UTC, by --tz or `time_zone`")

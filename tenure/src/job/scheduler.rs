@@ -1,9 +1,4 @@
 //! Keeps a job's schedule in a program: waits, by the store's clock, until a slot is to be run.
-//!
-//! A *slot* is a scheduled time, and an *attempt* is one start of the job's work. The job's *state* is a value in the store, with the
-//! schedule and the latest attempt. Slots that did not run are recorded as *gaps*. An *obstacle* is what keeps this machine from
-//! starting the job, such as a busy lock or a failing store, and it becomes the cause of such a gap. An operator can allow one more
-//! attempt by a *retry*, or ask for a run outside the schedule by a *trigger*. A *denial* is the store's refusal of our access.
 
 #![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports some of this"))]
 
@@ -29,7 +24,8 @@ use crate::client::info::to_system_time;
 use crate::leader::work::{Denials, Severity, pause_after};
 use crate::record::Micros;
 
-/// How often the store is read between two slots. Its clock may be set, a run may be interrupted, and we may miss an operator's change.
+/// How often the store is read between two slots. Its clock may be set, a run may be interrupted, and we may miss an
+/// operator's change.
 pub(super) const LONGEST_SLEEP: Duration = Duration::from_secs(60);
 /// The shortest and the longest pause between two reads of [`Scheduler::watch`].
 const SHORTEST_WATCH_PAUSE: Duration = Duration::from_secs(1);
@@ -83,7 +79,6 @@ struct Failures {
     count: u32,
 }
 
-/// The job's source on this machine, which is the line of the crontab that the job comes from.
 #[derive(Debug)]
 struct OwnSource {
     source: Source,
@@ -129,7 +124,8 @@ impl<'a> Scheduler<'a> {
         }
     }
 
-    /// Waits, also through outages, until the latest slot may get an attempt. Make the attempt, and call [`ended`](Self::ended).
+    /// Waits, also through outages, until the latest slot may get an attempt. Make the attempt, and call
+    /// [`ended`](Self::ended).
     ///
     /// # Errors
     ///
@@ -142,20 +138,22 @@ impl<'a> Scheduler<'a> {
         let mut on_failure = OnFailure::Sleep;
         loop {
             let sleep_for = std::mem::take(&mut self.next_sleep);
-            // The sleep ends early if an operator changes the job. With `OnFailure::Wake`, it also ends when the store fails.
             self.sleeper.sleep(&self.plan.client, &self.plan.key, sleep_for, on_failure).await;
+
             self.asked_at = self.plan.env().now();
             let found = Box::pin(self.find_due_slot(&mut notify)).await;
-            // An outage always leaves us with an obstacle. `find_due_slot` removes the obstacle if it finds the job idle, or finds that a
-            // run has begun. In both cases the store works again.
+            // An outage always leaves us with an obstacle. `find_due_slot` removes the obstacle if it finds the job
+            // idle, or finds that a run has begun. In both cases the store works again.
             if self.obstacle.is_none() {
                 self.end_outage(&mut notify);
             }
+
             match found {
                 Ok(Some(slot)) => return Ok(slot),
                 Ok(None) => {
                     self.end_error_series();
-                    // The job is idle, and its next read may be a minute away. To notice an outage sooner, we wake up when the store fails.
+                    // The job is idle, and its next read may be a minute away. To notice an outage sooner, we wake up
+                    // when the store fails.
                     on_failure = OnFailure::Wake;
                 }
                 Err(error) => {
@@ -167,7 +165,8 @@ impl<'a> Scheduler<'a> {
         }
     }
 
-    /// The same, and it also waits until nobody holds the job's lock. That is for a caller who does not queue for the lock.
+    /// The same, and it also waits until nobody holds the job's lock. That is for a caller who does not queue for the
+    /// lock.
     ///
     /// # Errors
     ///
@@ -187,8 +186,8 @@ impl<'a> Scheduler<'a> {
         }
     }
 
-    /// Reads the job's lock, and returns whether it is free. If the lock is held or the store fails, this sets the next sleep, and
-    /// notes the holder or the store's error as an obstacle that began at `since`.
+    /// Reads the job's lock, and returns whether it is free. If the lock is held or the store fails, this sets the next
+    /// sleep, and notes the holder or the store's error as an obstacle that began at `since`.
     pub(super) async fn check_lock(
         &mut self,
         slot: &Slot<'_>,
@@ -202,6 +201,7 @@ impl<'a> Scheduler<'a> {
                 return Ok(false);
             }
         };
+
         self.end_error_series();
         let Some(obstacle) = holder_as_obstacle else { return Ok(true) };
         self.note_obstacle(obstacle, notify);
@@ -209,8 +209,8 @@ impl<'a> Scheduler<'a> {
         Ok(false)
     }
 
-    /// Keeps recording the slots as gaps while the caller can start none of them for that `reason`. It first sleeps for `delay`, and
-    /// never returns.
+    /// Keeps recording the slots as gaps while the caller can start none of them for that `reason`. It first sleeps for
+    /// `delay`, and never returns.
     ///
     /// # Cancel safety
     ///
@@ -218,55 +218,53 @@ impl<'a> Scheduler<'a> {
     pub async fn watch(&mut self, delay: Duration, reason: GapReason, mut notify: impl FnMut(Notice)) -> Infallible {
         let plan = self.plan;
         let since = plan.env().now();
-        // If the lock is busy, we read its holder from the store as the obstacle. Any other reason is itself the obstacle.
         let is_lock_busy = reason == GapReason::Busy;
-        // We do not read the store during the delay. If an outage ended and a second one began in that time, we would see only
-        // one long outage. So during an outage we leave out the delay.
+        // We do not read the store during the delay. If an outage ended and a second one began in that time, we would
+        // see only one long outage. So during an outage we leave out the delay.
         let mut pause = if self.is_in_outage { Duration::ZERO } else { delay };
+
         loop {
             plan.env().sleep(pause.max(SHORTEST_WATCH_PAUSE)).await;
             if !is_lock_busy {
                 let detail = None;
                 self.note_obstacle(Obstacle::new(plan, since, reason, detail), &mut notify);
             }
-            // `due` records the gaps, but first sleeps for `next_sleep`. We have just slept, so we skip that sleep.
+
+            // `due` records the gaps. We have just slept, so it need not.
             self.next_sleep = Duration::ZERO;
             let Ok(slot) = self.due(&mut notify).await else {
                 // We cannot return the error, so we only try again later.
                 pause = LONGEST_WATCH_PAUSE;
                 continue;
             };
+
             if is_lock_busy {
-                // `check_lock` records the lock's holder as our obstacle. Its result does not matter here.
                 let _ = self.check_lock(&slot, plan.env().now(), &mut notify).await;
             }
             pause = slot.time_left().min(LONGEST_WATCH_PAUSE);
         }
     }
 
-    /// Reads the job once. Returns the present slot if the job should run now, either for that slot or for an operator's trigger.
-    /// Otherwise this sets the next sleep.
+    /// Reads the job once. Returns the present slot if the job should run now, either for that slot or for an
+    /// operator's trigger. Otherwise this sets the next sleep.
     async fn find_due_slot(&mut self, notify: &mut impl FnMut(Notice)) -> Result<Option<Slot<'a>>> {
         let (mut slot, state) = self.read_job(notify).await?;
         let time_to_next_slot = slot.until_next();
         let mut sleep_for = time_to_next_slot.min(time_to_regular_read(&slot));
 
         let is_done = self.done_up_to.is_some_and(|done| slot.at <= done);
-        // An operator's retry allows an attempt even at a slot that is done.
         if !is_done || state.retry {
             let skipped = match slot.decide_and_record_gaps(&state).await? {
                 Decision::Run(_) => return Ok(Some(slot)),
                 Decision::Skip(skipped) => skipped,
             };
             self.finish_slot(&slot, skipped.skip);
-            // If an operator has paused the job for some time, we wake up at the end of that time.
             if let Some(paused_until) = skipped.pause.and_then(|paused| paused.until) {
                 sleep_for = sleep_for.min(slot.clock.until(micros(paused_until)));
             }
         }
 
         if state.has_trigger_at(slot.clock.now()) {
-            // The slot itself is not to be run, but an operator has triggered a run. With this flag, the decision is about that run.
             slot.is_triggered = true;
             if let Decision::Run(_) = slot.decide_and_record_gaps(&state).await? {
                 return Ok(Some(slot));
@@ -280,13 +278,13 @@ impl<'a> Scheduler<'a> {
         Ok(None)
     }
 
-    /// Returns the present slot and the job's state. It also stores our schedule if the store lacks it, drops an obstacle that is out
-    /// of date, and asks for a check for new alerts.
+    /// Returns the present slot and the job's state. It also stores our schedule if the store lacks it, drops an
+    /// obstacle that is out of date, and asks for a check for new alerts.
     async fn read_job(&mut self, notify: &mut impl FnMut(Notice)) -> Result<(Slot<'a>, State)> {
         let Plan { client, key, alerts, .. } = self.plan;
         client.core.check_open()?;
-        // We choose the slot first, and read the state afterwards. In the other order, a slot could run between the two steps. The
-        // state would lack that run, and the slot would look missed.
+        // We choose the slot first, and read the state afterwards. In the other order, a slot could run between the two
+        // steps. The state would lack that run, and the slot would look missed.
         let mut slot = self.present_slot().await?;
         let stored = State::read(client, key).await?;
 
@@ -299,12 +297,11 @@ impl<'a> Scheduler<'a> {
         }
 
         let is_new_job = stored.is_none();
-        // `request_alert_check` below sets `last_alert_check` in the first read. So the field is only `None` until then.
         let is_first_read = self.last_alert_check.is_none();
         let state = self.store_job(&slot, stored).await?;
         if is_new_job || is_first_read {
-            // The *marks* are the stored record of which alerts have been reported. When they are created, all earlier failures count as
-            // reported. So we create them now, or a failure of the next attempt could get no alert.
+            // New marks count all earlier failures as reported. So we create them now, or a failure of the next attempt
+            // could get no alert.
             alerts.ensure_marks(&state).await;
         }
         self.request_alert_check(&state);
@@ -322,8 +319,9 @@ impl<'a> Scheduler<'a> {
     /// The latest slot that is due by the store's clock.
     async fn present_slot(&self) -> Result<Slot<'a>> {
         let Plan { client, key, .. } = self.plan;
-        // We save a request by using a reading of the store's clock that any job of this client has made recently. We only do so if
-        // the exact time does not matter: the present slot is done, and we will read the job again well before the next slot.
+        // We save a request by using a reading of the store's clock that any job of this client has made recently. We
+        // only do so if the exact time does not matter: the present slot is done, and we will read the job again well
+        // before the next slot.
         if let Some(clock) = Clock::recent(client)
             && let Ok(slot) = Slot::containing(self.plan, clock.now(), clock)
             && self.done_up_to == Some(slot.at)
@@ -331,12 +329,13 @@ impl<'a> Scheduler<'a> {
         {
             return Ok(slot);
         }
+
         let clock = Clock::of_store(client, key).await?;
         Slot::containing(self.plan, clock.now(), clock)
     }
 
-    /// Asks for a search of the job's history for new alerts, which happens elsewhere. After the first time, it only asks if the job has
-    /// changed or its run may have died, and not too often.
+    /// Asks for a search of the job's history for new alerts, which happens elsewhere. After the first time, it only
+    /// asks if the job has changed or its run may have died, and not too often.
     fn request_alert_check(&mut self, state: &State) {
         let now = self.plan.env().now();
         if let Some(last) = &self.last_alert_check {
@@ -349,6 +348,7 @@ impl<'a> Scheduler<'a> {
                 return;
             }
         }
+
         self.last_alert_check = Some(AlertCheck { version: state.version(), at: now });
         self.plan.alerts.look_again();
     }
@@ -370,16 +370,19 @@ impl<'a> Scheduler<'a> {
         let done_up_to = self.new_done_up_to(slot, stored.as_ref());
         // The stored schedule begins with the first slot after `since`.
         let since = if is_new_job {
-            // The job may only look new because an operator has deleted it. Our `done_up_to` may then be old, and a schedule that began
-            // there would be overdue at once. So the schedule begins with the present slot at the earliest.
+            // The job may only look new because an operator has deleted it. Our `done_up_to` may then be old, and a
+            // schedule that began there would be overdue at once. So the schedule begins with the present slot at the
+            // earliest.
             let just_before_slot = slot.at.saturating_sub(1);
             done_up_to.max(just_before_slot)
         } else {
             done_up_to
         };
-        // The lag says how long after its time a slot is expected to start. A scheduler starts each slot on time.
+
+        // A scheduler starts each slot on time.
         let lag = Duration::ZERO;
-        // We check the schedule at each read, because a machine with another schedule may have overwritten ours, and be gone by now.
+        // We check the schedule at each read, because a machine with another schedule may have overwritten ours, and be
+        // gone by now.
         let state = slot.ensure_schedule_stored(stored, since, lag).await?;
         self.done_up_to = Some(done_up_to);
 
@@ -393,34 +396,37 @@ impl<'a> Scheduler<'a> {
         Ok(state)
     }
 
-    /// The new value of `done_up_to`: we start no slot up to that time. `slot` is the present slot, so a result of `slot.at` means
-    /// that we wait for the next one.
+    /// The new value of `done_up_to`: we start no slot up to that time. `slot` is the present slot, so a result of
+    /// `slot.at` means that we wait for the next one.
     fn new_done_up_to(&self, slot: &Slot<'_>, stored: Option<&State>) -> Micros {
-        // We keep our earlier value. But a value far in the future can only come from a wrong clock, so we drop such a value.
+        // A value far in the future can only come from a wrong clock.
         let remembered = self.done_up_to.filter(|done| slot.clock.until(*done) <= MAX_SKEW);
         match stored {
             Some(state) if self.plan.has_same_schedule(state) => {
-                // The stored schedule begins with the first slot after `timetable.since`. If a machine's clock was ahead, that time may
-                // be in the future. Future slots must not count as done, so we cap the time at the present slot.
+                // The stored schedule begins with the first slot after `timetable.since`. If a machine's clock was
+                // ahead, that time may be in the future. Future slots must not count as done, so we cap the time at the
+                // present slot.
                 let stored_start = state.timetable.since.min(slot.at);
                 // A value that we remember wins, because it also covers the slots that we have finished.
                 let done = remembered.unwrap_or(stored_start);
-                // The machine that stored `timetable.since` may have other rules for the time zone than we have. By our rules, the
-                // schedule may then begin later, and the slots up to that later start also count as done.
+                // The machine that stored `timetable.since` may have other rules for the time zone than we have. By our
+                // rules, the schedule may then begin later, and the slots up to that later start also count as done.
                 match zone_data::our_start_of_schedule(self.plan, state) {
                     Some(our_start) => done.max(our_start.min(slot.at)),
                     None => done,
                 }
             }
-            // We have made an attempt at this slot, but the job has vanished from the store since. We do not run the slot again.
+            // We have made an attempt at this slot, but the job has vanished from the store since. We do not run the
+            // slot again.
             None if self.failures.slot == slot.at => slot.at,
             // A new or changed schedule begins with the next slot, so that a deployment starts no job by surprise.
             _ => remembered.unwrap_or(slot.at),
         }
     }
 
-    /// Reports that an attempt at the slot has ended in any way, or could not be made. The store says whether another one follows.
-    /// That one comes after a pause, so that another machine can get it, and a passing fault has time to pass.
+    /// Reports that an attempt at the slot has ended in any way, or could not be made. The store says whether another
+    /// one follows. That one comes after a pause, so that another machine can get it, and a passing fault has time to
+    /// pass.
     pub fn ended(&mut self, slot: &Slot<'_>) {
         let earlier = if self.failures.slot == slot.at { self.failures.count } else { 0 };
         self.failures = Failures { slot: slot.at, count: earlier.saturating_add(1) };
@@ -428,8 +434,8 @@ impl<'a> Scheduler<'a> {
         self.next_sleep = slot.until_next().min(pause_after(self.failures.count));
     }
 
-    /// The same for a caller of [`due_and_free`](Self::due_and_free) whose attempt has failed. This machine may be broken, so it
-    /// waits until the others have seen that the lock is free.
+    /// The same for a caller of [`due_and_free`](Self::due_and_free) whose attempt has failed. This machine may be
+    /// broken, so it waits until the others have seen that the lock is free.
     #[cfg(feature = "internals")]
     pub fn failed(&mut self, slot: &Slot<'_>) {
         self.ended(slot);
@@ -445,8 +451,8 @@ impl<'a> Scheduler<'a> {
         self.note_obstacle(Obstacle::new(self.plan, self.asked_at, reason, Some(detail.to_owned())), notify);
     }
 
-    /// Replaces our obstacle with a new one. If the new one continues the earlier one, it keeps the earlier start. This also reports
-    /// an outage once the store has failed for long enough, and the end of that outage.
+    /// Replaces our obstacle with a new one. If the new one continues the earlier one, it keeps the earlier start. This
+    /// also reports an outage once the store has failed for long enough, and the end of that outage.
     fn note_obstacle(&mut self, mut new: Obstacle, mut notify: impl FnMut(Notice)) {
         let earlier = self.obstacle.take();
         if let Some(earlier) = earlier
@@ -454,10 +460,10 @@ impl<'a> Scheduler<'a> {
         {
             new.span.start = earlier.span.start;
         }
+
         let env = self.plan.env();
         let lasted = env.now() - new.span.start;
         match new.reason {
-            // We have reported this outage already.
             GapReason::StoreFailed if self.is_in_outage => {}
             GapReason::StoreFailed => {
                 let wall_time = to_system_time(env.wall());
@@ -467,7 +473,8 @@ impl<'a> Scheduler<'a> {
                     notify(Notice::Outage(new.detail.clone().unwrap_or_default()));
                 }
             }
-            // This machine runs too many other jobs. It knows that without an answer from the store, so the outage may still go on.
+            // This machine runs too many other jobs. It knows that without an answer from the store, so the outage may
+            // still go on.
             GapReason::NoRoom => {}
             // Any other obstacle shows that the store has answered.
             _ => self.end_outage(notify),
@@ -493,32 +500,37 @@ impl<'a> Scheduler<'a> {
         self.next_sleep = slot.until_next().min(lock_poll_interval(slot));
     }
 
-    /// Leaves the slot alone from now on, even if the store forgets it. The slot of a paused job is caught up after the pause.
+    /// Leaves the slot alone from now on, even if the store forgets it. The slot of a paused job is caught up after the
+    /// pause.
     pub(super) fn finish_slot(&mut self, slot: &Slot<'_>, skip: Skip) {
         if skip != Skip::Paused && !slot.is_triggered {
             let done_before = self.done_up_to.unwrap_or(0);
             self.done_up_to = Some(done_before.max(slot.at));
         }
+
         // We read again soon, to find a trigger that has come together with the slot.
         self.next_sleep = slot.until_next().min(Duration::from_secs(1));
         self.backoff = Backoff::default();
     }
 
-    /// Ends a series of errors. A read alone does not show that, because the store may only refuse the writes of a due slot.
+    /// Ends a series of errors. A read alone does not show that, because the store may only refuse the writes of a due
+    /// slot.
     pub(super) fn end_error_series(&mut self) {
         self.backoff = Backoff::default();
         self.denials.end_series();
     }
 
-    /// Handles the error of a request that began at `since`. It returns the error if waiting cannot help. Otherwise it notes the error
-    /// as an obstacle, and sets the next sleep. It does not sleep itself.
+    /// Handles the error of a request that began at `since`. It returns the error if waiting cannot help. Otherwise it
+    /// notes the error as an obstacle, and sets the next sleep. It does not sleep itself.
     pub(super) fn back_off(&mut self, error: Error, since: Moment, mut notify: impl FnMut(Notice)) -> Result<()> {
         let severity = self.record_error(&error);
         if severity == Severity::Lasting {
             return Err(error);
         }
+
         if error.kind() == ErrorKind::Mismatch {
-            // A mismatch means that the store has answered, but with data that we cannot accept. So the store itself works.
+            // A mismatch means that the store has answered, but with data that we cannot accept. So the store itself
+            // works.
             if self.obstacle.as_ref().is_some_and(|obstacle| obstacle.reason == GapReason::StoreFailed) {
                 self.obstacle = None;
             }
@@ -527,6 +539,7 @@ impl<'a> Scheduler<'a> {
             let failure = Obstacle::new(self.plan, since, GapReason::StoreFailed, Some(error.to_string()));
             self.note_obstacle(failure, &mut notify);
         }
+
         let is_first_of_series = self.backoff.failures() == 0;
         if is_first_of_series {
             notify(Notice::Waits(error));
@@ -536,8 +549,8 @@ impl<'a> Scheduler<'a> {
         Ok(())
     }
 
-    /// Returns whether the error is temporary, so that the schedule goes on. A denial is recorded, because only a short series of
-    /// denials counts as temporary.
+    /// Returns whether the error is temporary, so that the schedule goes on. A denial is recorded, because only a short
+    /// series of denials counts as temporary.
     pub(super) fn record_error(&mut self, error: &Error) -> Severity {
         if error.is_transient() || matches!(error.kind(), ErrorKind::Lost | ErrorKind::Overloaded | ErrorKind::Mismatch)
         {
@@ -558,8 +571,8 @@ fn lock_poll_interval(slot: &Slot<'_>) -> Duration {
     (busy_for / 10).clamp(Duration::from_millis(500), Duration::from_secs(4))
 }
 
-/// The time until the regular read of the job, which comes once a minute. Each job is read at its own moment of the minute. The reads
-/// of a large crontab would otherwise come together, and delay a slot.
+/// The time until the regular read of the job, which comes once a minute. Each job is read at its own moment of the
+/// minute. The reads of a large crontab would otherwise come together, and delay a slot.
 fn time_to_regular_read(slot: &Slot<'_>) -> Duration {
     // Half of the hash leaves room to add the time without an overflow.
     let offset = hash(&slot.plan.key) / 2;

@@ -1,12 +1,7 @@
 //! The steps of one slot: choose it, check whether it is still to do, and record that an attempt began.
 //!
-//! A *slot* is a scheduled time of a job, and an *attempt* is one start of the job's work. The caller takes the job's lock after the
-//! check, and holds it until the [attempt](super::attempt) has recorded its end.
-//!
-//! The job's *state* is a value in the store. It has the latest attempt and the *timetable*, which names the schedule, the slot that
-//! is *expected* to run next, and the time from which the job is *overdue* without that slot. Slots that did not run are recorded as
-//! *gaps*, and an *obstacle* is what has kept a machine from starting them. An operator can *pause* the job, allow one more attempt
-//! by a *retry*, or ask for a run outside the schedule by a *trigger*.
+//! The caller takes the job's lock after the check, and holds it until the [attempt](super::attempt) has recorded its
+//! end.
 
 #![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports some of this"))]
 
@@ -85,42 +80,43 @@ pub struct Slot<'a> {
 }
 
 impl<'a> Slot<'a> {
-    /// The slot in which the caller was `started`. That time and `now` are on the caller's own clock. This function waits until the
-    /// store's clock has reached the slot. A caller that was started a few seconds before a slot gets that slot.
+    /// The slot in which the caller was `started`. That time and `now` are on the caller's own clock. This function
+    /// waits until the store's clock has reached the slot. A caller that was started a few seconds before a slot gets
+    /// that slot.
     ///
-    /// The caller's clock chooses the slot, because cron has started the caller by that clock. If the caller's clock is ahead, the
-    /// store's clock is still in the previous slot at that moment, and would choose the wrong one.
+    /// The caller's clock chooses the slot, because cron has started the caller by that clock. If the caller's clock is
+    /// ahead, the store's clock is still in the previous slot at that moment, and would choose the wrong one.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Mismatch`] if the clocks are too far apart. Another kind if the store fails for longer than `retry_for`.
+    /// [`ErrorKind::Mismatch`] if the clocks are too far apart. Another kind if the store fails for longer than
+    /// `retry_for`.
     ///
     /// # Cancel safety
     ///
     /// It only reads.
     pub async fn of_caller(plan: &'a Plan, started: SystemTime, now: SystemTime, retry_for: Duration) -> Result<Self> {
         let callers_clock = Clock::at(plan.env(), micros(now));
-        // If the store has no clock, the caller's clock stands in for it.
         let read_clock = || Clock::of_store_or(&plan.client, &plan.key, callers_clock.clone());
         let store_clock = repeat_in_outage(&plan.client, retry_for, read_clock).await?;
         check_skew(plan, &callers_clock, &store_clock)?;
-        // A caller may start this much too early, and still gets the coming slot. The allowance is at most a tenth of the period.
+
         let allowed_early = MAX_EARLY_START.min(plan.schedule.period_at(started)? / 10);
-        // This is zero if the caller's clock is ahead.
         let caller_behind = store_clock.lead_over(&callers_clock);
         let mut slot = Self::containing(plan, micros(started + allowed_early), store_clock)?;
         slot.clock_behind = caller_behind;
+
         plan.env().sleep(slot.clock.until(slot.at)).await;
         Ok(slot)
     }
 
-    /// The slot that a [`Scheduler`](super::scheduler::Scheduler) in another process has found due at that `time`. It waits until the
-    /// store's clock has reached the slot.
+    /// The slot that a [`Scheduler`](super::scheduler::Scheduler) in another process has found due at that `time`. It
+    /// waits until the store's clock has reached the slot.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] if the time is no slot, or is far in the future. Another kind if the store fails for longer than
-    /// `retry_for`.
+    /// [`ErrorKind::Invalid`] if the time is no slot, or is far in the future. Another kind if the store fails for
+    /// longer than `retry_for`.
     ///
     /// # Cancel safety
     ///
@@ -130,12 +126,14 @@ impl<'a> Slot<'a> {
         let Plan { client, key, schedule, .. } = plan;
         let clock = repeat_in_outage(client, retry_for, || Clock::of_store(client, key)).await?;
         let slot = Self::containing(plan, micros(time), clock)?;
+
         let is_slot = slot.at == micros(time);
         if !is_slot || slot.clock.until(slot.at) > MAX_SKEW {
             return Err(crate::base::error::invalid(format!(
                 "the given time is no past slot of \"{schedule}\". If the time zone data was just updated, `tenure cron` reads it again now"
             )));
         }
+
         plan.env().sleep(slot.clock.until(slot.at)).await;
         Ok(slot)
     }
@@ -168,7 +166,6 @@ impl<'a> Slot<'a> {
         self.clock.until(self.next)
     }
 
-    /// The time from this slot to the next one.
     fn period(&self) -> Duration {
         Duration::from_micros(self.next - self.at)
     }
@@ -184,8 +181,8 @@ impl<'a> Slot<'a> {
         }
     }
 
-    /// Moves on to the latest slot, if its time has come while the caller waited for the lock. Otherwise callers that have queued
-    /// up would run their old slots back to back. `now` is the time on the caller's clock.
+    /// Moves on to the latest slot, if its time has come while the caller waited for the lock. Otherwise callers that
+    /// have queued up would run their old slots back to back. `now` is the time on the caller's clock.
     ///
     /// # Errors
     ///
@@ -200,8 +197,8 @@ impl<'a> Slot<'a> {
         Ok(())
     }
 
-    /// Returns `None` if the slot is to be run, and otherwise the reason why not. It also stores our schedule, and records earlier
-    /// slots that did not run. If the store had another schedule, `warn` gets a message.
+    /// Returns `None` if the slot is to be run, and otherwise the reason why not. It also stores our schedule, and
+    /// records earlier slots that did not run. If the store had another schedule, `warn` gets a message.
     ///
     /// # Errors
     ///
@@ -219,25 +216,25 @@ impl<'a> Slot<'a> {
         {
             warn(message);
         }
-        // If our schedule is new to the store, it begins with the first slot after this one.
+
         let begins_after = self.at;
-        // With a schedule such as `every 1h`, `self.lag()` is how late the caller has come for this slot. We expect the same delay at
-        // the next slot. For other schedules, the lag is zero.
         let ensure_schedule = || self.ensure_schedule_stored(stored.clone(), begins_after, self.lag());
         let state = repeat_in_outage(client, retry_for, ensure_schedule).await?;
+
         if plan.alerts.has_hook {
-            // The *marks* are the stored record of which alerts have been reported. When they are created, all earlier failures count as
-            // reported. So we create them now, or a failure of our attempt could get no alert.
+            // New marks count all earlier failures as reported. So we create them now, or a failure of our attempt
+            // could get no alert.
             plan.alerts.ensure_marks(&state).await;
         }
+
         match repeat_in_outage(client, retry_for, || self.decide_and_record_gaps(&state)).await? {
             Decision::Run(_) => Ok(None),
             Decision::Skip(skipped) => Ok(Some(skipped)),
         }
     }
 
-    /// The caller polls this future while it waits for the job's lock. The future takes no lock, and never ends. From time to time it
-    /// records who holds the lock, and the slots that are missed meanwhile.
+    /// The caller polls this future while it waits for the job's lock. The future takes no lock, and never ends. From
+    /// time to time it records who holds the lock, and the slots that are missed meanwhile.
     ///
     /// # Cancel safety
     ///
@@ -252,12 +249,14 @@ impl<'a> Slot<'a> {
             if let Ok(holder) = Obstacle::read_holder(self.plan, since).await {
                 let _ = self.record_obstacle(holder).await;
             }
-            // We have recorded the holder early, after the shortest interval. From now on, it is enough to do so once for each slot.
+            // We have recorded the holder early, after the shortest interval. From now on, it is enough to do so once
+            // for each slot.
             interval = self.period().clamp(SHORTEST_RECORD_INTERVAL, LONGEST_RECORD_INTERVAL);
         }
     }
 
-    /// Records why the caller gives up, in case the slot is missed: this machine's `error`, or else the holder of the job's lock.
+    /// Records why the caller gives up, in case the slot is missed: this machine's `error`, or else the holder of the
+    /// job's lock.
     ///
     /// # Cancel safety
     ///
@@ -278,23 +277,26 @@ impl<'a> Slot<'a> {
         // The caller's clock may not have reached this slot yet. We stay at this slot then.
         let mut latest = self.moved_to(callers_now.max(self.at))?;
         latest.obstacle = obstacle;
+
         let Some(state) = State::read(&self.plan.client, &self.plan.key).await? else { return Ok(()) };
         // We only need the gaps that this records, and not its decision.
         Box::pin(latest.decide_and_record_gaps(&state)).await?;
         Ok(())
     }
 
-    /// Records the slots up to this one that did not run. `skip_reason` says why the caller leaves out this one, if it does.
+    /// Records the slots up to this one that did not run. `skip_reason` says why the caller leaves out this one, if it
+    /// does.
     async fn record_gaps(&self, state: &State, pause: &Pause, skip_reason: Option<GapReason>) -> Result<()> {
         let obstacle = self.obstacle.as_ref();
         let visit = Visit { plan: self.plan, at: self.at, clock: &self.clock, obstacle, state, pause, skip_reason };
         visit.record_gaps().await
     }
 
-    /// Stores our schedule, unless the store has it, and returns the job's state. The schedule is stored before any attempt,
-    /// because a job that is always too late, or never gets its lock, must still become overdue.
+    /// Stores our schedule, unless the store has it, and returns the job's state. The schedule is stored before any
+    /// attempt, because a job that is always too late, or never gets its lock, must still become overdue.
     ///
-    /// The schedule begins with the first slot after `since`. The caller is expected to start that slot `lag` after its time.
+    /// The schedule begins with the first slot after `since`. The caller is expected to start that slot `lag` after its
+    /// time.
     pub(super) async fn ensure_schedule_stored(
         &self,
         stored: Option<State>,
@@ -307,7 +309,9 @@ impl<'a> Slot<'a> {
             Some(state) => state,
             None => State::default(),
         };
-        // If the slot that the old schedule expects is due, that schedule has left out slots. We record them before we replace it.
+
+        // If the slot that the old schedule expects is due, that schedule has left out slots. We record them before we
+        // replace it.
         let expected_slot = state.timetable.next;
         let is_old_slot_due = expected_slot <= self.clock.now() && expected_slot != NO_SLOT;
         if is_old_slot_due {
@@ -315,29 +319,31 @@ impl<'a> Slot<'a> {
             let skip_reason = None;
             self.record_gaps(&state, &pause, skip_reason).await?;
         }
-        // The first slot of the new schedule has to come after `since`, and also after the slot of the latest run.
+
         let latest_run_slot = state.run.as_ref().map_or(NO_SLOT, Record::slot);
-        // A wrong clock may have put the latest run into the future, so we cap its slot at our own slot.
+        // The new schedule also has to begin after the latest run, which a wrong clock may have put into the future.
         let capped_run_slot = latest_run_slot.min(self.at);
         let slot_before_first = self.moved_to(since.max(capped_run_slot))?;
-        // In a timetable, `since` is either a time or a marker. The caller may have copied the marker `SLOT_HAS_BEGUN` from an earlier
-        // timetable. But no slot of the new schedule has begun, so we store the marker `START_UNKNOWN` in its place.
+
+        // The caller may have copied `SLOT_HAS_BEGUN` from an earlier timetable, but no slot of the new schedule has
+        // begun.
         let since_to_store = if since == SLOT_HAS_BEGUN { START_UNKNOWN } else { since };
         let timetable = slot_before_first.timetable_expecting_next_slot(since_to_store, lag);
         let new_state = State { timetable, ..state };
         new_state.write_revision(client, key).await
     }
 
-    /// A schedule that begins in the future does not count. It was stored with a wrong clock, and would never become overdue.
+    /// A schedule that begins in the future does not count. It was stored with a wrong clock, and would never become
+    /// overdue.
     fn has_our_schedule(&self, state: &State) -> bool {
         self.plan.has_same_schedule(state) && self.clock.until(state.timetable.since) <= MAX_SKEW
     }
 
-    /// Decides whether the slot is to be run, and records the slots that will not run as gaps. If the slot is skipped because of a
-    /// pause or because it is too late, this also changes the stored state, so that the slot does not make the job overdue.
+    /// Decides whether the slot is to be run, and records the slots that will not run as gaps. If the slot is skipped
+    /// because of a pause or because it is too late, this also changes the stored state, so that the slot does not make
+    /// the job overdue.
     pub(super) async fn decide_and_record_gaps(&self, state: &State) -> Result<Decision<NextAttempt>> {
         let period = self.at..self.next;
-        // `Next` applies the rules for attempts to the state. It does not know of a pause, which we read below.
         let verdict = if self.is_triggered {
             Next::for_trigger(self.plan, state, period, &self.clock)?
         } else {
@@ -358,6 +364,7 @@ impl<'a> Slot<'a> {
             None if is_late => Some(GapReason::TooLate),
             None => None,
         };
+
         self.record_gaps(state, &latest_pause, skip_reason).await?;
         if let Some(pause) = &active_pause {
             self.excuse_paused_slot(state, pause).await?;
@@ -379,8 +386,7 @@ impl<'a> Slot<'a> {
         if expects_later_slot {
             return Ok(());
         }
-        // The pause is stored apart from the state, perhaps on another server. In case that server goes down, we copy the pause's end
-        // into the state.
+
         let paused_until = Some(pause.until.map_or(UNTIL_RESUMED, micros));
         let timetable = self.timetable_expecting_next_slot(state.timetable.since, self.lag());
         let new_state = State { timetable, paused_until, ..state.clone() };
@@ -388,23 +394,24 @@ impl<'a> Slot<'a> {
         Ok(())
     }
 
-    /// Postpones the time at which the job becomes overdue, because the option `late` has skipped this slot. The state still expects
-    /// this slot, but the job only becomes overdue with the next one.
+    /// Postpones the time at which the job becomes overdue, because the option `late` has skipped this slot. The state
+    /// still expects this slot, but the job only becomes overdue with the next one.
     async fn excuse_late_slot(&self, state: &State) {
-        // `record_gaps` has just recorded this slot as the latest gap. `alerts` keeps this machine's copy of the gaps.
+        // `record_gaps` has just recorded this slot as the latest gap.
         let recorded_reason = self.plan.alerts.gaps.local_copy().latest_reason();
-        // A late slot can also be recorded as missed, for example if the slot before it did not run either. It then has another reason
-        // than `TooLate`. We do not excuse a missed slot, because it has to make the job overdue.
+        // A late slot can also be recorded as missed, for example if the slot before it did not run either. It then has
+        // another reason than `TooLate`. We do not excuse a missed slot, because it has to make the job overdue.
         let is_excused = recorded_reason == Some(GapReason::TooLate);
         let is_expected = state.timetable.next == self.at;
         if !(is_excused && is_expected) {
             return;
         }
+
         // This job has the option `late`, so `overdue_time_of_next_slot` uses that option and ignores the lag.
         let lag = Duration::ZERO;
         let overdue = self.overdue_time_of_next_slot(lag);
-        // `overdue` includes `clock_behind`, which differs for each caller. We compare without that part. Otherwise each caller whose clock
-        // is a little further behind would write the state again for the same slot.
+        // `overdue` includes `clock_behind`, which differs for each caller. We compare without that part. Otherwise
+        // each caller whose clock is a little further behind would write the state again for the same slot.
         let overdue_without_skew = overdue - self.clock_behind.as_micros() as Micros;
         if overdue_without_skew > state.timetable.overdue {
             let schedule = self.plan.schedule.to_string();
@@ -428,16 +435,19 @@ impl<'a> Slot<'a> {
         if skipped.skip != Skip::NoAttemptsLeft {
             return Ok(None);
         }
+
         let observed = super::info::observe_run(&self.plan.client, &self.plan.key, *skipped.state).await?;
         let run = observed.and_then(|observed| observed.into_latest_run());
         Ok(run.filter(|run| run.cause().is_some() && !run.triggered))
     }
 
-    /// Records that the next attempt begins, unless the slot is no longer to be run. The inner `Err` says why it is skipped then.
+    /// Records that the next attempt begins, unless the slot is no longer to be run. The inner `Err` says why it is
+    /// skipped then.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Lost`] if the lock is lost meanwhile, and those of [`check`](Self::check). The attempt may be used up then.
+    /// [`ErrorKind::Lost`] if the lock is lost meanwhile, and those of [`check`](Self::check). The attempt may be used
+    /// up then.
     ///
     /// # Cancel safety
     ///
@@ -451,7 +461,8 @@ impl<'a> Slot<'a> {
         }
     }
 
-    /// Records that the next attempt begins. If that was slow, and the job was paused meanwhile, it ends the attempt at once.
+    /// Records that the next attempt begins. If that was slow, and the job was paused meanwhile, it ends the attempt at
+    /// once.
     async fn begin_unless_paused(&self, guard: &Guard, retry_for: Duration) -> Result<Decision<Attempt<'a>>> {
         let Plan { client, key, .. } = self.plan;
         let asked_at = self.plan.env().now();
@@ -459,52 +470,62 @@ impl<'a> Slot<'a> {
             Decision::Run(attempt) => attempt,
             skip @ Decision::Skip(_) => return Ok(skip),
         };
+
         let took = self.plan.env().now() - asked_at;
         if took <= SLOW_START {
             return Ok(Decision::Run(attempt));
         }
 
-        // An operator may have paused the job while we were writing our attempt. The call that pauses a job waits until our attempt is
-        // stored, so that the operator sees it. But that call gives up a little after `SLOW_START`. We were slower than `SLOW_START`,
-        // so the operator may now believe that nothing runs. We read the pause again, and do not start the work if there is one.
+        // An operator may have paused the job while we were writing our attempt. The call that pauses a job waits until
+        // our attempt is stored, so that the operator sees it. But that call gives up a little after `SLOW_START`. We
+        // were slower than `SLOW_START`, so the operator may now believe that nothing runs. We read the pause again,
+        // and do not start the work if there is one.
         let read_pause = || Pause::read(client, key, &attempt.state, ReadFor::Decision);
         let latest_pause = repeat_in_outage(client, retry_for, read_pause).await?;
         let Some(pause) = latest_pause.active_at(self.clock.now()) else { return Ok(Decision::Run(attempt)) };
+
         let skipped = Skipped::paused(pause, &attempt.state);
         let is_triggered = attempt.run.is_triggered();
-        // The store already says that our attempt has begun. So we have to record an end, and we record it as a failure.
+        // The store already says that our attempt has begun. So we have to record an end, and we record it as a
+        // failure.
         let failure = Some("not started, because the job was paused at that moment");
         attempt.end_work(failure).await?;
         if !is_triggered {
-            // We have used up an attempt without running the work, so we allow the slot another one, as an operator's retry does.
+            // We have used up an attempt without running the work, so we allow the slot another one, as an operator's
+            // retry does.
             retry::retry(client, key, Some(guard.fence())).await?;
         }
         Ok(Decision::Skip(skipped))
     }
 
-    /// Writes the next attempt into the job's state. If another write comes first, it decides again with the new state, until our
-    /// attempt is stored or the slot is no longer to be run.
+    /// Writes the next attempt into the job's state. If another write comes first, it decides again with the new state,
+    /// until our attempt is stored or the slot is no longer to be run.
     async fn write_next_attempt(&self, guard: &Guard) -> Result<Decision<Attempt<'a>>> {
         let plan = self.plan;
         let Plan { client, key, .. } = plan;
         let retry_for = guard.remaining();
         let mut stored = repeat_in_outage(client, retry_for, || State::read(client, key)).await?.unwrap_or_default();
         let mut history = Pages::default();
+
         loop {
             let next = match repeat_in_outage(client, retry_for, || self.decide_and_record_gaps(&stored)).await? {
                 Decision::Run(next) => next,
                 Decision::Skip(skipped) => return Ok(Decision::Skip(skipped)),
             };
+
             // Our attempt replaces the previous one in the state, so the previous one must be in the history first.
             if let Some(previous) = &stored.run {
                 history = repeat_in_outage(client, retry_for, || Pages::add_previous(client, key, previous)).await?;
             }
+
             let run = self.new_record(&next, guard);
             let state = self.state_with(&run, &stored);
             // We hold the lock now. So if the previous attempt has recorded no end, it was interrupted.
             let interrupted_attempt = stored.run.filter(|previous| previous.ended.is_none());
-            // The write returns the state that is stored afterwards, and we look for our attempt in that state. This also works if a
-            // reply was lost and the write was repeated: the state then has our attempt from the first write.
+
+            // The write returns the state that is stored afterwards, and we look for our attempt in that state. This
+            // also works if a reply was lost and the write was repeated: the state then has our attempt from the first
+            // write.
             stored = repeat_in_outage(client, retry_for, || state.write_if_newer(client, key)).await?;
             let is_ours = stored.run.as_ref().is_some_and(|latest| latest.is_same_attempt_by_same_holder(&run));
             if is_ours {
@@ -518,8 +539,6 @@ impl<'a> Slot<'a> {
     /// The record of an attempt that begins now, in this process.
     fn new_record(&self, next: &NextAttempt, guard: &Guard) -> Record {
         Record {
-            // The store only takes a state that sorts after the stored one, and states are sorted by `position` first. The position is the
-            // slot's time plus one microsecond for each retry, so that a retry sorts after the slot's earlier attempts.
             position: next.slot + next.retries,
             retries: next.retries,
             attempt: next.attempt,
@@ -540,12 +559,12 @@ impl<'a> Slot<'a> {
             stored.timetable.clone()
         } else {
             let is_retry = run.retries > 0;
-            // Once a slot of the present schedule has begun, the marker `SLOT_HAS_BEGUN` replaces the schedule's start time in `since`.
-            // A retry may repeat a slot of an earlier schedule, so a retry leaves `since` as it is.
+            // A retry may repeat a slot of an earlier schedule, so it does not show that the present schedule has
+            // begun.
             let since = if is_retry { stored.timetable.since } else { SLOT_HAS_BEGUN };
             self.timetable_expecting_next_slot(since, self.lag())
         };
-        // A trigger stays in the state, unless this attempt uses it up or it has expired.
+
         let keeps_trigger = !run.answers_trigger() && stored.has_trigger_at(run.started);
         State {
             timetable,
@@ -563,15 +582,15 @@ impl<'a> Slot<'a> {
         if self.plan.schedule.is_period() { lag } else { Duration::ZERO }
     }
 
-    /// The timetable that expects the slot after this one. `since` is stored as it is. `lag` is how long after its time the caller
-    /// is expected to start that slot.
+    /// The timetable that expects the slot after this one. `since` is stored as it is. `lag` is how long after its time
+    /// the caller is expected to start that slot.
     fn timetable_expecting_next_slot(&self, since: Micros, lag: Duration) -> Timetable {
         let overdue = self.overdue_time_of_next_slot(lag);
         Timetable { schedule: self.plan.schedule.to_string(), since, next: self.next, overdue }
     }
 
-    /// The time from which the job is overdue if the slot after this one has not begun. `lag` is how long after its time the caller is
-    /// expected to start that slot.
+    /// The time from which the job is overdue if the slot after this one has not begun. `lag` is how long after its
+    /// time the caller is expected to start that slot.
     fn overdue_time_of_next_slot(&self, lag: Duration) -> Micros {
         let period = self.period();
         let allowed_delay = self.plan.late.unwrap_or(lag).min(period);
@@ -589,6 +608,7 @@ fn check_skew(plan: &Plan, our_clock: &Clock, store_clock: &Clock) -> Result<()>
     if skew <= MAX_SKEW.as_secs() {
         return Ok(());
     }
+
     let key = &plan.key;
     let side = if our_seconds > store_seconds { "ahead of" } else { "behind" };
     let message = format!(

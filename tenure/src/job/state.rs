@@ -1,18 +1,18 @@
 //! A job's *state*, which decides which attempt may begin.
 //!
-//! The state is the note that has the job's name. A *note* is a small value with a version in the store. A *slot* is a scheduled time,
-//! and an *attempt* is one start of the job's work for a slot.
+//! The state is the note that has the job's name.
 //!
 //! ```text
 //!   version:  slot (64 bits) │ step (32) │ revision (32)
 //!   steps:    attempt 1 began < attempt 1 failed < attempt 2 began < … < succeeded
 //! ```
 //!
-//! The store only takes a higher version. So one machine wins each attempt, even if the lock fails. The revision records other
-//! changes, such as a new schedule. A step that is written at the same moment overwrites such a change, so everything that must
-//! never be lost is in a [companion](super::companion).
+//! The store only takes a higher version. So one machine wins each attempt, even if the lock fails. The revision
+//! records other changes, such as a new schedule. A step that is written at the same moment overwrites such a change,
+//! so everything that must never be lost is in a [companion](super::companion).
 //!
-//! Clients of 0.1.1 use the same note. They compute its version in the same way, and drop the fields that they do not know.
+//! Clients of 0.1.1 use the same note. They compute its version in the same way, and drop the fields that they do not
+//! know.
 
 use std::ops::Not;
 
@@ -28,7 +28,8 @@ use crate::store::{Note, NoteStore, Store, ask};
 
 /// The most attempts for a slot, without retries.
 pub(super) const MAX_ATTEMPTS: u32 = 1_000;
-/// Each retry or trigger adds a microsecond to the stored slot, which must stay before the next slot. The shortest period is 10 ms.
+/// Each retry or trigger adds a microsecond to the stored slot, which must stay before the next slot. The shortest
+/// period is 10 ms.
 pub(super) const MAX_RETRIES: Micros = 9_999;
 /// The value of [`Record::attempts`] that marks a run which an operator has triggered outside the schedule.
 pub(super) const TRIGGERED: u32 = 0;
@@ -60,7 +61,8 @@ pub(super) struct State {
     /// Until this time, a scheduler may start one run outside the schedule.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) trigger: Option<Micros>,
-    /// A copy of the end of the [pause](super::pause), for a ring or a cluster in which the server of the pause is down.
+    /// A copy of the end of the [pause](super::pause), for a ring or a cluster in which the server of the pause is
+    /// down.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) paused_until: Option<Micros>,
     pub(super) revision: u32,
@@ -70,7 +72,8 @@ pub(super) struct State {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Timetable {
     pub(super) schedule: String,
-    /// A scheduler begins with the first slot after this time. Two values are no times: [`SLOT_HAS_BEGUN`] and [`START_UNKNOWN`].
+    /// A scheduler begins with the first slot after this time. Two values are no times: [`SLOT_HAS_BEGUN`] and
+    /// [`START_UNKNOWN`].
     pub(super) since: Micros,
     /// The first slot that has not begun. With this and `overdue`, a reader needs no calendar.
     pub(super) next: Micros,
@@ -81,16 +84,16 @@ pub(super) struct Timetable {
 /// One attempt.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Record {
-    /// The slot plus `retries` microseconds. A retry needs a higher version, and no step is higher than a success, so the retry
-    /// raises the slot's part of the version. Clients of 0.1.1 take it for a later slot, and start nothing.
+    /// The slot plus `retries` microseconds. A retry needs a higher version, and no step is higher than a success, so
+    /// the retry raises the slot's part of the version. Clients of 0.1.1 take it for a later slot, and start nothing.
     #[serde(rename = "slot")]
     pub(super) position: Micros,
     /// How many retries and triggers an operator has added to the slot.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub(super) retries: Micros,
     pub(super) attempt: u32,
-    /// The attempts that the slot may get. 0 marks a triggered run, which is stored like a retry of the attempt before it. A new
-    /// field could not mark it, because earlier releases would drop that field.
+    /// The attempts that the slot may get. 0 marks a triggered run, which is stored like a retry of the attempt before
+    /// it. A new field could not mark it, because earlier releases would drop that field.
     pub(super) attempts: u32,
     /// The id of the request that holds the lock for it.
     pub(super) request: String,
@@ -131,7 +134,8 @@ impl Record {
         self.attempts == TRIGGERED
     }
 
-    /// Whether a trigger is used up by this attempt. Between two attempts at a slot, a trigger only starts the next attempt sooner.
+    /// Whether a trigger is used up by this attempt. Between two attempts at a slot, a trigger only starts the next
+    /// attempt sooner.
     pub(super) fn answers_trigger(&self) -> bool {
         self.is_triggered() || self.attempt > 1
     }
@@ -164,7 +168,8 @@ impl Record {
         self.request == other.request && self.id() == other.id()
     }
 
-    /// The middle part of the note's version. Each attempt has two steps: it began, and it failed. A success is the highest step.
+    /// The middle part of the note's version. Each attempt has two steps: it began, and it failed. A success is the
+    /// highest step.
     fn step(&self) -> u32 {
         if self.has_succeeded() {
             return u32::MAX;
@@ -201,8 +206,7 @@ impl State {
         (u128::from(run.position) << 64) | (u128::from(run.step()) << 32) | revision
     }
 
-    /// The state as a note. If the state is too long for a note, this shortens the text that says why an attempt has failed. It removes
-    /// one character at a time from the end of that text, until the state fits.
+    /// If the state is too long for a note, this shortens the text that says why an attempt has failed.
     fn encode(mut self) -> Result<Note> {
         loop {
             let value = serde_json::to_vec(&self).expect("text and numbers can be encoded");
@@ -210,11 +214,11 @@ impl State {
                 Ok(note) => return Ok(note),
                 Err(error) => error,
             };
+
             match self.cause_mut() {
                 Some(cause) if !cause.is_empty() => {
                     cause.pop();
                 }
-                // Nothing is left to shorten.
                 _ => return Err(too_long),
             }
         }
@@ -265,8 +269,8 @@ impl State {
     }
 }
 
-/// Runs `operation` on the store's notes for that key. The time limit is the client's `op_timeout`, and grows while the store is slow.
-/// If the server hangs up, `operation` is called a second time. Fails if the store has no notes.
+/// Runs `operation` on the store's notes for that key. The time limit is the client's `op_timeout`, and grows while the
+/// store is slow. If the server hangs up, `operation` is called a second time. Fails if the store has no notes.
 pub(super) async fn with_notes<T: Send + 'static>(
     client: &Client,
     key: &Key,
@@ -308,12 +312,14 @@ pub(super) fn contended(key: &Key) -> Error {
     Error::new(ErrorKind::Unavailable, message)
 }
 
-/// At most so many characters of the text. It leaves out the middle, because a chain of errors ends with the root cause.
+/// At most so many characters of the text. It leaves out the middle, because a chain of errors ends with the root
+/// cause.
 pub(super) fn shorten(text: &str, max_chars: usize) -> String {
     let length = text.chars().count();
     if length <= max_chars {
         return text.to_owned();
     }
+
     // Head and tail together have `max_chars - 1` characters, which leaves one for the ellipsis.
     let head_length = max_chars / 2;
     let tail_length = max_chars.saturating_sub(1) / 2;

@@ -1,7 +1,7 @@
 //! An operator's trigger: a request for a run outside the schedule, which one of the job's schedulers starts.
 //!
-//! The request is the field `trigger` in the job's stored state. Its value is the time at which the request expires, so a caller that
-//! dies causes no run at some later time.
+//! The request is the field `trigger` in the job's stored state. Its value is the time at which the request expires, so
+//! a caller that dies causes no run at some later time.
 
 use std::time::Duration;
 
@@ -42,33 +42,37 @@ pub(super) async fn trigger(client: &Client, key: &Key) -> Result<RunInfo> {
     // Without a clock that all machines share, the trigger must also last for a machine whose clock is ahead.
     let skew = if store.properties.wall_clock == WallClock::Common { Duration::ZERO } else { MAX_SKEW };
     let expires_at = clock.now() + (WAIT_FOR_MACHINE + skew).as_micros() as Micros;
+
     let mut announce_error = None;
     while store.env.now() < give_up_at {
-        // A later caller may have replaced our trigger with one that expires later. That trigger starts a run too, so it counts as ours.
+        // A later caller may have replaced our trigger with one that expires later. That trigger starts a run too, so
+        // it counts as ours.
         let is_trigger_stored = state.trigger.is_some_and(|stored| stored >= expires_at);
         if !is_trigger_stored {
             // The trigger may be gone because a run has used it up.
             if let Some(run) = triggered_run_after(client, key, fence_before).await? {
                 return Ok(run);
             }
-            // Otherwise we have not written the trigger yet, or another write has dropped it. If our write loses against another write,
-            // the next round notices that.
+
+            // Otherwise we have not written the trigger yet, or another write has dropped it. If our write loses
+            // against another write, the next round notices that.
             let with_trigger = State { trigger: Some(expires_at), ..state };
             with_trigger.write_revision(client, key).await?;
-            // We wake the schedulers. If that fails, we go on waiting, and keep the error for our message.
             announce_error = wake::try_announce(client, key).await.err();
         }
+
         store.env.sleep(POLL).await;
         state = State::read_existing(client, key).await?;
     }
 
     withdraw(client, key, state, expires_at).await?;
-    // A machine may have taken the trigger at the last moment. It then holds the job's lock, but records its run only a little later.
-    // So we wait for that record before we look for the run a last time.
+    // A machine may have taken the trigger at the last moment. It then holds the job's lock, but records its run only a
+    // little later. So we wait for that record before we look for the run a last time.
     let is_lock_free_or_run_recorded = holder::until_lock_free_or_attempt_recorded(client, key).await;
     if let Some(run) = triggered_run_after(client, key, fence_before).await? {
         return Ok(run);
     }
+
     let may_be_held_without_run = !is_lock_free_or_run_recorded;
     let advice = if may_be_held_without_run {
         "Somebody holds its lock. See `tenure show` and the job's history before you try again".to_owned()
@@ -83,7 +87,8 @@ pub(super) async fn trigger(client: &Client, key: &Key) -> Result<RunInfo> {
     Err(Error::new(ErrorKind::Timeout, message))
 }
 
-/// A run with a higher fence that has answered the trigger. A slot may have begun since, so the job's state is not enough.
+/// A run with a higher fence that has answered the trigger. A slot may have begun since, so the job's state is not
+/// enough.
 async fn triggered_run_after(client: &Client, key: &Key, fence: u64) -> Result<Option<RunInfo>> {
     let Some(history) = History::read(client, key).await? else { return Ok(None) };
     // Between two attempts at a slot, a trigger only starts the next attempt sooner.

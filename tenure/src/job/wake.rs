@@ -1,8 +1,7 @@
 //! Wakes the schedulers of a job after a retry, a resume or a trigger.
 //!
-//! One *note*, which is a small value with a version in the store, lists the jobs that were changed last. Each client polls that note
-//! once for all of its jobs, and keeps the latest copy in `note_watch`. A scheduler that misses a change still reads its job once a
-//! minute.
+//! One note lists the jobs that were changed last. Each client polls that note once for all of its jobs, and keeps the
+//! latest copy in `note_watch`. A scheduler that misses a change still reads its job once a minute.
 
 use std::time::Duration;
 
@@ -20,24 +19,22 @@ use crate::store::{Note, ask, attempt};
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How many changes the note lists. After more than these between two reads, all schedulers wake.
 const MAX_LISTED: usize = 64;
-/// How long we write the note again while others come first. All jobs share it, so a fixed number of rounds is not enough.
+/// How long we write the note again while others come first. All jobs share it, so a fixed number of rounds is not
+/// enough.
 const LONGEST_WRITE: Duration = Duration::from_secs(5);
 
 /// The hashes of the changed jobs, the newest first.
 type Changes = Vec<u32>;
 
-/// A *companion* is a further note of a job. The note with the changes is stored as a companion of this made-up job, so that earlier
-/// releases do not list the note as a job.
+/// The note is stored as a companion of this made-up job, so that earlier releases do not list it as a job.
 fn key_for_all_jobs() -> Key {
     Key::new("*").expect("the name is valid")
 }
 
-/// Reads the note that lists the changed jobs.
 async fn read_changes(client: &Client) -> Result<Companion<Changes>> {
     Companion::read(client, &key_for_all_jobs(), Part::Changes, ReadFor::Decision).await
 }
 
-/// The hash by which the note lists a job.
 fn listed_hash(job: &Key) -> u32 {
     hash(job) as u32
 }
@@ -58,7 +55,7 @@ pub(super) async fn try_announce(client: &Client, key: &Key) -> Result<()> {
         let mut changes = stored.data.clone();
         changes.insert(0, listed_hash(key));
         changes.truncate(MAX_LISTED);
-        // If another write comes first, this call loads the newer list into `stored`, and the next round adds our job to that list.
+
         let is_written = stored.write_and_reload(client, &changes).await?;
         if is_written {
             // The schedulers of this client need not wait for its next read.
@@ -84,8 +81,8 @@ pub(super) struct Sleeper {
 }
 
 impl Sleeper {
-    /// Sleeps for `pause`, but wakes early if the job is changed or the client is closed. With [`OnFailure::Wake`], it also wakes when
-    /// its read of the note fails.
+    /// Sleeps for `pause`, but wakes early if the job is changed or the client is closed. With [`OnFailure::Wake`], it
+    /// also wakes when its read of the note fails.
     pub(super) async fn sleep(&mut self, client: &Client, key: &Key, pause: Duration, on_failure: OnFailure) {
         let store = &client.core.store;
         let note_key = Part::Changes.key(&key_for_all_jobs());
@@ -98,20 +95,22 @@ impl Sleeper {
             }
             note
         };
-        // This future never ends. It reads the note again and again, and passes each copy to the subscribers of `note_watch`.
+
         let poll = async {
-            // A sleep that is shorter than one interval needs no poll, because the scheduler reads its job right after it anyway.
+            // A sleep that is shorter than one interval needs no poll, because the scheduler reads its job right after
+            // it anyway.
             if pause < POLL_INTERVAL {
                 return std::future::pending().await;
             }
             store.note_watch.keep_reading(&store.env, POLL_INTERVAL, read).await
         };
+
         // This receives each new copy of the note, whether our `poll` or another task of the client has read it.
         let mut latest_note = store.note_watch.subscribe();
         let job_changed = async {
-            // `wait_for` calls the closure with the present note, and then with each new one, until the closure returns `true`.
             let _ = latest_note.wait_for(|note| self.mark_seen_and_check_job_changed(key, note.as_ref())).await;
         };
+
         tokio::select! {
             biased;
             () = job_changed => {}
@@ -124,20 +123,22 @@ impl Sleeper {
     /// Remembers the note as seen. Returns whether the job may be among the changes that we had not seen before.
     fn mark_seen_and_check_job_changed(&mut self, key: &Key, note: Option<&Note>) -> bool {
         let Some(note) = note else {
-            // The store has no note, or has lost it. The next note will count its versions from 1, so we forget the version that we saw.
+            // The store has no note, or has lost it. The next note will count its versions from 1, so we forget the
+            // version that we saw.
             self.seen = None;
             return false;
         };
+
         let changes: Changes = data_of(note).unwrap_or_default();
         let listed_count = changes.len() as u128;
         let unseen_count = match self.seen {
-            // Each change raises the version by one, so the difference is the number of changes that we have not seen. If the version
-            // has fallen, the difference wraps around to a huge number, so we return `true` below.
+            // Each change raises the version by one, so the difference is the number of changes that we have not seen.
+            // If the version has fallen, the difference wraps around to a huge number, so we return `true` below.
             Some(seen) => note.version.wrapping_sub(seen),
-            // This is the first note that we see, so all its changes are new to us.
             None => listed_count,
         };
         self.seen = Some(note.version);
+
         if unseen_count > listed_count {
             // Some of those changes are no longer in the list, and one of them may have been about our job.
             return true;

@@ -1,9 +1,7 @@
 //! Machines with different versions of the time zone data, for which one schedule has different slots.
 //!
-//! The job's state shows this: it has our schedule, but times that are none of our slots. Each such time then stands for our nearest
-//! slot. The same holds on one machine after an update of its data.
-//!
-//! A *slot* is a scheduled time. The job's *state* is a value in the store, with the schedule, the latest attempt and the next slot.
+//! The job's state shows this: it has our schedule, but times that are none of our slots. Each such time then stands
+//! for our nearest slot. The same holds on one machine after an update of its data.
 
 use super::plan::Plan;
 use super::state::{Record, SLOT_HAS_BEGUN, START_UNKNOWN, State};
@@ -54,33 +52,37 @@ pub(super) fn has_begun(plan: &Plan, state: &State, slot: Micros) -> bool {
     if !could_be_same_slot {
         return false;
     }
+
     // If all stored times are slots of ours, the machines agree on the data of the time zone.
     if !has_shifted_slot(plan, state) {
         return false;
     }
+
     // The latest attempt may have been for this very slot, under the time that the other machine gives it.
     if our_slot_for(plan, last_stored_slot) == Some(slot) {
         return true;
     }
-    // The stored `next` is the first slot that has not begun. If our slot for `next` is after `slot`, then `slot` counts as begun.
+    // The stored `next` is the first slot that has not begun. If our slot for `next` is after `slot`, then `slot`
+    // counts as begun.
     our_slot_for(plan, state.timetable.next).is_some_and(|our_next| our_next > slot)
 }
 
 /// The start of a new schedule according to our data of the time zone, or `None` if that data makes no difference.
 ///
-/// The state has the start in `timetable.since`. That time is usually a slot itself, but the first slot to run is the one after it.
+/// The state has the start in `timetable.since`. That time is usually a slot itself, but the first slot to run is the
+/// one after it.
 pub(super) fn our_start_of_schedule(plan: &Plan, state: &State) -> Option<Micros> {
     let timetable = &state.timetable;
-    // These two values of `since` are markers, and not times.
     let has_no_start_time = matches!(timetable.since, SLOT_HAS_BEGUN | START_UNKNOWN);
     if has_no_start_time || !plan.schedule.has_zone() {
         return None;
     }
-    // The stored times `next` and `since` both show where the schedule starts, and either one may be shifted. `next` is the first slot
-    // after the start, so we go back one slot from there.
+
+    // The stored times `next` and `since` both show where the schedule starts, and either one may be shifted. `next` is
+    // the first slot after the start, so we go back one slot from there.
     let our_first_slot = our_slot_for(plan, timetable.next);
     let start_from_next_field = our_first_slot.and_then(|first| plan.schedule.slot_before(first).ok());
     let start_from_since_field = our_slot_for(plan, timetable.since);
-    // We take the later result, so that we run no slot from before the start. `None` is less than any time.
+    // We take the later result, so that we run no slot from before the start.
     start_from_since_field.max(start_from_next_field)
 }

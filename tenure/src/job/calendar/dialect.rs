@@ -1,9 +1,11 @@
 //! Schedules in the forms of Kubernetes, Quartz, Spring and AWS.
 //!
-//! *Our form* is that of Linux's cron, with five fields: minute, hour, day, month and weekday. Spring puts a second before them, AWS puts
-//! a year after them, and Quartz has the second and may have the year. In these dialects, `?` stands for any day or weekday.
+//! *Our form* is that of Linux's cron, with five fields: minute, hour, day, month and weekday. Spring puts a second
+//! before them, AWS puts a year after them, and Quartz has the second and may have the year. In these dialects, `?`
+//! stands for any day or weekday.
 //!
-//! An expression with one possible meaning is translated into our form. Any other is refused, with a translation for each meaning.
+//! An expression with one possible meaning is translated into our form. Any other is refused, with a translation for
+//! each meaning.
 
 use std::time::Duration;
 
@@ -30,16 +32,18 @@ pub(in crate::job) enum When {
     Fields(String),
 }
 
-/// Reads an expression in any of the dialects.
 pub(in crate::job) fn read(expression: &str) -> Result<Expression<'_>> {
     if expression.len() > EXPRESSION_MAX {
         return Err(invalid(format!("a cron expression of {} bytes: give at most {EXPRESSION_MAX}", expression.len())));
     }
+
     let (zone, text) = split_zone(expression.trim());
-    // In `@every 1M`, the author may mean months. We check this first, because in lower case the unit would be read as minutes.
+    // In `@every 1M`, the author may mean months. We check this first, because in lower case the unit would be read as
+    // minutes.
     if text.starts_with('@') && has_capital_m_as_unit(text) {
         return Err(refusal(expression, "M may mean minutes or months. Write as in \"@every 1m\", or \"@monthly\""));
     }
+
     let when = translate(&text.to_lowercase()).map_err(|why| refusal(expression, &why))?;
     Ok(Expression { zone, when })
 }
@@ -75,12 +79,14 @@ fn translate(text: &str) -> Result<When, String> {
             }
         };
     }
+
     if text.contains(['"', '\'', '“', '”', '‘', '’']) {
         return Err("it contains quotes. Leave them out".to_owned());
     }
     if text.contains(", ") || text.contains(" ,") {
         return Err("a list has a space or an empty item. Write lists as in 1,15".to_owned());
     }
+
     // AWS writes its fields inside `cron(…)`.
     let in_cron_call = argument_of("cron", text);
     let words: Vec<&str> = in_cron_call.unwrap_or(text).split_whitespace().collect();
@@ -92,6 +98,7 @@ fn translate(text: &str) -> Result<When, String> {
     if let Some(why) = why_wrong_name(&words) {
         return Err(why);
     }
+
     if in_cron_call.is_some() { translate_aws_fields(&words) } else { translate_fields(&words) }
 }
 
@@ -116,8 +123,8 @@ fn read_period(text: &str) -> Option<Duration> {
     duration::parse(text).ok()
 }
 
-/// What to correct in words that are meant as a name such as `@daily`, but are none of the known ones. `None` if the words are not
-/// meant as a name.
+/// What to correct in words that are meant as a name such as `@daily`, but are none of the known ones. `None` if the
+/// words are not meant as a name.
 fn why_wrong_name(words: &[&str]) -> Option<String> {
     let why = match *words {
         ["@reboot"] => "a machine's start is no time that machines share. Start the command as a service, or by \
@@ -131,7 +138,8 @@ fn why_wrong_name(words: &[&str]) -> Option<String> {
     Some(why)
 }
 
-/// Translates the fields inside `cron(…)`. AWS has six of them. Seven fields are read as if they stood without `cron(…)`.
+/// Translates the fields inside `cron(…)`. AWS has six of them. Seven fields are read as if they stood without
+/// `cron(…)`.
 fn translate_aws_fields(words: &[&str]) -> Result<When, String> {
     match *words {
         [minute, hour, day, month, weekday, year] => {
@@ -142,12 +150,11 @@ fn translate_aws_fields(words: &[&str]) -> Result<When, String> {
     }
 }
 
-/// Translates five, six or seven fields.
 fn translate_fields(words: &[&str]) -> Result<When, String> {
     match *words {
         _ if words.len() == 5 => Ok(When::Fields(words.join(" "))),
-        // Six fields either end with a year or begin with seconds. Only the day or the weekday can be a question mark. The next two
-        // arms have these fields at different positions, so a question mark selects one of the arms.
+        // Six fields either end with a year or begin with seconds. Only the day or the weekday can be a question mark.
+        // The next two arms have these fields at different positions, so a question mark selects one of the arms.
         //
         // This form ends with a year, as in `0 9 ? * mon *`.
         [minute, hour, day, month, weekday, year] if day == "?" || weekday == "?" => {
@@ -157,8 +164,8 @@ fn translate_fields(words: &[&str]) -> Result<When, String> {
         [second, minute, hour, day, month, weekday] if day == "?" || weekday == "?" => {
             convert(second, [minute, hour, day, month, weekday], EACH_YEAR, &[Dialect::Quartz, Dialect::Spring])
         }
-        // Seven fields have both the second and the year. But the seventh word may be no field at all, such as a command. The last arm
-        // then reports the wrong count.
+        // Seven fields have both the second and the year. But the seventh word may be no field at all, such as a
+        // command. The last arm then reports the wrong count.
         [second, minute, hour, day, month, weekday, year] if fields::may_be_last_field(year) => {
             convert(second, [minute, hour, day, month, weekday], year, &[Dialect::Quartz, Dialect::Cron])
         }
@@ -174,7 +181,6 @@ fn translate_fields(words: &[&str]) -> Result<When, String> {
 fn ambiguous_six(words: [&str; 6]) -> String {
     let mut fixes = String::new();
 
-    // The first word may be the seconds, as in Spring.
     let [seconds, without_first @ ..] = words;
     if let Some(five) = Dialect::Spring.to_ours(without_first)
         && fields::read(&five).is_ok()
@@ -183,7 +189,6 @@ fn ambiguous_six(words: [&str; 6]) -> String {
         fixes += &format!(". If the first is the second, as in Spring, {fix}");
     }
 
-    // The last word may be the year, or it may not belong to the schedule at all.
     let without_last = words[..5].join(" ");
     if fields::read(&without_last).is_ok() {
         fixes += &format!(". If the last is the year or no part of it, write {without_last:?}");
@@ -212,32 +217,36 @@ impl Dialect {
         let weekday = if weekday == "?" { "*" } else { weekday };
         let items: Option<Vec<String>> = weekday.split(',').map(|item| self.weekdays_to_ours(item)).collect();
         let weekday = items?.join(",");
+
         // Spring needs both the day and the weekday to match. In our form, a plus before the weekday says that.
         let needs_both = self == Self::Spring && day != "*" && weekday != "*";
         let plus = if needs_both { "+" } else { "" };
         Some(format!("{minute} {hour} {day} {month} {plus}{weekday}"))
     }
 
-    /// One item of a list of weekdays, in our form, with names instead of numbers. `None` if a number is no weekday in this dialect.
-    /// Only an item with a step, such as `2/3`, needs more than the names.
+    /// One item of a list of weekdays, in our form, with names instead of numbers. `None` if a number is no weekday in
+    /// this dialect. Only an item with a step, such as `2/3`, needs more than the names.
     fn weekdays_to_ours(self, item: &str) -> Option<String> {
         let named = with_names(item, self.sunday())?;
         let Some((from, step)) = named.split_once('/') else { return Some(named) };
+
         if self == Self::Spring {
             // Spring's week is from Monday to Sunday, so its steps from `*` begin with Monday.
             if from == "*" {
                 return Some(format!("mon-sun/{step}"));
             }
-            // Spring has two numbers for Sunday: 0 comes before Monday, and 7 after Saturday. So steps from 0 have the whole week ahead
-            // of them. `with_names` has turned both numbers into "sun", so only the original `item` shows which one was written.
+            // Spring has two numbers for Sunday: 0 comes before Monday, and 7 after Saturday. So steps from 0 have the
+            // whole week ahead of them. `with_names` has turned both numbers into "sun", so only the original `item`
+            // shows which one was written.
             let starts_at_zero = item.starts_with("0/");
-            // A step of 7 or more reaches no day but Sunday. Then it does not matter which Sunday is meant, and the code below handles it.
+            // A step of 7 or more reaches no day but Sunday. Then it does not matter which Sunday is meant, and the
+            // code below handles it.
             let is_step_within_week = step.parse::<u8>().is_ok_and(|step| (1..7).contains(&step));
             if starts_at_zero && is_step_within_week {
-                // The steps go through the whole week, from Sunday (0) to Saturday (6).
                 return Some(format!("0-6/{step}"));
             }
         }
+
         // A step from a single day, which is a name of three letters by now, goes on to the end of the dialect's week.
         let is_single_day = from.len() == 3 && from.chars().all(char::is_alphabetic);
         if is_single_day {
@@ -271,8 +280,8 @@ struct Meaning {
     text: String,
 }
 
-/// Translates an expression that may come from any of these dialects. It must mean the same in all dialects in which it is valid.
-/// Our form has no fields for seconds and years. So `second` must be 0, and `year` must be `*`.
+/// Translates an expression that may come from any of these dialects. It must mean the same in all dialects in which it
+/// is valid. Our form has no fields for seconds and years. So `second` must be 0, and `year` must be `*`.
 fn convert(second: &str, five: [&str; 5], year: &str, dialects: &[Dialect]) -> Result<When, String> {
     let mut meanings = Vec::new();
     for &dialect in dialects {
@@ -280,6 +289,7 @@ fn convert(second: &str, five: [&str; 5], year: &str, dialects: &[Dialect]) -> R
             meanings.push(Meaning { dialect, text });
         }
     }
+
     let Some(Meaning { text, .. }) = meanings.first() else {
         // A dialect only refuses the fields because of their weekday.
         let [.., weekday] = five;
@@ -290,7 +300,9 @@ fn convert(second: &str, five: [&str; 5], year: &str, dialects: &[Dialect]) -> R
         let fixes: Vec<String> = meanings.iter().map(fix).collect();
         return Err(format!("schedulers number the weekdays differently. Write {}", fixes.join(", or ")));
     }
-    // The two errors below advise the user to write `text`. That advice must be valid, so we first fail if `text` cannot be read.
+
+    // The two errors below advise the user to write `text`. That advice must be valid, so we first fail if `text`
+    // cannot be read.
     fields::read(text)?;
     if !is_zero(second) {
         return Err(format!("it has seconds: {}", without_seconds(second, text)));

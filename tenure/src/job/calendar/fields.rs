@@ -1,10 +1,12 @@
 //! The five fields of a cron expression: minute, hour, day, month and weekday. All text here is in lower case.
 //!
-//! A field is a list of *items* with commas between them. An item is a value or a *range*, and may have a *suffix*: a *step* as in
-//! `1-9/2`, or the week of the month as in `fri#3`. An `l` stands for "last", and a `w` for the nearest working day.
+//! A field is a list of *items* with commas between them. An item is a value or a *range*, and may have a *suffix*: a
+//! *step* as in `1-9/2`, or the week of the month as in `fri#3`. An `l` stands for "last", and a `w` for the nearest
+//! working day.
 //!
-//! The *parser* is that of the crate `croner`. Forms that it does not know, such as `5/15`, are rewritten into forms that it knows. All
-//! others must keep their text, because machines compare it with the text that earlier versions have stored.
+//! The *parser* is that of the crate `croner`. Forms that it does not know, such as `5/15`, are rewritten into forms
+//! that it knows. All others must keep their text, because machines compare it with the text that earlier versions have
+//! stored.
 
 use croner::Cron;
 use croner::parser::{CronParser, FixedTimeRule, Seconds, Year};
@@ -55,7 +57,8 @@ pub(in crate::job) struct Parsed {
 
 impl Parsed {
     pub(in crate::job) fn never_matches(&self) -> bool {
-        // The parser's search ends in the year 5000. We begin a century before, because a century has each date on each weekday.
+        // The parser's search ends in the year 5000. We begin a century before, because a century has each date on each
+        // weekday.
         let start = jiff::civil::date(4900, 1, 1).at(0, 0, 0, 0);
         self.cron.find_next_occurrence(&start, INCLUSIVE).is_err()
     }
@@ -72,7 +75,9 @@ pub(in crate::job) fn read(written: &str) -> Result<Parsed, String> {
     if text.len() > EXPRESSION_MAX {
         return Err(format!("it has more than {EXPRESSION_MAX} bytes when its ranges are written out. Shorten it"));
     }
-    // As in Linux's cron, day and weekday must both match if one of them begins with a star. Otherwise either is enough.
+
+    // As in Linux's cron, day and weekday must both match if one of them begins with a star. Otherwise either is
+    // enough.
     let needs_both = match &words[..] {
         [_, _, day, _, weekday] => day.starts_with('*') || weekday.starts_with('*'),
         _ => false,
@@ -81,10 +86,11 @@ pub(in crate::job) fn read(written: &str) -> Result<Parsed, String> {
         .seconds(Seconds::Disallowed)
         .year(Year::Disallowed)
         .dom_and_dow(needs_both)
-        // A job has a fixed time if its minute and hour have no `*` and no step. When daylight saving time ends, an hour occurs twice.
-        // A job with a fixed time then runs only in the first of these two hours.
+        // A job has a fixed time if its minute and hour have no `*` and no step. When daylight saving time ends, an
+        // hour occurs twice. A job with a fixed time then runs only in the first of these two hours.
         .fixed_time_rule(FixedTimeRule::NoWildcard)
         .build();
+
     match parser.parse(&text) {
         Ok(cron) => Ok(Parsed { text, cron }),
         Err(error) => {
@@ -110,6 +116,7 @@ fn first_fault(words: &[String]) -> Option<String> {
 pub(in crate::job) fn warnings(text: &str) -> Vec<String> {
     let words: Vec<&str> = text.split(' ').collect();
     let [_, _, day, month, weekday] = words[..] else { return Vec::new() };
+
     let mut warnings = Vec::new();
     for (word, field) in words.iter().zip(&FIELDS) {
         warnings.extend(field.step_warning(word));
@@ -121,16 +128,17 @@ pub(in crate::job) fn warnings(text: &str) -> Vec<String> {
     warnings
 }
 
-/// A warning if we and Kubernetes combine the day and the weekday differently. A scheduler needs either both fields to match, or only one
-/// of them.
+/// A warning if we and Kubernetes combine the day and the weekday differently. A scheduler needs either both fields to
+/// match, or only one of them.
 fn day_and_weekday_warning(day: &str, weekday: &str) -> Option<String> {
     // A plus before the weekday says that both must match.
     let is_explicit = weekday.starts_with('+');
     if is_explicit {
         return None;
     }
-    // For us, day and weekday must both match if one of them begins with a wildcard. For Kubernetes, they must both match if one of
-    // them has an item that stands for every day.
+
+    // For us, day and weekday must both match if one of them begins with a wildcard. For Kubernetes, they must both
+    // match if one of them has an item that stands for every day.
     let begins_with_wildcard = |word: &str| word.starts_with('*') || word.split(',').next() == Some("?");
     let has_every_day = |word: &str| word.split(',').any(|item| ["*", "?", "*/1", "?/1"].contains(&item));
     let we_need_both = begins_with_wildcard(day) || begins_with_wildcard(weekday);
@@ -138,6 +146,7 @@ fn day_and_weekday_warning(day: &str, weekday: &str) -> Option<String> {
     if we_need_both == kubernetes_needs_both {
         return None;
     }
+
     let condition = |needs_both: bool| if needs_both { "both match" } else { "either matches" };
     let here = condition(we_need_both);
     let there = condition(kubernetes_needs_both);
@@ -147,18 +156,20 @@ fn day_and_weekday_warning(day: &str, weekday: &str) -> Option<String> {
     ))
 }
 
-/// A warning for weekdays with numbers in an expression that looks like one of Quartz or AWS, which count the days differently.
+/// A warning for weekdays with numbers in an expression that looks like one of Quartz or AWS, which count the days
+/// differently.
 fn weekday_number_warning(day: &str, weekday: &str) -> Option<String> {
     let looks_like_quartz = day == "?" || weekday.contains(['#', 'l']);
     if !looks_like_quartz {
         return None;
     }
+
     let ours = with_names(weekday, SUNDAY_IN_CRON)?;
-    // `with_names` replaces only numbers, so a field without numbers stays the same.
     let has_numbers = ours != weekday;
     if !has_numbers {
         return None;
     }
+
     let theirs = with_names(weekday, SUNDAY_IN_QUARTZ)?;
     Some(format!("the weekday \"{weekday}\" is \"{ours}\" here, but \"{theirs}\" in Quartz and AWS. Write the names"))
 }
@@ -172,8 +183,8 @@ pub(in crate::job) fn may_be_last_field(word: &str) -> bool {
     word.split([',', '-', '/', '#']).all(is_value)
 }
 
-/// A weekday field with names instead of numbers. `sunday` is the number that Sunday has in the field. `None` if the field has a
-/// number that is no weekday in that numbering.
+/// A weekday field with names instead of numbers. `sunday` is the number that Sunday has in the field. `None` if the
+/// field has a number that is no weekday in that numbering.
 pub(super) fn with_names(weekday: &str, sunday: u16) -> Option<String> {
     let mut items = Vec::new();
     for item in weekday.split(',') {
@@ -187,8 +198,8 @@ pub(super) fn with_names(weekday: &str, sunday: u16) -> Option<String> {
     Some(items.join(","))
 }
 
-/// One weekday with its name instead of its number. A word that is no number stays as it is. So does an `l` after the number, which
-/// stands for the last such day of the month.
+/// One weekday with its name instead of its number. A word that is no number stays as it is. So does an `l` after the
+/// number, which stands for the last such day of the month.
 fn day_with_name(day: &str, sunday: u16) -> Option<String> {
     let (digits, l_suffix) = match day.strip_suffix('l') {
         Some(digits) => (digits, "l"),
@@ -199,6 +210,7 @@ fn day_with_name(day: &str, sunday: u16) -> Option<String> {
     if !(sunday..=7).contains(&number) {
         return None;
     }
+
     let days_after_sunday = (number - sunday) % 7;
     Some(format!("{}{l_suffix}", WEEKDAY.short_name(days_after_sunday)?))
 }
@@ -208,7 +220,6 @@ fn split_suffix(item: &str) -> (&str, &str) {
     item.split_at(item.find(['/', '#']).unwrap_or(item.len()))
 }
 
-/// The range from one value to another, or a single value if they are the same.
 fn range_text(from: u16, to: u16) -> String {
     if from == to { from.to_string() } else { format!("{from}-{to}") }
 }
@@ -243,7 +254,6 @@ impl Field {
         (self.first..=self.last).contains(&value) || self.is_late_sunday(value)
     }
 
-    /// Whether the value is Sunday, written as 7.
     fn is_late_sunday(&self, value: u16) -> bool {
         *self == WEEKDAY && value == LATE_SUNDAY
     }
@@ -262,11 +272,12 @@ impl Field {
         let (range, suffix) = split_suffix(item);
         let ends: Vec<&str> = range.split('-').map(|end| self.abbreviate(end)).collect();
         let valid_value = |end: &&str| self.value(end).filter(|value| self.is_in_range(*value));
-        // This is `None` if an end is no valid value of the field, such as `*`.
         let values: Option<Vec<u16>> = ends.iter().map(valid_value).collect();
         let step = suffix.strip_prefix('/').and_then(|step| step.parse::<usize>().ok()).filter(|step| *step > 0);
-        // A range such as `fri-sun` wraps around, but the parser knows it. So we must not rewrite a range that ends with `sun`.
+        // A range such as `fri-sun` wraps around, but the parser knows it. So we must not rewrite a range that ends
+        // with `sun`.
         let ends_with_name_sun = ends.last() == Some(&"sun");
+
         let rewritten = match values.as_deref() {
             // A step from a single value, such as `5/15`.
             Some(&[from]) if step.is_some() => self.rewrite_step_from(from, suffix),
@@ -281,22 +292,23 @@ impl Field {
         rewritten.unwrap_or_else(|| ends.join("-") + suffix)
     }
 
-    /// Rewrites a step from a single value, such as `5/15`, which goes on to the end of the field. `None` if it has no certain meaning.
+    /// Rewrites a step from a single value, such as `5/15`, which goes on to the end of the field. `None` if it has no
+    /// certain meaning.
     fn rewrite_step_from(&self, from: u16, suffix: &str) -> Option<String> {
         // Schedulers do not agree on whether a week ends with Saturday or with Sunday.
         if *self == WEEKDAY {
             return None;
         }
-        // A step from the first value is the same as one from a star. But in the day, a star would change how the day combines with
-        // the weekday.
+        // A step from the first value is the same as one from a star. But in the day, a star would change how the day
+        // combines with the weekday.
         if from == self.first && *self != DAY {
             return Some(format!("*{suffix}"));
         }
         Some(format!("{from}-{}{suffix}", self.last))
     }
 
-    /// Rewrites a range that goes past the end of the field and begins again. The hours `22-2` become `22-23,0-2`, and with a step they
-    /// become a list of single values. `None` if the range cannot be rewritten.
+    /// Rewrites a range that goes past the end of the field and begins again. The hours `22-2` become `22-23,0-2`, and
+    /// with a step they become a list of single values. `None` if the range cannot be rewritten.
     fn rewrite_wrapping_range(&self, from: u16, to: u16, suffix: &str, step: Option<usize>) -> Option<String> {
         if suffix.is_empty() {
             let after_wrap = range_text(self.first, to);
@@ -306,12 +318,14 @@ impl Field {
             }
             return Some(format!("{},{after_wrap}", range_text(from, self.last)));
         }
+
         // Months differ in length, so a step cannot go on into the next one.
         if *self == DAY {
             return None;
         }
         // A suffix that is no step, such as `#3`, cannot be written out.
         let step = step?;
+
         let all_values = (from..=self.last).chain(self.first..=to);
         let values: Vec<String> = all_values.step_by(step).map(|value| value.to_string()).collect();
         Some(values.join(","))
@@ -326,9 +340,9 @@ impl Field {
         let value_count = last - first + 1;
         let advice = |unit: char| format!("For equal intervals, write \"@every {step}{unit}\"");
 
-        // A step starts again with each hour or day. So `*/45` means the minutes 0 and 45, which are 45 and then 15 minutes apart.
-        // A shorter step such as `*/25` gets no warning, because most of its intervals are as long as the step. The minute `*/60` gets no
-        // warning either, because each of its intervals is 60 minutes.
+        // A step starts again with each hour or day. So `*/45` means the minutes 0 and 45, which are 45 and then 15
+        // minutes apart. A shorter step such as `*/25` gets no warning, because most of its intervals are as long as
+        // the step. The minute `*/60` gets no warning either, because each of its intervals is 60 minutes.
         let is_long_and_uneven = step > value_count / 2 && step != value_count;
         if range == "*" && self.is_minute_or_hour() && is_long_and_uneven {
             let cycle = if *self == MINUTE { "hour" } else { "day" };
@@ -336,11 +350,13 @@ impl Field {
             let values = if step <= last { format!("0 and {step}") } else { "0".to_owned() };
             return Some(format!("\"{word}\" means {name} {values} of each {cycle}. {}", advice(unit)));
         }
+
         if step > value_count {
             return Some(format!(
                 "the step of \"{word}\" is longer than its field, so it only means the first {name}. For equal intervals, use @every"
             ));
         }
+
         let looks_like_weeks = range == "*" && *self == DAY && step.is_multiple_of(7);
         if looks_like_weeks {
             return Some(format!("\"{word}\" begins again on the 1st of each month. {}", advice('d')));
@@ -357,18 +373,21 @@ impl Field {
         if first_name == last_name || step <= 1 {
             return None;
         }
+
         let from = self.value_of_name(first_name)?;
         let mut to = self.value_of_name(last_name)?;
-        // `rewrite` has replaced all ranges that wrap around, except those that end with `sun`. So if this range wraps around, its end is
-        // Sunday, and we count that Sunday as 7.
+        // `rewrite` has replaced all ranges that wrap around, except those that end with `sun`. So if this range wraps
+        // around, its end is Sunday, and we count that Sunday as 7.
         if to < from {
             to = LATE_SUNDAY;
         }
+
         // `short_name` only knows Sunday as 0.
         let with_sunday_as_zero = |value: u16| if self.is_late_sunday(value) { SUNDAY_IN_CRON } else { value };
         let values = (from..=to).step_by(step).map(with_sunday_as_zero);
         let names: Vec<&str> = values.filter_map(|value| self.short_name(value)).collect();
         let names = names.join(",");
+
         let name = self.name;
         Some(format!(
             "the {name} \"{item}\" is \"{names}\" here, but Quartz ignores a step after names. Write \"{names}\" or \"{range}\""
@@ -384,6 +403,7 @@ impl Field {
         };
         // A plus before the weekday only says that the day must match too.
         let range = range.trim_start_matches('+');
+
         if range.is_empty() && step.is_none() {
             return Some(format!("the {name} has an empty item. Write lists without spaces, as in 1,15"));
         }
@@ -418,15 +438,16 @@ impl Field {
         if step.is_some_and(|step| !is_valid_step(step)) {
             return Some("has an invalid step. Give a whole number from 1".to_owned());
         }
-        // An end of the range is `None` if it is neither a number nor a name.
+
         let ends: Vec<Option<u16>> = range.split('-').map(|end| self.value(end)).collect();
         if ends.iter().flatten().any(|value| !self.is_in_range(*value)) {
             return Some(format!("is out of range. Give {}", self.all_values()));
         }
+
         if let Some(step) = step {
             match ends[..] {
-                // A step from a single value, such as `1/2`. Only a weekday gets here, because `rewrite` has replaced that form in
-                // all other fields.
+                // A step from a single value, such as `1/2`. Only a weekday gets here, because `rewrite` has replaced
+                // that form in all other fields.
                 [Some(from)] => {
                     let step: usize = step.parse().expect("the step was checked above");
                     let days = self.weekdays_from(from, step);
@@ -442,6 +463,7 @@ impl Field {
                 _ => {}
             }
         }
+
         // An end with one of these characters may be valid although it is no value, as in `5l` or `15w`.
         let has_special_character = range.contains(['*', '?', '#', 'l', 'w']);
         if ends.contains(&None) && !has_special_character {

@@ -1,7 +1,7 @@
 //! Slots in a time zone: whole days, and cron expressions.
 //!
-//! `dialect.rs` turns the schedules of other schedulers into five fields or a period. `fields.rs` reads the five fields, and
-//! `zone.rs` finds time zones.
+//! `dialect.rs` turns the schedules of other schedulers into five fields or a period. `fields.rs` reads the five
+//! fields, and `zone.rs` finds time zones.
 
 pub(super) mod dialect;
 pub(super) mod fields;
@@ -49,13 +49,15 @@ impl Calendar {
         self.zone.iana_name().unwrap_or_default()
     }
 
-    /// The latest slot that is not after `time`, and the one after it. All three are in microseconds since 1970. `None` if the calendar
-    /// does not reach that time.
+    /// The latest slot that is not after `time`, and the one after it. All three are in microseconds since 1970. `None`
+    /// if the calendar does not reach that time.
     pub(super) fn around(&self, time: Micros) -> Option<(Micros, Micros)> {
         // Each slot is at a whole second, so we can drop the fraction of the second.
         let time = Timestamp::from_second((time / 1_000_000) as i64).ok()?;
-        // We look the zone up again, because its file may have been updated. That is cheap: jiff caches the file for five minutes.
+        // We look the zone up again, because its file may have been updated. That is cheap: jiff caches the file for
+        // five minutes.
         let zone = zone::find(self.zone()).unwrap_or_else(|_| self.zone.clone());
+
         let (slot, next) = match &self.rule {
             Rule::Days(days) => days_around(*days, time, &zone)?,
             Rule::Cron(cron) => cron_around(cron, time, zone)?,
@@ -65,7 +67,8 @@ impl Calendar {
     }
 }
 
-/// The two slots around `time`, for a period of so many days. A slot is the start of a day whose number is a multiple of the period.
+/// The two slots around `time`, for a period of so many days. A slot is the start of a day whose number is a multiple
+/// of the period.
 fn days_around(period: i64, time: Timestamp, zone: &TimeZone) -> Option<(Timestamp, Timestamp)> {
     // No zone is two days ahead of UTC. So we begin with a day that cannot be too early, and go back from there.
     let latest_day = time.as_second() / DAY + 2;
@@ -82,7 +85,6 @@ fn start_of_day(day: i64, zone: &TimeZone) -> Option<Timestamp> {
     zone.to_timestamp(midnight).ok()
 }
 
-/// The two slots around `time`, for a cron expression.
 fn cron_around(cron: &Cron, time: Timestamp, zone: TimeZone) -> Option<(Timestamp, Timestamp)> {
     let time = time.to_zoned_datetime(zone);
     let slot = cron.find_previous_occurrence(&time, INCLUSIVE).ok()?;

@@ -14,7 +14,8 @@ const SEASONS: [i64; 2] = [1_894_665_600, 1_910_304_000];
 
 /// The zone of that name, from the system or else from the data in this program.
 ///
-/// The system may have only some zones. Debian 13 lacks old names such as US/Eastern, which other machines may have stored.
+/// The system may have only some zones. Debian 13 lacks old names such as US/Eastern, which other machines may have
+/// stored.
 pub(in crate::job) fn find(name: &str) -> Result<TimeZone> {
     match TimeZone::get(name).or_else(|_| TimeZoneDatabase::bundled().get(name)) {
         Ok(zone) if !zone.is_unknown() => Ok(zone),
@@ -27,7 +28,6 @@ pub(in crate::job) fn find(name: &str) -> Result<TimeZone> {
 
 /// A warning for the names that people often misread.
 pub(in crate::job) fn warning(name: &str) -> Option<String> {
-    // Each warning ends with this advice, followed by an example of a place.
     let advice = "Name a place";
     // These names count the hours the other way round: `Etc/GMT+2` is two hours behind UTC.
     if let Some(hours) = name.strip_prefix("Etc/GMT")
@@ -39,6 +39,7 @@ pub(in crate::job) fn warning(name: &str) -> Option<String> {
             -hours
         ));
     }
+
     match name {
         "EST" => Some(format!("the zone EST has no daylight saving time. {advice}, such as America/New_York")),
         "MST" => Some(format!("the zone MST has no daylight saving time. {advice}, such as America/Denver")),
@@ -59,7 +60,6 @@ pub(in crate::job) fn of_machine() -> Result<String> {
     match zone_name_in_path(variable.trim_start_matches(':')) {
         // An empty `TZ` means UTC, and `UTC0` is the POSIX form of UTC.
         "" | "UTC0" => Ok("UTC".to_owned()),
-        // `TZ` may hold the path `/etc/localtime` itself. `LOCALTIME` is that path, or `None` on a system without such a file.
         path if Some(path) == LOCALTIME => of_localtime(),
         name if find(name).is_ok() => Ok(name.to_owned()),
         _ => Err(invalid(format!("TZ={variable:.64} names no time zone: give a name such as Europe/Berlin or UTC"))),
@@ -68,11 +68,12 @@ pub(in crate::job) fn of_machine() -> Result<String> {
 
 /// The name of the zone in `/etc/localtime`.
 ///
-/// The file has the zone's rules, but not its name. So we try the names that the system suggests, and take the first whose rules match
-/// the file.
+/// The file has the zone's rules, but not its name. So we try the names that the system suggests, and take the first
+/// whose rules match the file.
 ///
-/// The file is usually a link whose target names the zone, but that name can be wrong. If a container mounts the file of its host there,
-/// the content is that of the host's zone, while the link still names the zone of the container's image.
+/// The file is usually a link whose target names the zone, but that name can be wrong. If a container mounts the file
+/// of its host there, the content is that of the host's zone, while the link still names the zone of the container's
+/// image.
 pub(in crate::job) fn of_localtime() -> Result<String> {
     let localtime = LOCALTIME
         .ok_or_else(|| invalid("this system has no name for its time zone: give one, such as Europe/Berlin or UTC"))?;
@@ -82,6 +83,7 @@ pub(in crate::job) fn of_localtime() -> Result<String> {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok("UTC".to_owned()),
         Err(_) => None,
     };
+
     if let Some(zone_in_file) = zone_in_file {
         for candidate in name_candidates(localtime) {
             let name = zone_name_in_path(candidate.trim());
@@ -90,6 +92,7 @@ pub(in crate::job) fn of_localtime() -> Result<String> {
             }
         }
     }
+
     Err(invalid(format!(
         "cannot find the name of the time zone in {localtime}: give one by --tz, such as Europe/Berlin"
     )))
@@ -112,12 +115,13 @@ fn name_candidates(localtime: &str) -> Vec<String> {
     candidates
 }
 
-/// Whether the zone of that name has the same offsets as `zone_in_file` in winter and in summer. `localtime` does not count as a
-/// name, because it stands for another zone on each machine.
+/// Whether the zone of that name has the same offsets as `zone_in_file` in winter and in summer. `localtime` does not
+/// count as a name, because it stands for another zone on each machine.
 fn is_name_of(name: &str, zone_in_file: &TimeZone) -> bool {
     if name.ends_with("localtime") {
         return false;
     }
+
     let name = if name == "Etc/UTC" { "UTC" } else { name };
     let Ok(zone) = find(name) else { return false };
     let mut days = SEASONS.into_iter().filter_map(|second| Timestamp::from_second(second).ok());
