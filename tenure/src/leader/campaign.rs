@@ -1,6 +1,4 @@
 //! One candidate between its terms: it pauses, and waits for the lock through outages.
-//!
-//! A *term* is the time for which a candidate holds the lock and leads.
 
 #![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports this"))]
 
@@ -64,21 +62,25 @@ impl<'a> Campaign<'a> {
         let Election { client, ttl, .. } = self.election;
         let env = self.election.env();
         let mut pause = self.pause;
-        // The store may deny us access for a moment, as when a password is being replaced. We give up if a series of denials lasts long.
         let mut denials = Denials::default();
+
         loop {
             sleep_unless_closed(client, pause).await;
             let asked_at = env.now();
             let locked = self.lock.lock().await;
-            // A denial comes within `op_timeout`. If we have waited longer, the store had accepted our request, which ends the series.
+
+            // A denial comes within `op_timeout`. If we have waited longer, the store had accepted our request, which
+            // ends the series.
             let was_accepted = env.now() - asked_at > client.options.op_timeout;
             if was_accepted {
                 denials.end_series();
             }
+
             match locked {
                 Ok(guard) if guard.remaining() > *ttl / 2 => return Ok(guard),
-                // Half of the ttl is gone already, after a slow reply or a stall of this process. The term might end as it begins, so we
-                // renew the lock first. If that fails, we drop the guard, and ask for the lock again at once.
+                // Half of the ttl is gone already, after a slow reply or a stall of this process. The term might end as
+                // it begins, so we renew the lock first. If that fails, we drop the guard, and ask for the lock again
+                // at once.
                 Ok(guard) => match guard.refresh().await {
                     Ok(()) => return Ok(guard),
                     Err(_) => pause = Duration::ZERO,
@@ -88,7 +90,6 @@ impl<'a> Campaign<'a> {
                     pause = PAUSE_AFTER_ERROR
                 }
                 Err(error) => {
-                    // Any other error is `Lasting`, unless it is a denial in a series that is still short.
                     let severity = denials.record_error(client, &error);
                     if severity == Severity::Lasting {
                         return Err(error);
@@ -101,7 +102,6 @@ impl<'a> Campaign<'a> {
 
     /// Counts a term that has `lasted` this long, and returns the pause before the next campaign.
     pub fn end_term(&mut self, end: TermEnd, lasted: Duration) -> Duration {
-        // `LONGEST_PAUSE` limits the pause between two terms. We reuse it here: a term counts as long if it has lasted longer than that.
         let was_long_term = lasted > LONGEST_PAUSE;
         self.failures = match end {
             TermEnd::Stopped | TermEnd::Returned => 0,
@@ -109,8 +109,10 @@ impl<'a> Campaign<'a> {
             TermEnd::Failed if was_long_term => 1,
             TermEnd::Failed => self.failures.saturating_add(1),
         };
+
         let env = self.election.env();
-        // Work that has ended by itself might do so again at once, so the candidate pauses. A candidate that was stopped does not.
+        // Work that has ended by itself might do so again at once, so the candidate pauses. A candidate that was
+        // stopped does not.
         self.pause = if end == TermEnd::Stopped { Duration::ZERO } else { env.jitter(pause_after(self.failures)) };
         self.pause
     }

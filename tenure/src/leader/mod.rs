@@ -1,10 +1,10 @@
 //! Leader election: of all candidates, one at a time does the work, and another takes over when it is gone.
 //!
-//! Begin at [`Client::leader`]. The leader is the holder of the lock of that name, so this works on every store. It is a layer
-//! above the client.
+//! Begin at [`Client::leader`]. The leader is the holder of the lock of that name, so this works on every store. It is
+//! a layer above the client.
 //!
-//! A candidate *campaigns* by waiting for the lock, and its *term* is the time for which it then leads. The *grace* is the time that its
-//! work gets to end by itself. A *lasting error* is one that waiting cannot help with, so it ends the campaign.
+//! A candidate *campaigns* by waiting for the lock, and then leads for a [`Term`]. A *lasting error* is one that
+//! waiting cannot help with, so it ends the campaign.
 
 mod campaign;
 mod observe;
@@ -77,8 +77,8 @@ impl Client {
 
 /// An election. Each call of [`start`](Self::start) or [`run`](Self::run) is a candidate of its own.
 ///
-/// Of the client's options it uses `ttl`, `queue_ttl`, `op_timeout` and `purpose`. It ignores the others, and the owner: they
-/// would allow two leaders, end the campaign, or delay the hand-over.
+/// Of the client's options it uses `ttl`, `queue_ttl`, `op_timeout` and `purpose`. It ignores the others, and the
+/// owner: they would allow two leaders, end the campaign, or delay the hand-over.
 #[derive(Clone, Debug)]
 #[must_use = "nobody campaigns before `start` or `run`"]
 pub struct Election {
@@ -92,7 +92,8 @@ pub struct Election {
 }
 
 impl Election {
-    /// Where others reach this candidate while it leads, in any form. Observers get it as [`Leader::address`]. At most 256 bytes.
+    /// Where others reach this candidate while it leads, in any form. Observers get it as [`Leader::address`]. At most
+    /// 256 bytes.
     pub fn address(mut self, address: impl Into<String>) -> Self {
         self.address = Some(address.into());
         self
@@ -104,7 +105,8 @@ impl Election {
         self
     }
 
-    /// How long the work has between [`Term::ending`] and being dropped: a fifth of the ttl by default, and at most half of it.
+    /// How long the work has between [`Term::ending`] and being dropped: a fifth of the ttl by default, and at most
+    /// half of it.
     pub fn grace(mut self, grace: Duration) -> Self {
         self.grace = Some(grace);
         self
@@ -118,18 +120,18 @@ impl Election {
 
     /// Campaigns in the background, also through outages of the store, and runs `work` in each term.
     ///
-    /// The work has ended or was dropped before the lock is released or expires. If it returns by itself, the candidate steps down,
-    /// and campaigns again after about a second. With each failure in a row, that pause doubles, up to a minute. An error or a
-    /// panic of the work is a failure, and is logged by `tracing`.
+    /// The work has ended or was dropped before the lock is released or expires. If it returns by itself, the candidate
+    /// steps down, and campaigns again after about a second. With each failure in a row, that pause doubles, up to a
+    /// minute. An error or a panic of the work is a failure, and is logged by `tracing`.
     ///
-    /// Each term calls a clone of `work`. [`Job::start`](crate::job::Job::start) says how to write the closure, and in which runtime
-    /// it runs. [`Client::leader`] has an example.
+    /// Each term calls a clone of `work`. [`Job::start`](crate::job::Job::start) says how to write the closure, and in
+    /// which runtime it runs. [`Client::leader`] has an example.
     ///
     /// # Errors
     ///
-    /// [`Invalid`](crate::ErrorKind::Invalid) for a wrong name or option, and [`Closed`](crate::ErrorKind::Closed) if the client is
-    /// closed. It does not ask the store. If a [lasting error](Self::run) ends the campaign later, it is logged, and
-    /// [`Started::wait`] returns it.
+    /// [`Invalid`](crate::ErrorKind::Invalid) for a wrong name or option, and [`Closed`](crate::ErrorKind::Closed) if
+    /// the client is closed. It does not ask the store. If a [lasting error](Self::run) ends the campaign later, it is
+    /// logged, and [`Started::wait`] returns it.
     #[doc(alias("campaign"))]
     pub fn start<W, F, E>(&self, work: W) -> Result<Started>
     where
@@ -143,6 +145,7 @@ impl Election {
     fn start_boxed(&self, mut work: BoxedWork<Term>) -> Result<Started> {
         // We call `build` here only to return the error for a wrong option. The task calls it again.
         self.build()?;
+
         let election = self.clone();
         // The handle learns of each term, so that it can say whether this candidate leads.
         let (term_sender, latest_term) = watch::channel(None);
@@ -150,7 +153,7 @@ impl Election {
             term_sender.send_replace(Some(term.clone()));
             work(term)
         };
-        // `spawn` calls this closure to get the task's future. It passes `shutdown`, a future that completes at `Started::stop`.
+
         let campaign_until = move |shutdown| async move { election.campaign(shutdown, announce_and_work).await };
         let mut started = Started::spawn(&self.client, "candidate", &self.name, campaign_until)?;
         started.term = Some(latest_term);
@@ -163,9 +166,10 @@ impl Election {
     ///
     /// # Errors
     ///
-    /// Only lasting errors, which it also logs, such as [`Invalid`](crate::ErrorKind::Invalid) and [`Closed`](crate::ErrorKind::Closed).
-    /// [`Denied`](crate::ErrorKind::Denied) at once if the store has never accepted this client, and otherwise after a minute: a new
-    /// password may be on its way. The same is true of the errors for a bad or missing certificate or password file.
+    /// Only lasting errors, which it also logs, such as [`Invalid`](crate::ErrorKind::Invalid) and
+    /// [`Closed`](crate::ErrorKind::Closed). [`Denied`](crate::ErrorKind::Denied) at once if the store has never
+    /// accepted this client, and otherwise after a minute: a new password may be on its way. The same is true of the
+    /// errors for a bad or missing certificate or password file.
     ///
     /// # Panics
     ///
@@ -181,7 +185,8 @@ impl Election {
         self.run_until(pending::<()>(), work).await
     }
 
-    /// Like [`run`](Self::run), until `shutdown` completes. Then a leader ends its work, hands over at once, and returns.
+    /// Like [`run`](Self::run), until `shutdown` completes. Then a leader ends its work, hands over at once, and
+    /// returns.
     ///
     /// # Errors
     ///
@@ -224,21 +229,24 @@ impl Election {
         let mut shutdown = pin!(shutdown.map(drop).fuse());
         let op_timeout = self.client.options.op_timeout;
         let closing = &self.client.core.closing;
-        // `wait_for` returns at once. It makes `Client::close` wait until `_delays_close` is dropped, for `op_timeout` at most.
         let _delays_close = closing.wait_for(op_timeout);
+
         while !shutdown.is_terminated() {
             let guard = tokio::select! {
                 biased;
                 () = &mut shutdown => break,
                 guard = campaign.win() => Arc::new(guard?),
             };
-            // During a term, `Client::close` must also allow for the work's grace. Of the two limits, the longer one counts.
+
+            // During a term, `Client::close` must also allow for the work's grace. Of the two limits, the longer one
+            // counts.
             let _term_delays_close = closing.wait_for(grace + op_timeout);
             let end = self.lead(&guard, grace, shutdown.as_mut(), &mut work).await;
-            // This chooses the pause with which the next `win` begins.
             campaign.end_term(end, guard.held_for());
-            // `into_inner` fails if another thread is using the guard in `Term::is_leader` at this moment. The lock is then released in
-            // the background when the guard is dropped. The release also goes on in the background if the store fails.
+
+            // `into_inner` fails if another thread is using the guard in `Term::is_leader` at this moment. The lock is
+            // then released in the background when the guard is dropped. The release also goes on in the background if
+            // the store fails.
             if let Some(guard) = Arc::into_inner(guard) {
                 let _ = guard.release().await;
             }
@@ -246,8 +254,8 @@ impl Election {
         Ok(())
     }
 
-    /// Runs the work of one term, until the work returns or the term has to end. In the second case, the work gets its `grace`. The work
-    /// has ended or was dropped when this returns.
+    /// Runs the work of one term, until the work returns or the term has to end. In the second case, the work gets its
+    /// `grace`. The work has ended or was dropped when this returns.
     async fn lead<F>(
         &self,
         guard: &Arc<Guard>,
@@ -262,10 +270,9 @@ impl Election {
         // The work learns that it has to end when the sender is dropped.
         let (ending_sender, ending) = watch::channel(());
         let term = Term { fence: guard.fence(), guard: Arc::downgrade(guard), ending };
-        // The work starts when the `select!` below polls it. `protect` drops the work if the lock is lost.
         let mut protected_work = pin!(guard.protect(async { work(term).await }));
-        // This future completes when the lock expires within `grace`. A renewal may extend the lock during the sleep, so the loop
-        // checks again.
+
+        // A renewal may extend the lock during the sleep.
         let expires_soon = async {
             while guard.remaining() > grace {
                 env.sleep(guard.remaining().saturating_sub(grace)).await;
@@ -280,6 +287,7 @@ impl Election {
             result = &mut protected_work => Some(result),
         };
         drop(ending_sender);
+
         if let Some(result) = ended_by_itself {
             return self.term_end_if_failed_or_lost(result).unwrap_or(TermEnd::Returned);
         }
@@ -293,9 +301,11 @@ impl Election {
         }
     }
 
-    /// Says how the term has ended if its work has failed or has lost the lock. `None` if the work has succeeded. Logs an error of the work.
+    /// Says how the term has ended if its work has failed or has lost the lock. `None` if the work has succeeded. Logs
+    /// an error of the work.
     ///
-    /// `protected` comes from [`Guard::protect`]. Its outer error means that the lock was lost, and its inner result is that of the work.
+    /// `protected` comes from [`Guard::protect`]. Its outer error means that the lock was lost, and its inner result is
+    /// that of the work.
     fn term_end_if_failed_or_lost(&self, protected: Result<Result<(), WorkError>>) -> Option<TermEnd> {
         let Ok(result_of_work) = protected else {
             // The lock was lost. The client reports that.
@@ -311,8 +321,8 @@ impl Election {
         }
     }
 
-    /// Ends the term of the candidate that runs on this value or on a clone of it, if it leads. It then queues behind the other
-    /// candidates. This does not wait for the end of the work.
+    /// Ends the term of the candidate that runs on this value or on a clone of it, if it leads. It then queues behind
+    /// the other candidates. This does not wait for the end of the work.
     #[doc(alias("resign"))]
     pub fn step_down(&self) {
         self.step_down.notify_waiters();
@@ -354,8 +364,8 @@ impl Term {
         self.fence
     }
 
-    /// Whether this candidate certainly still leads, also during the grace. Work on other threads or tasks is not dropped, so it
-    /// has to check this before each step. Does not ask the store.
+    /// Whether this candidate certainly still leads, also during the grace. Work on other threads or tasks is not
+    /// dropped, so it has to check this before each step. Does not ask the store.
     pub fn is_leader(&self) -> bool {
         self.guard.upgrade().is_some_and(|guard| guard.is_held())
     }
@@ -365,8 +375,8 @@ impl Term {
         self.ending.has_changed().is_err() || !self.is_leader()
     }
 
-    /// Completes when the work has to end: at a shutdown, after [`Election::step_down`], or when renewals have failed and only
-    /// the [grace](Election::grace) is left. If somebody breaks the lock, there is no grace.
+    /// Completes when the work has to end: at a shutdown, after [`Election::step_down`], or when renewals have failed
+    /// and only the [grace](Election::grace) is left. If somebody breaks the lock, there is no grace.
     ///
     /// # Cancel safety
     ///

@@ -36,7 +36,8 @@ struct Detailed<'a> {
     details: BTreeMap<&'a str, String>,
 }
 
-/// The metadata of this process as a candidate, in JSON. Each of the `details` is the name and the value of one more field.
+/// The metadata of this process as a candidate, in JSON. Each of the `details` is the name and the value of one more
+/// field.
 pub(super) fn metadata(
     purpose: Option<String>,
     address: Option<String>,
@@ -47,6 +48,7 @@ pub(super) fn metadata(
     {
         return Err(invalid(format!("an address of {} bytes: give at most {ADDRESS_MAX}", address.len())));
     }
+
     let candidate = Candidate { process: Meta::of_this_process(purpose), leader: true, address };
     let details = details.iter().cloned().collect();
     Ok(serde_json::to_vec(&Detailed { candidate, details }).expect("text and numbers can be encoded"))
@@ -74,6 +76,7 @@ impl Leader {
         if !candidate.leader {
             return None;
         }
+
         let Meta { host, pid, .. } = candidate.process;
         Some(Self { fence: holder.fence?, address: candidate.address, host, pid })
     }
@@ -109,7 +112,6 @@ impl Seen {
     }
 }
 
-/// Polls an election for its changes.
 struct Observer {
     election: Election,
     /// The latest change; `None` before the first read.
@@ -117,19 +119,19 @@ struct Observer {
 }
 
 impl Observer {
-    /// Reads the leader again and again, until the result differs from the last one that this has returned.
     async fn next_change(&mut self) -> Leadership {
         let env = self.election.env();
         loop {
-            // The first read comes at once.
             if self.last.is_some() {
                 env.sleep(self.election.poll_interval).await;
             }
+
             let leadership = match self.election.current().await {
                 Ok(Some(leader)) => Leadership::Leader(leader),
                 Ok(None) => Leadership::Nobody,
                 Err(error) => Leadership::Unknown(error),
             };
+
             let seen = Some(Seen::of(&leadership));
             if seen != self.last {
                 self.last = seen;

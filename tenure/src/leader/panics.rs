@@ -10,7 +10,8 @@ use super::work::{WorkError, with_causes};
 
 type WorkFuture = BoxFuture<'static, Result<(), WorkError>>;
 
-/// Work that never panics. It is boxed, so that the loop around it is compiled once, and not for each closure of a program.
+/// Work that never panics. It is boxed, so that the loop around it is compiled once, and not for each closure of a
+/// program.
 pub(crate) type BoxedWork<A> = Box<dyn FnMut(A) -> WorkFuture + Send>;
 
 /// Wraps `work` in a closure that calls a fresh clone of it each time, and turns its panics into errors.
@@ -27,7 +28,8 @@ where
             Ok(clone) => clone,
             Err(panic) => return ready(Err(panic_as_error(panic.as_ref()))).boxed(),
         };
-        // `WorkCall` catches the panics of this future. The error's `Display` may panic too, so we format the error inside the future.
+        // `WorkCall` catches the panics of this future. The error's `Display` may panic too, so we format the error
+        // inside the future.
         let future = Box::pin(async move { work(argument).await.map_err(to_formatted_error) });
         WorkCall { future }.into_future_without_panics()
     })
@@ -43,7 +45,8 @@ fn panic_as_error(panic: &(dyn Any + Send)) -> WorkError {
     WorkError::from(panicked("the work", panic))
 }
 
-/// One call of the work. It is dropped halfway if the lock is lost or the grace ends, and its destructors may panic then.
+/// One call of the work. It is dropped halfway if the lock is lost or the grace ends, and its destructors may panic
+/// then.
 struct WorkCall {
     future: WorkFuture,
 }

@@ -17,8 +17,8 @@ use crate::client::client::Client;
 /// The handle of a job or a candidate that runs in the background, from [`Job::start`](crate::job::Job::start) or
 /// [`Election::start`](super::Election::start). It is cheap to clone.
 ///
-/// Dropping the handle stops nothing. The task goes on until [`stop`](Self::stop), [`Client::close`], a lasting error, or the end
-/// of its runtime.
+/// Dropping the handle stops nothing. The task goes on until [`stop`](Self::stop), [`Client::close`], a lasting error,
+/// or the end of its runtime.
 #[derive(Clone, Debug)]
 pub struct Started {
     stop: Arc<Notify>,
@@ -29,8 +29,8 @@ pub struct Started {
 }
 
 impl Started {
-    /// Spawns the task. `run_until` gets a future that completes when [`stop`](Self::stop) is called, and returns the future to run.
-    /// `role` names the task in messages.
+    /// Spawns the task. `run_until` gets a future that completes when [`stop`](Self::stop) is called, and returns the
+    /// future to run. `role` names the task in messages.
     pub(crate) fn spawn<F>(
         client: &Client,
         role: &'static str,
@@ -41,31 +41,34 @@ impl Started {
         F: Future<Output = Result<()>> + Send + 'static,
     {
         client.core.check_open()?;
+
         let stop = Arc::new(Notify::new());
         let (sender, result) = watch::channel(None);
         let started = Self { stop: stop.clone(), result, term: None };
         let report = Report { client: client.clone(), role, name: name.clone(), sender };
+
         let shutdown = async move { stop.notified().await }.boxed();
         let main_loop = run_until(shutdown);
         let task = async move {
-            // The main loop itself catches the panics of the user's work. So we expect only one panic here: tokio panics if the main loop
-            // sleeps in a runtime without timers. That is why we report a panic as `Unsupported`.
+            // The main loop itself catches the panics of the user's work. So we expect only one panic here: tokio
+            // panics if the main loop sleeps in a runtime without timers. That is why we report a panic as
+            // `Unsupported`.
             let result = AssertUnwindSafe(main_loop).catch_unwind().await.unwrap_or_else(|panic| {
                 let subject = format!("the {role} {:?}", report.name);
                 Err(Error::new(ErrorKind::Unsupported, panicked(&subject, panic.as_ref())))
             });
             report.send(result);
         };
-        // The task goes on when its join handle is dropped.
+
         match runtime_id() {
             Some(_) => drop(spawn(task)),
-            // The caller has no tokio runtime, so the task runs in the runtime of `block_on`.
             None => block_on(async { drop(spawn(task)) }),
         }
         Ok(started)
     }
 
-    /// Whether this candidate leads now, as [`Term::is_leader`] says. It does not ask the store. For a job, it is always `false`.
+    /// Whether this candidate leads now, as [`Term::is_leader`] says. It does not ask the store. For a job, it is
+    /// always `false`.
     #[doc(alias("is_leading", "leads"))]
     pub fn is_leader(&self) -> bool {
         let Some(terms) = &self.term else { return false };
@@ -75,8 +78,9 @@ impl Started {
 
     /// Stops the job or the candidate in this process, and waits until it has ended.
     ///
-    /// A job first finishes a run that has begun, for as long as its [`max_hold`](crate::job::Job::max_hold) allows. A leader's work
-    /// gets its [`grace`](super::Election::grace). Do not await this in the work itself, which would then wait for its own end.
+    /// A job first finishes a run that has begun, for as long as its [`max_hold`](crate::job::Job::max_hold) allows. A
+    /// leader's work gets its [`grace`](super::Election::grace). Do not await this in the work itself, which would then
+    /// wait for its own end.
     ///
     /// # Errors
     ///
@@ -90,13 +94,13 @@ impl Started {
         self.wait().await
     }
 
-    /// Waits until the job or the candidate has ended. It returns `Ok` after [`stop`](Self::stop) or [`Client::close`]. Every call
-    /// returns the same result.
+    /// Waits until the job or the candidate has ended. It returns `Ok` after [`stop`](Self::stop) or [`Client::close`].
+    /// Every call returns the same result.
     ///
     /// # Errors
     ///
-    /// The lasting error that has ended the task, such as [`ErrorKind::Denied`]. [`ErrorKind::Closed`] if the task's runtime has
-    /// ended. Outages, and errors and panics of the work, do not end the task.
+    /// The lasting error that has ended the task, such as [`ErrorKind::Denied`]. [`ErrorKind::Closed`] if the task's
+    /// runtime has ended. Outages, and errors and panics of the work, do not end the task.
     ///
     /// # Cancel safety
     ///
@@ -125,6 +129,7 @@ impl Report {
             Err(error) if is_from_close(&self.client, &error) => Ok(()),
             other => other,
         };
+
         // The log comes first, because the process may end as soon as a handle has the result.
         if let Err(error) = &result {
             log_end(&self.client, self.role, &self.name, error);

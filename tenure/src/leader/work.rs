@@ -1,4 +1,5 @@
-//! The parts that leaders and jobs share: the errors of their work, the lock that it runs under, and the pause after a failure.
+//! The parts that leaders and jobs share: the errors of their work, the lock that it runs under, and the pause after a
+//! failure.
 
 use std::iter::successors;
 use std::sync::Arc;
@@ -20,8 +21,8 @@ pub(super) const LONGEST_PAUSE: Duration = Duration::from_secs(60);
 /// The error of your work. `?` converts any error that is `Send + Sync` to it, and `.into()` any text.
 pub type WorkError = Box<dyn std::error::Error + Send + Sync>;
 
-/// An error that the deprecated `run_with` accepts from the work of a job or a leader: every type that implements [`std::error::Error`],
-/// `Box<dyn Error>` with or without `Send + Sync`, `anyhow::Error`, and text.
+/// An error that the deprecated `run_with` accepts from the work of a job or a leader: every type that implements
+/// [`std::error::Error`], `Box<dyn Error>` with or without `Send + Sync`, `anyhow::Error`, and text.
 ///
 /// The compiler infers `Marker`. It only keeps the implementations from overlapping.
 #[diagnostic::on_unimplemented(
@@ -52,8 +53,8 @@ impl<E: Into<Box<dyn std::error::Error>>> IntoWorkError<()> for E {
     }
 }
 
-/// The message of an error and of its sources: `db error: connection refused`. Many errors quote their source, which is then not
-/// repeated.
+/// The message of an error and of its sources: `db error: connection refused`. Many errors quote their source, which is
+/// then not repeated.
 pub(crate) fn with_causes(error: &(dyn std::error::Error + 'static)) -> String {
     let mut text = error.to_string();
     let sources = successors(error.source(), |&source| source.source());
@@ -66,7 +67,8 @@ pub(crate) fn with_causes(error: &(dyn std::error::Error + 'static)) -> String {
     text
 }
 
-/// Logs the error that ends a job's schedule or a campaign, because the program might never read the result of a spawned task.
+/// Logs the error that ends a job's schedule or a campaign, because the program might never read the result of a
+/// spawned task.
 pub(crate) fn log_end(client: &Client, role: &str, name: &str, error: &Error) {
     if is_from_close(client, error) {
         tracing::info!(lock = name, %error, "the {role} has stopped in this process");
@@ -80,8 +82,8 @@ pub(super) fn is_from_close(client: &Client, error: &Error) -> bool {
     error.kind() == ErrorKind::Closed && client.core.check_open().is_err()
 }
 
-/// The lock of a job or a leader. The client's defaults do not change these rules: the lock has one holder, it is renewed, and its
-/// waiters get it in the order of the store's queue.
+/// The lock of a job or a leader. The client's defaults do not change these rules: the lock has one holder, it is
+/// renewed, and its waiters get it in the order of the store's queue.
 pub(crate) fn exclusive_lock(
     client: &Client,
     name: &Arc<str>,
@@ -94,8 +96,8 @@ pub(crate) fn exclusive_lock(
         queue_ttl: client.options.queue_ttl,
         op_timeout: client.options.op_timeout,
         purpose: client.options.purpose.clone(),
-        // With a local queue, the lock may pass from task to task of this process without the store. But other clients read from the
-        // store who leads or runs the job, so each holder's own fence and metadata must be there.
+        // With a local queue, the lock may pass from task to task of this process without the store. But other clients
+        // read from the store who leads or runs the job, so each holder's own fence and metadata must be there.
         local_queue: false,
         ..Options::default()
     };
@@ -109,7 +111,6 @@ pub(crate) fn pause_after(failures: u32) -> Duration {
     Backoff::new(Duration::from_secs(1), LONGEST_PAUSE).after_failures(earlier_failures).next_delay()
 }
 
-/// Sleeps, unless the client is closed.
 pub(crate) async fn sleep_unless_closed(client: &Client, pause: Duration) {
     tokio::select! {
         biased;
@@ -131,8 +132,7 @@ pub(crate) enum Severity {
     Lasting,
 }
 
-/// The present series of [denials](Error::is_denial), if there is one. A denial is an error in which a login, a right or a certificate
-/// has failed.
+/// The present series of [denials](Error::is_denial), if there is one.
 #[derive(Debug, Default)]
 pub(crate) struct Denials {
     series: Option<Series>,
@@ -151,21 +151,23 @@ impl Denials {
         self.series = None;
     }
 
-    /// Adds the error to the series if it is a denial. Returns `Temporary` if three things are true: the error is a denial, the store has
-    /// accepted this client before, and the series has lasted for less than [`ROTATION_TIME`].
+    /// Adds the error to the series if it is a denial. Returns `Temporary` if three things are true: the error is a
+    /// denial, the store has accepted this client before, and the series has lasted for less than [`ROTATION_TIME`].
     pub(crate) fn record_error(&mut self, client: &Client, error: &Error) -> Severity {
         let store = &client.core.store;
         let now = store.env.now();
         if !error.is_denial() {
             return Severity::Lasting;
         }
-        // `health` measures how long the store's answers take. It has no such time until the store has served this client once.
+
+        // `health` has no such time until the store has served this client once.
         let was_ever_accepted = store.health.longest_usual_answer().is_some();
         if !was_ever_accepted {
             return Severity::Lasting;
         }
-        // After a denial, callers try again within about a minute, which is also the `ROTATION_TIME`. So denials that are at least two
-        // minutes apart are not in a row, and the later one begins a new series.
+
+        // After a denial, callers try again within about a minute, which is also the `ROTATION_TIME`. So denials that
+        // are at least two minutes apart are not in a row, and the later one begins a new series.
         let first = match self.series {
             Some(series) if now - series.last < 2 * ROTATION_TIME => series.first,
             _ => now,
