@@ -83,8 +83,8 @@ pub enum EventKind {
         /// The time since the grant.
         held: Duration,
     },
-    /// The store failed, and the [fallback](crate::ClientBuilder::fallback) handler allowed to go on with another lock or
-    /// without any. Two processes may be at work now.
+    /// The store failed, and the [fallback](crate::ClientBuilder::fallback) handler allowed to go on with another lock
+    /// or without any. Two processes may be at work now.
     Degraded {
         /// Whether another lock is held instead.
         locked: bool,
@@ -136,8 +136,8 @@ pub enum EventKind {
     Transaction {
         /// The transaction's id, or the saga's name and id: `order/42`.
         id: String,
-        /// `committed`, `rolled_back` or `unknown`; of a saga `step_failed`, `compensated` or `stuck`; `unreadable` if its
-        /// journal record cannot be read. The states `unknown`, `stuck` and `unreadable` are logged as warnings.
+        /// `committed`, `rolled_back` or `unknown`; of a saga `step_failed`, `compensated` or `stuck`; `unreadable` if
+        /// its journal record cannot be read. The states `unknown`, `stuck` and `unreadable` are logged as warnings.
         state: &'static str,
         /// The details, in a sentence.
         message: String,
@@ -149,8 +149,8 @@ pub enum EventKind {
     },
     /// A node that was down answers again.
     NodeUp,
-    /// The store has other members than before. This is reported twice for a change: when the old and the new members begin to
-    /// decide together, and when the new ones decide alone.
+    /// The store has other members than before. This is reported twice for a change: when the old and the new members
+    /// begin to decide together, and when the new ones decide alone.
     MembersChanged {
         /// The present members, as in [`NodeHealth::node`](crate::NodeHealth::node).
         members: Vec<String>,
@@ -213,6 +213,7 @@ impl Event {
                 | EventKind::CommitUnknown { .. }
                 | EventKind::Transaction { state: "unknown" | "unreadable" | "stuck", .. }
         );
+
         // `env::log` may write the line later and on another thread, so its closure needs a copy.
         let event = self.clone();
         if is_warning {
@@ -235,8 +236,8 @@ impl Events {
         Self { receiver, skipped: 0 }
     }
 
-    /// The next event; `None` when the client and all its guards are gone. A reader that falls more than 1,024 events behind
-    /// skips the oldest.
+    /// The next event; `None` when the client and all its guards are gone. A reader that falls more than 1,024 events
+    /// behind skips the oldest.
     ///
     /// # Cancel safety
     ///

@@ -23,7 +23,6 @@ pub(super) struct Listeners {
     callback: Option<CallbackQueue>,
 }
 
-/// How the delivery of one event has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Delivery {
     Done,
@@ -45,17 +44,18 @@ impl Listeners {
         Events::new(readers.subscribe())
     }
 
-    /// Logs the event, and sends it to the readers and the callback. The line in the log is within `span`, or within the current
-    /// span if `span` is empty. The result says whether the callback has missed the event.
+    /// Logs the event, and sends it to the readers and the callback. The line in the log is within `span`, or within
+    /// the current span if `span` is empty. The result says whether the callback has missed the event.
     pub(super) fn send(&self, name: &Key, span: &Trace, kind: EventKind) -> Delivery {
-        // This is `None` if nobody has ever subscribed, or if all readers are gone.
         let readers = self.readers.get().filter(|readers| readers.receiver_count() > 0);
-        // Logging needs a subscriber of `tracing`. If `span` is not empty, it brings its own. Otherwise this thread may have one.
+        // Logging needs a subscriber of `tracing`. If `span` is not empty, it brings its own. Otherwise this thread may
+        // have one.
         let has_log = !span.is_empty() || env::has_subscriber();
         let is_wanted = has_log || readers.is_some() || self.callback.is_some();
         if !is_wanted {
             return Delivery::Done;
         }
+
         let event = Event { name: name.clone(), kind };
         if has_log {
             span.in_scope(|| event.log());
@@ -96,12 +96,12 @@ struct CallbackQueue {
 }
 
 impl CallbackQueue {
-    /// Starts a thread that calls the callback for each event. The callback needs a thread of its own because it may block, which in a
-    /// task would stop the renewals of locks.
+    /// Starts a thread that calls the callback for each event. The callback needs a thread of its own because it may
+    /// block, which in a task would stop the renewals of locks.
     fn start(callback: Callback) -> Result<Self> {
         let (sender, events) = sync_channel::<Event>(MOST_QUEUED_EVENTS);
         let (handled_sender, handled) = watch::channel(0);
-        // This remembers our caller's subscriber of `tracing`, so that the new thread logs to the same one.
+        // The new thread logs to our caller's subscriber.
         let trace = Trace::of_current_subscriber();
         let call_for_each = move || {
             for event in events {
@@ -109,6 +109,7 @@ impl CallbackQueue {
                 handled_sender.send_modify(|handled| *handled += 1);
             }
         };
+
         env::spawn_thread("tenure-events", call_for_each).map_err(|error| {
             let message = format!("the thread for on_event cannot be started: {error}");
             Error::with_source(ErrorKind::Unavailable, message, error)
@@ -116,7 +117,6 @@ impl CallbackQueue {
         Ok(Self { sender, queued: AtomicU64::new(0), handled })
     }
 
-    /// Queues the event, unless the queue is full.
     fn push(&self, event: Event) -> Delivery {
         match self.sender.try_send(event) {
             Ok(()) => {

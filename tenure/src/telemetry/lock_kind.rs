@@ -14,7 +14,6 @@ impl LockKind {
     #[cfg(feature = "metrics")]
     pub(super) const ALL: [Self; 3] = [Self::Exclusive, Self::Shared, Self::Semaphore];
 
-    /// The kind of a lock that is taken with these permits.
     pub(super) fn of(permits: Permits) -> Self {
         // Only a semaphore limits the permits. Of any other lock, a writer takes all permits, and a reader takes one.
         if permits.limit() != Permits::ALL {

@@ -1,7 +1,8 @@
 //! The counters, gauges and histograms of one client.
 //!
-//! To add a counter, add a line to `counters!` and count it in [`measure`]. The metrics take a few kilobytes, however many
-//! locks there are. With the feature `metrics`, `recorder.rs` passes the same measurements on to the `metrics` crate.
+//! To add a counter, add a line to `counters!` and count it in [`measure`]. The metrics take a few kilobytes, however
+//! many locks there are. With the feature `metrics`, `recorder.rs` passes the same measurements on to the `metrics`
+//! crate.
 
 use std::fmt;
 use std::time::Duration;
@@ -32,7 +33,6 @@ impl Definition {
 /// Turns each line into a variant of [`Counter`], its [`Definition`], and its field in [`Metrics`].
 macro_rules! counters {
     ($($counter:ident $field:ident $name:literal $outcomes:expr, $help:literal;)*) => {
-        /// One of the counters.
         #[derive(Clone, Copy, Debug)]
         pub(super) enum Counter {
             $($counter),*
@@ -128,7 +128,6 @@ pub(super) const EVENTS_DROPPED: Definition =
 pub(super) const PASSED_ON_OLD_NAME: Definition =
     Definition::new("handed_on_total", "Deprecated: use passed_on_total.");
 
-/// A number that goes up and down.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Gauge {
     /// Holds, without leases.
@@ -143,7 +142,6 @@ pub(super) const GAUGES: [Definition; 2] = [
     Definition::new("waiting", "Tasks that wait for a lock now."),
 ];
 
-/// What takes time.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Timer {
     Wait,
@@ -199,7 +197,6 @@ pub(super) fn measure(event: &EventKind, record: impl Fn(Measurement)) {
             record(Count(Counter::PassedOn));
             record(Time(Timer::Hold, held));
         }
-        // The store has failed, and the caller goes on with another lock, or without any.
         EventKind::Degraded { locked: true, .. } => record(CountOutcome(Counter::Degraded, "lock")),
         EventKind::Degraded { locked: false, .. } => record(CountOutcome(Counter::Degraded, "unlocked")),
         EventKind::Committed { took, .. } => {
@@ -214,7 +211,6 @@ pub(super) fn measure(event: &EventKind, record: impl Fn(Measurement)) {
             record(CountOutcome(Counter::CommitsUnknown, cause));
             record(Time(Timer::Commit, took));
         }
-        // No metric counts the other events.
         _ => {}
     }
 }
@@ -244,12 +240,13 @@ pub struct Histogram {
 impl Histogram {
     /// The duration below which the share `q` of all durations lies. `q` is from 0 to 1, such as 0.99.
     ///
-    /// The result is the upper bound of a bucket, so it is up to twice the true value. It is zero if there are no durations.
+    /// The result is the upper bound of a bucket, so it is up to twice the true value. It is zero if there are no
+    /// durations.
     pub fn quantile(&self, q: f64) -> Duration {
         let share = q.clamp(0.0, 1.0);
-        // `needed` is the number of durations that must be below the result. It is at least one, so a share of zero gives the first
-        // bucket.
+        // A share of zero gives the first bucket.
         let needed = (share * self.count as f64).ceil().max(1.0) as u64;
+
         let mut below = 0;
         for (bound, count) in &self.buckets {
             below += count;
@@ -260,7 +257,6 @@ impl Histogram {
         Duration::ZERO
     }
 
-    /// How many durations are in the buckets up to that bound.
     fn count_up_to(&self, last_bound: Duration) -> u64 {
         self.buckets.iter().filter(|(bound, _)| *bound <= last_bound).map(|(_, count)| count).sum()
     }
@@ -268,13 +264,13 @@ impl Histogram {
     fn record(&mut self, duration: Duration) {
         self.count += 1;
         self.sum = self.sum.saturating_add(duration);
+
         let bound = upper_bound(duration);
         match self.buckets.binary_search_by_key(&bound, |(bound, _)| *bound) {
             Ok(position) => {
                 let (_, count) = &mut self.buckets[position];
                 *count += 1;
             }
-            // This is the first duration in its bucket.
             Err(position) => self.buckets.insert(position, (bound, 1)),
         }
     }
@@ -285,7 +281,8 @@ fn upper_bound(duration: Duration) -> Duration {
     // With this limit, the bound fits into a `u64`.
     const MOST_MICROS: u128 = 1 << 60;
     let micros = duration.as_micros().min(MOST_MICROS) as u64;
-    // The `+ 1` puts a duration that is a power of two itself into the next bucket, so each duration is below its bound.
+    // The `+ 1` puts a duration that is a power of two itself into the next bucket, so each duration is below its
+    // bound.
     Duration::from_micros((micros + 1).next_power_of_two())
 }
 
@@ -335,15 +332,16 @@ impl Metrics {
         writeln!(f, "{name} {value}")
     }
 
-    /// Writes a histogram in the text format of Prometheus, where each bucket also counts the durations of all smaller ones.
+    /// Writes a histogram in the text format of Prometheus, where each bucket also counts the durations of all smaller
+    /// ones.
     fn write_histogram(&self, f: &mut fmt::Formatter<'_>, metric: &Definition, histogram: &Histogram) -> fmt::Result {
         let name = format!("{}_{}", self.prefix, metric.name);
         writeln!(f, "# HELP {name} {}", metric.help)?;
         writeln!(f, "# TYPE {name} histogram")?;
+
         for power in SHOWN_POWERS {
             let bound = Duration::from_micros(2_u64.pow(power));
             let count = histogram.count_up_to(bound);
-            // The label `le` means "less or equal".
             writeln!(f, "{name}_bucket{{le=\"{}\"}} {count}", bound.as_secs_f64())?;
         }
         writeln!(f, "{name}_bucket{{le=\"+Inf\"}} {}", histogram.count)?;
@@ -352,8 +350,8 @@ impl Metrics {
     }
 }
 
-/// The buckets in the text format, as powers of two of microseconds: from 64 µs to 19 h. They are always the same, because
-/// Prometheus cannot compute a rate over buckets that come and go.
+/// The buckets in the text format, as powers of two of microseconds: from 64 µs to 19 h. They are always the same,
+/// because Prometheus cannot compute a rate over buckets that come and go.
 const SHOWN_POWERS: std::ops::RangeInclusive<u32> = 6..=36;
 
 impl fmt::Display for Metrics {

@@ -1,6 +1,7 @@
 //! What a client reports: events, metrics and spans. They are made of plain values, and know no lock, guard or store.
 //!
-//! A *step* is an acquisition, a hold, a renewal or a commit. The end of each step is reported once, with what is known there:
+//! A *step* is an acquisition, a hold, a renewal or a commit. The end of each step is reported once, with what is known
+//! there:
 //!
 //! ```text
 //!   report(name, permits, span, event) ─┬─▶ metrics     counters and durations
@@ -73,6 +74,7 @@ impl Telemetry {
         if !is_valid_prefix(&prefix) {
             return Err(invalid("the metrics prefix is invalid: give letters, digits and _, and no digit first"));
         }
+
         Ok(Self {
             has_metrics: options.enabled,
             metrics: Mutex::new(Metrics { prefix, ..Metrics::default() }),
@@ -82,16 +84,16 @@ impl Telemetry {
         })
     }
 
-    /// Reports what happened to a lock: to the metrics, the span, the log and the listeners. `span` is the span of the step that has
-    /// ended, and may be empty.
+    /// Reports what happened to a lock: to the metrics, the span, the log and the listeners. `span` is the span of the
+    /// step that has ended, and may be empty.
     pub(crate) fn report(&self, name: &Key, permits: Permits, span: &Trace, event: EventKind) {
         metrics::measure(&event, |measurement| self.record(name, permits, measurement));
         span::record(span, &event);
         self.send_event(name, span, event);
     }
 
-    /// Sends an event to the log and the listeners, without measuring it. That is enough for what happened to a node, or to a
-    /// transaction of another crate. If the callback misses the event, the metric `events_dropped` counts that.
+    /// Sends an event to the log and the listeners, without measuring it. That is enough for what happened to a node,
+    /// or to a transaction of another crate. If the callback misses the event, the metric `events_dropped` counts that.
     pub(crate) fn send_event(&self, name: &Key, span: &Trace, event: EventKind) {
         let delivery = self.listeners.send(name, span, event);
         if delivery == Delivery::MissedByCallback && self.has_metrics {
@@ -101,16 +103,15 @@ impl Telemetry {
         }
     }
 
-    /// Changes how many holds or waiting tasks there are now.
     pub(crate) fn change_gauge(&self, name: &Key, permits: Permits, gauge: Gauge, change: i64) {
         self.record(name, permits, Measurement::Change(gauge, change));
     }
 
-    /// Adds a measurement to the client's own metrics, and passes it on to the `metrics` crate.
     fn record(&self, name: &Key, permits: Permits, measurement: Measurement) {
         if !self.has_metrics {
             return;
         }
+
         self.metrics.lock().record(measurement);
         #[cfg(feature = "metrics")]
         self.recorder.record(name, permits, measurement);
@@ -119,8 +120,8 @@ impl Telemetry {
         let _ = (name, permits);
     }
 
-    /// Passes the health of the nodes on to the `metrics` crate: at once if a node has `changed` between up and down, and otherwise
-    /// once a second.
+    /// Passes the health of the nodes on to the `metrics` crate: at once if a node has `changed` between up and down,
+    /// and otherwise once a second.
     #[cfg(feature = "metrics")]
     pub(crate) fn report_nodes(&self, now: Moment, changed: bool, nodes: impl FnOnce() -> Vec<NodeHealth>) {
         let is_due = self.recorder.claim_due_report_of_nodes(now);

@@ -1,7 +1,7 @@
 //! Passes a client's metrics on to the [`metrics`] crate, and so to whatever exporter the program has installed.
 //!
-//! Counters and other handles are registered once, when the client is built: counting is then as cheap as without. The label
-//! `lock` has as many values as the user allows; all further locks are counted as `other`.
+//! Counters and other handles are registered once, when the client is built: counting is then as cheap as without. The
+//! label `lock` has as many values as the user allows; all further locks are counted as `other`.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -56,7 +56,8 @@ type ByKind = [Option<Arc<Handles>>; LockKind::ALL.len()];
 
 /// The handles for one kind of lock, or for one lock.
 struct Handles {
-    /// In the order of [`COUNTERS`]. Each has one handle for each of its outcomes, or a single one if it has no outcomes.
+    /// In the order of [`COUNTERS`]. Each has one handle for each of its outcomes, or a single one if it has no
+    /// outcomes.
     counters: Vec<Vec<Counter>>,
     passed_on_by_old_name: Counter,
     /// In the order of [`GAUGES`].
@@ -72,13 +73,14 @@ struct NodeGauges {
 }
 
 impl Recorder {
-    /// Describes all metrics to the exporter, and registers the handles for each kind of lock.
     pub(super) fn new(export: MetricsOptions) -> Self {
         let MetricsOptions { enabled, prefix, exporter, max_names } = export;
-        // Disabled metrics need an exporter that ignores them, because `None` would mean the one that the program has installed.
+        // Disabled metrics need an exporter that ignores them, because `None` would mean the one that the program has
+        // installed.
         let exporter: Option<Exporter> = if enabled { exporter } else { Some(Arc::new(metrics::NoopRecorder)) };
         let registrar = Registrar { exporter, prefix };
         registrar.describe_all();
+
         let register_kind = |kind: LockKind| Arc::new(registrar.register_handles(&[kind_label(kind)]));
         let by_kind = LockKind::ALL.map(register_kind);
         let events_dropped = registrar.counter(&EVENTS_DROPPED, &[]);
@@ -99,9 +101,9 @@ impl Recorder {
     fn handles(&self, name: &Key, permits: Permits) -> Arc<Handles> {
         let kind = LockKind::of(permits);
         if self.max_names == 0 {
-            // The user wants no label `lock`, so all locks of a kind share their handles.
             return self.by_kind[kind as usize].clone();
         }
+
         let mut by_name = self.by_name.lock();
         let has_own_label = by_name.contains_key(name.as_str()) || by_name.len() < self.max_names;
         let label = if has_own_label { name.as_str() } else { OTHER };
@@ -113,24 +115,20 @@ impl Recorder {
         by_kind[kind as usize].get_or_insert_with(register).clone()
     }
 
-    /// Passes one measurement on to the exporter.
-    ///
-    /// A measurement names its counter, timer or gauge by a variant of an enum. The handles are in the order of those variants, so
-    /// `as usize` gives the index of the handle.
+    /// The handles are in the order of the variants that name them, so `as usize` gives their index.
     pub(super) fn record(&self, name: &Key, permits: Permits, measurement: Measurement) {
         let handles = self.handles(name, permits);
         match measurement {
             Measurement::Count(counter) => {
-                // A counter without outcomes has a single handle.
                 handles.counters[counter as usize][0].increment(1);
-                // This counter is also exported under its deprecated name, which users' dashboards may still have.
                 if matches!(counter, PassedOn) {
                     handles.passed_on_by_old_name.increment(1);
                 }
             }
             Measurement::CountOutcome(counter, outcome) => {
                 let outcomes = COUNTERS[counter as usize].outcomes;
-                // Each outcome that `metrics.rs` measures is in this list. If one were missing, it would count as the first one.
+                // Each outcome that `metrics.rs` measures is in this list. If one were missing, it would count as the
+                // first one.
                 let position = outcomes.iter().position(|known| *known == outcome).unwrap_or(0);
                 handles.counters[counter as usize][position].increment(1);
             }
@@ -143,29 +141,30 @@ impl Recorder {
         self.events_dropped.increment(1);
     }
 
-    /// Returns true if it is time to report the nodes, and then sets the time of the next report. Of several callers at the same
-    /// time, only one gets true.
+    /// Returns true if it is time to report the nodes, and then sets the time of the next report. Of several callers at
+    /// the same time, only one gets true.
     pub(super) fn claim_due_report_of_nodes(&self, now: Moment) -> bool {
         let due_at = Moment(self.nodes_due_at.load(Relaxed));
         if now < due_at {
             return false;
         }
+
         let next_at = now + NODES_EVERY;
         self.nodes_due_at.compare_exchange(due_at.0, next_at.0, Relaxed, Relaxed).is_ok()
     }
 
-    /// Reports the health of the `members`, which are the nodes that the store has now. The gauges of a node that has left the store
-    /// become `NaN`, so that the node is neither up nor down.
+    /// Reports the health of the `members`, which are the nodes that the store has now. The gauges of a node that has
+    /// left the store become `NaN`, so that the node is neither up nor down.
     pub(super) fn record_nodes(&self, members: &[NodeHealth]) {
         let mut nodes = self.nodes.lock();
         let is_member = |node: &str| members.iter().any(|member| member.node == node);
-        // The loop over this iterator also removes the former members from the map.
         let former_members = nodes.extract_if(|node, _| !is_member(node));
         for (_, gauges) in former_members {
             gauges.up.set(f64::NAN);
             gauges.latency.set(f64::NAN);
             gauges.failure_rate.set(f64::NAN);
         }
+
         for member in members {
             let register = || self.registrar.register_node_gauges(&member.node);
             let gauges = nodes.entry(member.node.clone()).or_insert_with(register);
@@ -194,7 +193,6 @@ impl Registrar {
         KeyName::from(format!("{}_{}", self.prefix, metric.name))
     }
 
-    /// Tells the exporter the unit and the help text of each metric.
     fn describe_all(&self) {
         self.with_exporter(|exporter| {
             for metric in COUNTERS.iter().chain([&EVENTS_DROPPED, &PASSED_ON_OLD_NAME]) {
@@ -209,7 +207,6 @@ impl Registrar {
         });
     }
 
-    /// Registers all metrics of locks with these labels.
     fn register_handles(&self, labels: &[Label]) -> Handles {
         Handles {
             counters: COUNTERS.iter().map(|metric| self.counters_by_outcome(metric, labels)).collect(),
@@ -224,6 +221,7 @@ impl Registrar {
         if metric.outcomes.is_empty() {
             return vec![self.counter(metric, labels)];
         }
+
         let mut counters = Vec::new();
         for outcome in metric.outcomes {
             let mut with_outcome = labels.to_vec();

@@ -11,11 +11,10 @@
 //!   tenure.release          the same for guards that were dropped and attempts that were cancelled
 //! ```
 //!
-//! They have the level `DEBUG` and the target `tenure`. A span that the global subscriber ignores allocates nothing. The
-//! names of their fields follow OpenTelemetry's rules; `docs/monitoring.md` lists them.
+//! They have the level `DEBUG` and the target `tenure`. A span that the global subscriber ignores allocates nothing.
+//! The names of their fields follow OpenTelemetry's rules; `docs/monitoring.md` lists them.
 //!
-//! A [`Trace`] is a span together with its subscriber. If the subscriber ignores our spans, [`Trace::span`] is `None`. A field that
-//! begins as `Empty` gets its value from [`record`], when the step ends.
+//! A field that begins as `Empty` gets its value from [`record`], when the step ends.
 
 use std::time::Duration;
 
@@ -50,21 +49,25 @@ impl LockSpan {
                 "error.type" = Empty, otel.status_code = Empty,
             )
         });
-        // The caller's span becomes the parent of the hold's span, so it is only needed if the subscriber wants our spans.
+
+        // The caller's span becomes the parent of the hold's span, so it is only needed if the subscriber wants our
+        // spans.
         let is_enabled = span.span().is_some();
         let caller = if is_enabled { Trace::of_current_span() } else { Trace::default() };
         Self { caller, span }
     }
 
-    /// Begins the span of the hold that was granted. It is a child of the caller's span, and follows from the span of the acquisition.
+    /// Begins the span of the hold that was granted. It is a child of the caller's span, and follows from the span of
+    /// the acquisition.
     pub(crate) fn begin_hold_span(&self, name: &Key, permits: Permits, fence: Fence) -> HoldSpan {
         let caller = span_id(&self.caller);
         let lock_trace: &Trace = &self.span;
         let Some(lock_span) = lock_trace.span() else {
-            // The subscriber ignores our spans, so the hold gets no span. The hold still gets a copy of `lock_trace`, which carries the
-            // subscriber for the hold's warnings.
+            // The subscriber ignores our spans, so the hold gets no span. The hold still gets a copy of `lock_trace`,
+            // which carries the subscriber for the hold's warnings.
             return HoldSpan { span: lock_trace.clone(), caller };
         };
+
         let hold_trace = lock_trace.begin_another(|| {
             debug_span!(
                 target: "tenure", parent: caller.clone(), "tenure.hold", otel.kind = "internal",
@@ -80,7 +83,6 @@ impl LockSpan {
     }
 }
 
-/// The span of a hold.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct HoldSpan {
     pub(crate) span: Trace,
@@ -91,8 +93,8 @@ pub(crate) struct HoldSpan {
 impl HoldSpan {
     /// The span in which work under the hold is to run.
     ///
-    /// If the current span is still the one in which the lock was asked for, the result is the span of the hold. Otherwise the result
-    /// is empty, so that the work stays in the span of its caller.
+    /// If the current span is still the one in which the lock was asked for, the result is the span of the hold.
+    /// Otherwise the result is empty, so that the work stays in the span of its caller.
     pub(crate) fn for_work(self) -> Trace {
         let is_enabled = self.span.span().is_some();
         if is_enabled && Span::current().id() == self.caller { self.span } else { Trace::default() }
@@ -125,7 +127,8 @@ pub(crate) fn renewals(holds: impl ExactSizeIterator<Item = Trace>) -> Trace {
     batch_span(holds, make_span)
 }
 
-/// The span of one request that releases in the background. `ended` has the spans of the holds and attempts that it releases.
+/// The span of one request that releases in the background. `ended` has the spans of the holds and attempts that it
+/// releases.
 pub(crate) fn releases(ended: impl ExactSizeIterator<Item = Trace>) -> Trace {
     let make_span = |size| {
         debug_span!(
@@ -135,13 +138,16 @@ pub(crate) fn releases(ended: impl ExactSizeIterator<Item = Trace>) -> Trace {
     batch_span(ended, make_span)
 }
 
-/// Begins the span of one request that serves several holds or attempts, whose spans are the `members`. `make_span` gets their number.
+/// Begins the span of one request that serves several holds or attempts, whose spans are the `members`. `make_span`
+/// gets their number.
 ///
-/// The new span belongs to the subscriber of the first member, and follows from each member that has the same subscriber.
+/// The new span belongs to the subscriber of the first member, and follows from each member that has the same
+/// subscriber.
 fn batch_span(members: impl ExactSizeIterator<Item = Trace>, make_span: fn(usize) -> Span) -> Trace {
     let size = members.len();
     let mut members = members.peekable();
     let Some(first) = members.peek() else { return Trace::default() };
+
     let batch = first.begin_another(|| make_span(size));
     let is_enabled = batch.span().is_some();
     if is_enabled {
@@ -166,7 +172,8 @@ fn span_id(trace: &Trace) -> Option<Id> {
     trace.span()?.id()
 }
 
-/// Writes into the fields of a span how its acquisition, hold or commit has ended. A busy lock and a cancelled wait are no errors.
+/// Writes into the fields of a span how its acquisition, hold or commit has ended. A busy lock and a cancelled wait are
+/// no errors.
 pub(super) fn record(trace: &Trace, event: &EventKind) {
     let Some(span) = trace.span() else { return };
     match event {
@@ -193,9 +200,9 @@ pub(super) fn record(trace: &Trace, event: &EventKind) {
         }
         EventKind::RolledBack { cause, .. } => {
             span.record("tenure.tx.outcome", "rolled_back");
-            // A rollback counts as an error if the lock was lost, if a command was refused, or if the store failed. The other causes
-            // are no errors: a key had an unexpected value, `Client::resolve` had already rolled the transaction back, or the commit
-            // reached the store too late.
+            // A rollback counts as an error if the lock was lost, if a command was refused, or if the store failed. The
+            // other causes are no errors: a key had an unexpected value, `Client::resolve` had already rolled the
+            // transaction back, or the commit reached the store too late.
             let is_error = matches!(*cause, "lost" | "refused" | "store");
             if is_error {
                 record_error(span, cause);
@@ -205,7 +212,6 @@ pub(super) fn record(trace: &Trace, event: &EventKind) {
             span.record("tenure.tx.outcome", "unknown");
             record_error(span, cause);
         }
-        // The spans have no fields for the other events.
         _ => {}
     }
 }
