@@ -1,6 +1,4 @@
 //! Names in the module `store`, and methods of its types.
-//!
-//! A quorum changes its members in several steps. Meanwhile `members` has the old ones, and `becoming` has the new ones.
 
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
 //! A store made of a compare-and-swap.
 //!
-//! The user's `Register` stores the *record* of each lock, which is its state, as bytes with a version. `Atomic` makes a `Store` of it.
+//! The user's `Register` stores the record of each lock as bytes with a version. `Atomic` makes a `Store` of it.
 
 use std::fmt::Debug;
 
@@ -68,22 +68,21 @@ impl<R> Atomic<R> {
 
 #[async_trait]
 impl<R: Register> Store for Atomic<R> {
-    /// Loads the record, applies `op` to it, and writes it back. It begins again if another client wrote in between.
     async fn apply(&self, key: &Key, op: &Op) -> Result<Reply> {
         let Self(register) = self;
         for _ in 0..MAX_LOST_RACES {
             let loaded = register.load(key).await?;
             let before = loaded.record(key)?;
             let mut record = before.clone();
-            // This changes only our copy. The inbox is the address at which this process receives notifications.
             let (reply, notifications) = record.apply(op, loaded.now, &register.inbox());
+
             if record != before {
                 let is_written = register.swap(key, loaded.version, record.to_bytes(), record.expires).await?;
                 if !is_written {
-                    // Another client has changed the record since it was loaded.
                     continue;
                 }
             }
+
             // `push` can only tell a waiter that it was granted the lock, so all other notifications are dropped.
             for notification in &notifications {
                 if matches!(notification.kind, NotificationKind::Granted(_)) {
@@ -92,6 +91,7 @@ impl<R: Register> Store for Atomic<R> {
             }
             return Ok(reply);
         }
+
         Err(Error::new(
             ErrorKind::Unavailable,
             format!("lock {key:?}: others changed it first, {MAX_LOST_RACES} times. Try again"),

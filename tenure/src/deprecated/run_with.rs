@@ -47,8 +47,8 @@ impl Election {
     methods!(Term);
 }
 
-/// Calls an async closure that may change its state. The futures of an `FnMut` can only share it, so it is in a mutex. Nobody waits
-/// for that mutex, because one call has ended or was dropped before the next one begins.
+/// Calls an async closure that may change its state. The futures of an `FnMut` can only share it, so it is in a mutex.
+/// Nobody waits for that mutex, because one call has ended or was dropped before the next one begins.
 async fn call<A, E: IntoWorkError<M>, M>(
     work: &Mutex<impl AsyncFnMut(A) -> Result<(), E>>,
     argument: A,

@@ -21,8 +21,7 @@ impl ClientBuilder {
     /// Adds a sink after those that were added before. Each sink gets each event, also if an earlier one panics.
     #[doc(hidden)]
     pub fn sink(mut self, sink: impl Sink) -> Self {
-        // A builder has only one callback, so we replace it with a closure that calls `earlier_callback` and then `sink`.
-        // If `earlier_callback` panics, the closure catches the panic, and resumes it after `sink` has run.
+        // A builder has only one callback.
         let earlier_callback = self.on_event.take();
         self.on_event(move |event| {
             let earlier_call = match &earlier_callback {
