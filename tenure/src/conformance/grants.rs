@@ -1,11 +1,4 @@
 //! When a request is granted.
-//!
-//! * `mutex()`, `reader()` and `permits_out_of(count, limit)` each make a new request with the ttl `LONG`. It does not queue if the lock
-//!   is busy. With `.waiting(queue_ttl)` it does, and stays queued for that time.
-//! * `must_get` sends a request and panics unless it is granted. `must_not_get` sends it and panics unless the lock is busy.
-//! * `release` returns the role that the request had before: holder, waiter, or none.
-//! * `here` and `there` are two handles of the store, as two processes would have them.
-//! * `LONG` is longer than any check takes.
 
 use std::time::Duration;
 
@@ -21,7 +14,8 @@ enum Expected {
     Busy,
 }
 
-/// This check fails if holders are not counted, if a reader takes all permits, or if a semaphore has one permit more than its limit.
+/// This check fails if holders are not counted, if a reader takes all permits, or if a semaphore has one permit more
+/// than its limit.
 pub(super) async fn a_request_is_granted_when_enough_permits_are_free(subject: Subject) {
     for (holders, request, expected) in [
         (vec![mutex()], mutex(), Expected::Busy),
@@ -38,6 +32,7 @@ pub(super) async fn a_request_is_granted_when_enough_permits_are_free(subject: S
         for holder in &holders {
             here.must_get(holder).await;
         }
+
         if expected == Expected::Busy {
             there.must_not_get(&request).await;
             // The same request has to be granted once the holders are gone.
@@ -54,9 +49,10 @@ pub(super) async fn another_limit_is_refused_while_the_lock_is_in_use(subject: S
     let lock = Lock::new(&subject).await;
     let holder = mutex();
     lock.must_get(&holder).await;
+
     let refused = lock.acquire(&permits_out_of(1, 3).waiting(LONG)).await.outcome;
-    // The refusal names the limit that is in use. A mutex has the limit `Permits::ALL`.
     assert_eq!(refused, Outcome::Refused(Refusal::LimitMismatch { limit: Permits::ALL }));
+
     lock.release(holder.id).await;
     lock.must_get(&permits_out_of(1, 3)).await;
     let refused = lock.acquire(&mutex()).await.outcome;
@@ -71,6 +67,7 @@ pub(super) async fn a_request_that_does_not_wait_leaves_nothing(subject: Subject
     let holder = mutex();
     let waiter = mutex().waiting(LONG);
     lock.must_get(&holder).await;
+
     // One request that does not wait comes before the waiter, and one after it. Neither may stay in the queue.
     lock.must_not_get(&mutex()).await;
     lock.must_not_get(&waiter).await;
@@ -79,6 +76,7 @@ pub(super) async fn a_request_that_does_not_wait_leaves_nothing(subject: Subject
     if store_supports_queue {
         assert_eq!(lock.requests().await, Requests { holders: vec![holder.id], waiters: vec![waiter.id] });
     }
+
     // The waiter asks again with the same id and a `queue_ttl` of zero, which takes it out of the queue.
     let no_longer_waiting = waiter.waiting(Duration::ZERO);
     lock.must_not_get(&no_longer_waiting).await;
@@ -90,6 +88,7 @@ pub(super) async fn a_request_that_does_not_wait_leaves_nothing(subject: Subject
 pub(super) async fn two_names_are_two_locks(subject: Subject) {
     let (here, there) = Lock::two_handles(&subject).await;
     let names = odd_names();
+
     // Each name has to be free, although all earlier names are held. The two handles take turns.
     for (i, key) in names.iter().enumerate() {
         let handle = if i % 2 == 0 { &here } else { &there };
@@ -97,6 +96,7 @@ pub(super) async fn two_names_are_two_locks(subject: Subject) {
         let reply = lock.acquire(&mutex()).await;
         assert!(matches!(reply.outcome, Outcome::Held { .. }), "{key:?} is the same lock as another of {names:?}");
     }
+
     // Each name has to lead to the same lock again, which is now busy.
     for key in names {
         Lock::with_key(here.store.clone(), key).must_not_get(&mutex()).await;
@@ -116,6 +116,7 @@ pub(super) fn odd_names() -> Vec<Key> {
     let mut names: Vec<String> = vec![tag.to_owned()];
     names.extend(odd_texts.iter().map(|odd| format!("{odd}{tag}")));
     names.extend(odd_texts.iter().map(|odd| format!("{tag}{odd}")));
+
     // Two names of the greatest length that differ only in the last byte.
     let bytes_after_tag = Key::MAX - tag.len();
     let padding = "x".repeat(bytes_after_tag - 1);

@@ -1,18 +1,4 @@
 //! Fences, renewals, releases and expiry.
-//!
-//! * `mutex()` and `reader()` each make a new request with the ttl `LONG`. It does not queue if the lock is busy. With
-//!   `.waiting(queue_ttl)` it does, and stays queued for that time.
-//! * `must_get` sends a request and panics unless it is granted. `must_not_get` sends it and panics unless the lock is busy.
-//! * `release` returns the role that the request had before: holder, waiter, or none.
-//! * `here` and `there` are two handles of the store, as two processes would have them.
-//! * `LONG` is longer than any check takes. `SHORT` is a time whose end a check waits for.
-//! * The *record* is the state of a lock in the store. In it and in replies, `until` is the time at which an entry expires, and `now`
-//!   is the store's clock. Both are in microseconds.
-//! * `Held::from_reply` is `None` unless the reply says that the request holds the lock.
-//! * `with_expiry_bounds(ttl, operation)` runs the operation, and also returns the times between which its effect must expire.
-//!   `assert_expires_within` asks a closure again and again whether the effect has expired, and checks those times.
-//! * `wait_until` calls a closure until it returns true, and `eventually` until it returns `Some`. Both panic if that takes too long.
-//! * A *quorum* is a store made of several nodes, of which a majority decides. It has no queue, and a slow node may lag behind.
 
 use std::time::Duration;
 
@@ -32,7 +18,8 @@ pub(super) async fn fences_rise(subject: Subject) {
     let (here, there) = Lock::two_handles(&subject).await;
     let mut last = 0;
     for round in 0..10 {
-        // Every third round uses `there`, and every second round uses readers. So each handle sends both kinds of request.
+        // Every third round uses `there`, and every second round uses readers. So each handle sends both kinds of
+        // request.
         let lock = if round % 3 == 0 { &there } else { &here };
         let requests = if round % 2 == 0 { vec![mutex()] } else { vec![reader(), reader(), reader()] };
         for request in &requests {
@@ -52,8 +39,10 @@ pub(super) async fn fences_rise(subject: Subject) {
 pub(super) async fn fences_rise_after_the_record_was_deleted(subject: Subject) {
     let lock = Lock::new(&subject).await;
     let mut last = 0;
-    // A user's own quorum may need a retention of at least a millisecond. The built-in quorum takes the retention from its own option.
+    // A user's own quorum may need a retention of at least a millisecond. The built-in quorum takes the retention from
+    // its own option.
     let shortest_retention = if lock.is_quorum() { Duration::from_millis(1) } else { Duration::ZERO };
+
     for retention in [shortest_retention, SHORT] {
         let request = Acquire { retention, ..mutex() };
         let held = lock.must_get(&request).await;
@@ -61,30 +50,37 @@ pub(super) async fn fences_rise_after_the_record_was_deleted(subject: Subject) {
         let follows_clock = held.fence > held.now || lock.is_same_time(held.fence, held.now);
         assert!(held.fence > last && follows_clock, "{held:?} after {last}");
         last = held.fence;
+
         lock.release(request.id).await;
         // A lock without a record is read as an empty one, whose fence is 0.
         wait_until("the record is deleted", || async { lock.read().await.record.fence == 0 }).await;
     }
+
     let fence = lock.must_get(&mutex()).await.fence;
     assert!(fence > last, "{fence} after {last}, which was forgotten");
 }
 
-/// A process may pass a lock from one of its tasks to the next without the store, and then gives out the fences itself. Its next
-/// renewal or release names the last of them, and the store adopts that fence, unless the fence is ahead of the store's clock.
+/// A process may pass a lock from one of its tasks to the next without the store, and then gives out the fences itself.
+/// Its next renewal or release names the last of them, and the store adopts that fence, unless the fence is ahead of
+/// the store's clock.
 ///
 /// This check fails if the store never adopts such a fence, or if it adopts one that is ahead of its clock.
 pub(super) async fn a_fence_that_the_client_gave_out_is_adopted(subject: Subject) {
     let lock = Lock::new(&subject).await;
     let request = mutex();
     let first = lock.must_get(&request).await;
-    // Some stores learn the fence of a grant only from its first renewal. So we renew once with the granted fence, before we try others.
+    // Some stores learn the fence of a grant only from its first renewal. So we renew once with the granted fence,
+    // before we try others.
     lock.renew(request.id, first.fence, LONG).await;
-    // Fences follow the store's clock in microseconds, so this one is far ahead of the clock. The store has to ignore it.
+
+    // Fences follow the store's clock in microseconds, so this one is far ahead of the clock. The store has to ignore
+    // it.
     let far_ahead = first.fence + YEAR;
     let reply = lock.renew(request.id, far_ahead, LONG).await;
     assert_eq!(Held::from_reply(reply).expect("it is held").fence, first.fence);
-    // We pretend that the process has passed the lock on ten times. That fence may still be slightly ahead of the store's clock, so
-    // we repeat the renewal until the store adopts the fence.
+
+    // We pretend that the process has passed the lock on ten times. That fence may still be slightly ahead of the
+    // store's clock, so we repeat the renewal until the store adopts the fence.
     let given_out = first.fence + 10;
     let renew_until_adopted = eventually("the clock passes the fence", async || {
         let reply = lock.renew(request.id, given_out, LONG).await;
@@ -92,6 +88,7 @@ pub(super) async fn a_fence_that_the_client_gave_out_is_adopted(subject: Subject
     });
     assert_eq!(renew_until_adopted.await.fence, given_out);
     assert_eq!(lock.read().await.record.fence, given_out);
+
     // The store also has to adopt a later fence from a release, so that the next grant is above it.
     let last = first.fence + 20;
     wait_until("the clock passes the last fence", async || lock.read().await.now > last).await;
@@ -106,15 +103,18 @@ pub(super) async fn acquiring_twice_is_one_hold(subject: Subject) {
     let request = reader();
     let first = here.must_get(&request).await;
     let second = there.must_get(&request).await;
-    // The hold keeps its fence. Only on a quorum, where each handle proposes a fence itself, may the second reply have a later one.
+    // The hold keeps its fence. Only on a quorum, where each handle proposes a fence itself, may the second reply have
+    // a later one.
     let is_fence_right = if here.is_quorum() { first.fence <= second.fence } else { first.fence == second.fence };
     assert!(is_fence_right && first.until <= second.until, "{first:?} {second:?}");
+
     let holders = &here.read().await.record.holders;
     assert_eq!(holders.len(), 1, "{holders:?}");
     let stored_until = holders[0].until;
     // The second request has extended the hold. But a slow node of a quorum may only know the first request.
     let earliest_until = if here.is_quorum() { first.until } else { second.until };
     assert!(here.is_between(stored_until, earliest_until, second.until), "{holders:?}");
+
     assert_eq!(here.release(request.id).await, Role::Holder);
     here.must_get(&mutex()).await;
 }
@@ -127,18 +127,19 @@ pub(super) async fn a_renewal_extends_and_never_shortens(subject: Subject) {
     let longer = Held::from_reply(lock.renew(request.id, before.fence, LONG * 2).await).expect("it is held");
     assert_eq!(longer.until, longer.now + micros(LONG * 2));
     assert!(longer.fence == before.fence, "{longer:?} {before:?}");
+
     // A store whose holds expire with a delay may round down the time that is left. etcd counts in whole seconds.
     let rounding = lock.store.capabilities().expiry_delay.min(SECOND);
-    // Checks that `until` is the end that the longer renewal has set, or at most `rounding` before that end.
     let check_end = |until: Micros| {
         let is_right = lock.is_between(until, longer.until - rounding, longer.until);
-        // A quorum may answer without a slow node, and its other nodes may only know an earlier end. So a wrong end from a quorum is no
-        // failure yet: we return `false`, and `wait_until` asks again.
+        // A quorum may answer without a slow node, and its other nodes may only know an earlier end. So a wrong end
+        // from a quorum is no failure yet: we return `false`, and `wait_until` asks again.
         if !lock.is_quorum() {
             assert!(is_right, "it ends at {until} after {longer:?}");
         }
         is_right
     };
+
     wait_until("a shorter renewal keeps the end", async || {
         let reply = lock.renew(request.id, before.fence, SHORT).await;
         check_end(Held::from_reply(reply).expect("it is held").until)
@@ -155,6 +156,7 @@ pub(super) async fn a_renewal_extends_and_never_shortens(subject: Subject) {
 pub(super) async fn a_renewal_never_brings_back_a_hold(subject: Subject) {
     let lock = Lock::new(&subject).await;
     let not_held = Outcome::NotHeld { was: Role::None };
+
     // A request that is unknown, and then one that was released.
     let request = mutex();
     assert_eq!(lock.renew(request.id, NO_FENCE, LONG).await.outcome, not_held);
@@ -187,7 +189,8 @@ pub(super) async fn a_renewal_never_brings_back_a_hold(subject: Subject) {
 
 /// A release says whether the request was a holder or a waiter. A second release says that it was neither.
 ///
-/// This check releases the middle one of three holders. It fails if the store removes another holder instead, or empties the queue.
+/// This check releases the middle one of three holders. It fails if the store removes another holder instead, or
+/// empties the queue.
 pub(super) async fn a_release_ends_only_its_own_request(subject: Subject) {
     let lock = Lock::new(&subject).await;
     let [reader1, reader2, reader3] = array_of::<3>(reader);
@@ -198,7 +201,7 @@ pub(super) async fn a_release_ends_only_its_own_request(subject: Subject) {
     for writer in [&writer1, &writer2, &writer3] {
         lock.must_not_get(writer).await;
     }
-    // Checks that the record has exactly these holders and, if the store has a queue, these waiters.
+
     let assert_requests = async |holders: &[&Acquire], waiters: &[&Acquire]| {
         let ids = |requests: &[&Acquire]| requests.iter().map(|request| request.id).collect::<Vec<_>>();
         let stored = lock.requests().await;
@@ -207,11 +210,12 @@ pub(super) async fn a_release_ends_only_its_own_request(subject: Subject) {
             assert!(stored.waiters == ids(waiters), "{:?}", stored.waiters);
         }
     };
-    // Release an unknown request, then the middle holder twice, and then the middle waiter twice.
+
     assert_eq!(lock.release(new_id()).await, Role::None);
     assert_eq!(lock.release(reader2.id).await, Role::Holder);
     assert_eq!(lock.release(reader2.id).await, Role::None);
     assert_requests(&[&reader1, &reader3], &[&writer1, &writer2, &writer3]).await;
+
     let was = lock.release(writer2.id).await;
     if lock.has_queue() {
         assert!(was == Role::Waiter, "{was:?}");
@@ -220,8 +224,7 @@ pub(super) async fn a_release_ends_only_its_own_request(subject: Subject) {
     assert_requests(&[&reader1, &reader3], &[&writer1, &writer3]).await;
 }
 
-/// A release can leave a *tombstone*: the store then refuses the request's id for a given time. That keeps out an `Acquire` that was
-/// still on its way when the request was released.
+/// A tombstone keeps out an `Acquire` that was still in flight when its request was released.
 ///
 /// This check fails if there is no tombstone, if it never expires, or if it refuses every request.
 pub(super) async fn a_tombstone_refuses_its_request(subject: Subject) {
@@ -229,41 +232,42 @@ pub(super) async fn a_tombstone_refuses_its_request(subject: Subject) {
     let refused = Outcome::Refused(Refusal::AlreadyReleased);
     let long_refused = mutex();
     let briefly_refused = mutex();
+
     // The release arrives before its request.
     assert_eq!(here.release_with_tombstone(long_refused.id, LONG).await, Role::None);
     assert_eq!(there.acquire(&long_refused).await.outcome, refused);
+
     // When a tombstone has expired, its request is granted.
     let (_, expiry) = here.with_expiry_bounds(SHORT, here.release_with_tombstone(briefly_refused.id, SHORT)).await;
     let is_granted = |_asked_at| async { Held::from_reply(there.acquire(&briefly_refused).await).is_some() };
     there.assert_expires_within(expiry, is_granted).await;
+
     // The release of a holder leaves a tombstone too. Requests with other ids are still granted.
     assert_eq!(here.release_with_tombstone(briefly_refused.id, LONG).await, Role::Holder);
     assert_eq!(there.acquire(&briefly_refused).await.outcome, refused);
     there.must_get(&mutex()).await;
 }
 
-/// The hold ends neither sooner nor later than its ttl says. If a request finds the lock busy, the reply says when to ask again
-/// (`retry_in`), and that must not be after the end of the hold.
+/// The hold ends neither sooner nor later than its ttl says. If a request finds the lock busy, the reply says when to
+/// ask again (`retry_in`), and that must not be after the end of the hold.
 ///
-/// This check fails if holds do not expire, or if `retry_in` is too long. On a simulated clock, it fails if a hold expires
-/// five milliseconds early or late.
+/// This check fails if holds do not expire, or if `retry_in` is too long. On a simulated clock, it fails if a hold
+/// expires five milliseconds early or late.
 pub(super) async fn an_expired_hold_frees_the_lock(subject: Subject) {
-    // These are references, so that each `async move` block below gets a copy of them.
     let (here, there) = &Lock::two_handles(&subject).await;
     let short_lived = &mutex().ttl(SHORT * 2);
     let next = &mutex();
+
     let (grant, expiry) = here.with_expiry_bounds(short_lived.ttl, here.must_get(short_lived)).await;
-    // A store may notice an expiry up to `delay` late.
     let latest_end = expiry.latest + expiry.delay;
     let promised_end = grant.until;
     assert!(promised_end <= latest_end, "the ttl ends too soon for {grant:?}: {expiry:?}");
     assert!(promised_end >= expiry.earliest, "the ttl ends too late for {grant:?}: {expiry:?}");
-    // Asks for the lock with `next`. While the lock is busy, this also checks `retry_in`.
+
     let is_granted = |asked_at: Micros| async move {
         let reply = there.acquire(next).await;
         if let Outcome::Busy { retry_in, .. } = reply.outcome {
             let time_left = expiry.latest.saturating_sub(asked_at) + expiry.delay;
-            // `retry_in` may exceed the time that the hold has left by one millisecond.
             assert!(micros(retry_in) <= time_left + MILLISECOND, "told to ask again too late: {reply:?}, {expiry:?}");
         }
         Held::from_reply(reply).is_some()

@@ -1,7 +1,7 @@
 //! Helpers for the checks: a lock with a new name, and requests for it.
 //!
-//! A *handle* is one connection to the store, as one process would have it. A *quorum* is a store made of several nodes, of which a
-//! majority decides. A store is *held up* while it does not run or answer, as on an overloaded machine.
+//! A *handle* is one connection to the store, as one process would have it. The checks call their two handles `here`
+//! and `there`. A store is *held up* while it does not run or answer, as on an overloaded machine.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -18,8 +18,8 @@ use crate::store::{Snapshot, Store};
 
 /// Longer than any check takes.
 pub(super) const LONG: Duration = Duration::from_secs(30);
-/// A check fails if one of its waits takes this long. It is shorter than [`LONG`], so that no wait ends only because a request
-/// has expired.
+/// A check fails if one of its waits takes this long. It is shorter than [`LONG`], so that no wait ends only because a
+/// request has expired.
 pub(super) const HANG_LIMIT: Duration = Duration::from_secs(25);
 /// A ttl that is long enough for a check to observe it, and short enough to wait for its end.
 pub(super) const SHORT: Duration = Duration::from_millis(50);
@@ -113,15 +113,15 @@ impl Lock {
         !self.has_queue()
     }
 
-    /// How far two times that the store reports may be apart, in microseconds. A store may count in milliseconds, and the nodes
-    /// of a quorum have a clock each.
+    /// How far two times that the store reports may be apart, in microseconds. A store may count in milliseconds, and
+    /// the nodes of a quorum have a clock each.
     pub(super) fn clock_error(&self) -> Micros {
         let error = if self.is_quorum() { SHORT } else { Duration::from_millis(2) };
         micros(error)
     }
 
-    /// Whether two times that the store reports mean the same one. A store may read its clock at any time during a call, and
-    /// more than once. So each of them may be off by as much as the slowest call took.
+    /// Whether two times that the store reports mean the same one. A store may read its clock at any time during a
+    /// call, and more than once. So each of them may be off by as much as the slowest call took.
     pub(super) fn is_same_time(&self, one: Micros, other: Micros) -> bool {
         let clock_error = self.clock_error().max(LEAST_TOLERANCE);
         let slowest_call = self.slowest_call.load(Relaxed);
@@ -134,53 +134,57 @@ impl Lock {
         self.is_same_time(time, nearest_in_range)
     }
 
-    /// Runs an operation whose effect lasts for `ttl`. Returns its output, and the times between which the effect must expire.
+    /// Runs an operation whose effect lasts for `ttl`. Returns its output, and the times between which the effect must
+    /// expire.
     ///
-    /// The bounds come from readings of the store's clock before and after the operation. A pause of the server or the client moves
-    /// the readings apart, so the bounds stay true.
+    /// The bounds come from readings of the store's clock before and after the operation. A pause of the server or the
+    /// client moves the readings apart, so the bounds stay true.
     pub(super) async fn with_expiry_bounds<T>(&self, ttl: Duration, operation: impl Future<Output = T>) -> (T, Expiry) {
         let earliest = self.read().await.now + micros(ttl) - self.clock_error();
         let output = operation.await;
         let latest = self.read().await.now + micros(ttl) + self.clock_error();
+
         // A slow node of a quorum may only begin to count the ttl after the reply.
         let delay_of_quorum = if self.is_quorum() { 2 * micros(ttl) } else { 0 };
         let delay = self.store.capabilities().expiry_delay + delay_of_quorum;
         (output, Expiry { earliest, latest, delay })
     }
 
-    /// Calls `is_over` until it says that something has expired, and panics if that happens outside of the bounds `expiry`.
-    /// `is_over` gets the store's time from just before the call.
+    /// Calls `is_over` until it says that something has expired, and panics if that happens outside of the bounds
+    /// `expiry`. `is_over` gets the store's time from just before the call.
     pub(super) async fn assert_expires_within<F: Future<Output = bool>>(
         &self,
         expiry: Expiry,
         is_over: impl Fn(Micros) -> F,
     ) {
-        // `overdue` adds up the time for which the store has been running after `expiry.latest`. It must not exceed `expiry.delay`.
-        // `overdue` and `counted_until` are atomics only because the futures of the closure share them.
+        // `overdue` adds up the time for which the store has been running after `expiry.latest`. It must not exceed
+        // `expiry.delay`. `overdue` and `counted_until` are atomics only because the futures of the closure share them.
         let overdue = AtomicU64::new(0);
         // The store's time up to which `overdue` is counted.
         let counted_until = AtomicU64::new(expiry.latest);
+
         wait_until("it expires", || async {
             let asked_at = self.read().await.now;
             if is_over(asked_at).await {
                 return true;
             }
-            // This is the time after `expiry.latest` that we have not counted yet. It is zero until `expiry.latest`.
+
             let uncounted_time = asked_at.saturating_sub(counted_until.load(Relaxed));
             counted_until.fetch_max(asked_at, Relaxed);
-            // A long gap between two rounds may mean that the store was held up. It cannot expire anything then, so we count only a
-            // short part of such a gap.
+            // A long gap between two rounds may mean that the store was held up. It cannot expire anything then, so we
+            // count only a short part of such a gap.
             overdue.fetch_add(uncounted_time.min(LONGEST_COUNTED_GAP), Relaxed);
             assert!(overdue.load(Relaxed) <= expiry.delay, "it expires too late: not by {asked_at}, {expiry:?}");
             false
         })
         .await;
+
         let now = self.read().await.now;
         assert!(now >= expiry.earliest, "it expired too soon: by {now}, {expiry:?}");
     }
 
-    /// Applies an operation, and records how long that took. It panics if the store fails, except that it repeats a request that
-    /// has expired while the store was held up. All times in the reply are on the store's clock.
+    /// Applies an operation, and records how long that took. It panics if the store fails, except that it repeats a
+    /// request that has expired while the store was held up. All times in the reply are on the store's clock.
     pub(super) async fn apply(&self, op: Op) -> Reply {
         let env = Env::system();
         let sent = env.now();
@@ -193,14 +197,15 @@ impl Lock {
             assert!(may_repeat, "{op:?} on {:?}: {error}", self.key);
             env.sleep(SHORT).await;
         };
+
         if reply.now == 0 {
-            // A `now` of zero means that the store did not tell its time, and that `until` is a duration. So read the store's
-            // clock, and turn `until` into a time on it.
+            // A `now` of zero means that the store did not tell its time, and that `until` is a duration.
             reply.now = self.read().await.now;
             if let Outcome::Held { until, .. } = &mut reply.outcome {
                 *until += reply.now;
             }
         }
+
         self.slowest_call.fetch_max(micros(env.now() - sent), Relaxed);
         reply
     }
@@ -255,15 +260,16 @@ impl Lock {
         }
     }
 
-    /// Waits until nobody holds the lock or waits for it. A quorum releases what a minority of its nodes has in the background.
+    /// Waits until nobody holds the lock or waits for it. A quorum releases what a minority of its nodes has in the
+    /// background.
     pub(super) async fn wait_until_unused(&self) {
         let nobody = Requests { holders: vec![], waiters: vec![] };
         wait_until("the lock is unused", || async { self.requests().await == nobody }).await;
     }
 }
 
-/// Whether the store was held up for longer than the `ttl` or `queue_ttl` of the request, though for less than [`HANG_LIMIT`]. The
-/// store may then be unable to grant the request, as etcd is when its lease has expired.
+/// Whether the store was held up for longer than the `ttl` or `queue_ttl` of the request, though for less than
+/// [`HANG_LIMIT`]. The store may then be unable to grant the request, as etcd is when its lease has expired.
 fn expired_while_held_up(op: &Op, took: Duration) -> bool {
     let Op::Acquire(request) = op else { return false };
     let was_held_up = (HELD_UP..HANG_LIMIT).contains(&took);
@@ -305,7 +311,6 @@ pub(super) fn reader() -> Acquire {
     permits_out_of(1, Permits::ALL)
 }
 
-/// `N` new requests.
 pub(super) fn array_of<const N: usize>(new_request: impl Fn() -> Acquire) -> [Acquire; N] {
     std::array::from_fn(|_| new_request())
 }
@@ -349,8 +354,9 @@ pub(super) async fn eventually<T, F: Future<Output = Option<T>>>(what: &str, mut
             return answer;
         }
         assert!(env.now() < deadline, "not within {HANG_LIMIT:?}: {what}");
-        // A test may have paused tokio's clock, and the sleep must last exactly 2 ms by that clock. `Env::steady` follows tokio's clock,
-        // and `env` does not. The seed is for random numbers, which a sleep does not need.
+
+        // A test may have paused tokio's clock, and the sleep must last exactly 2 ms by that clock. `Env::steady`
+        // follows tokio's clock, and `env` does not.
         let unused_seed = 0;
         Env::steady(unused_seed).sleep(Duration::from_millis(2)).await;
     }

@@ -20,9 +20,9 @@
 //! # }
 //! ```
 //!
-//! Each check uses new names, so they can run at the same time and more than once in one store. They compare times of the
-//! store's own clock, so a pause of a few seconds does not make them fail, if the store's own time limits are longer.
-//! They need a tokio runtime with a timer.
+//! Each check uses new names, so they can run at the same time and more than once in one store. They compare times of
+//! the store's own clock, so a pause of a few seconds does not make them fail, if the store's own time limits are
+//! longer. They need a tokio runtime with a timer.
 //!
 //! A test that cannot fail tests nothing. So the comment of each check says with which bugs it was seen to fail.
 
@@ -74,8 +74,8 @@ impl fmt::Debug for Subject {
     }
 }
 
-/// A promise that every store keeps whose [`Capabilities`](crate::store::Capabilities) include it. Those about notes are
-/// for stores with a [`note_store`](Store::note_store).
+/// A promise that every store keeps whose [`Capabilities`](crate::store::Capabilities) include it. Those about notes
+/// are for stores with a [`note_store`](Store::note_store).
 #[derive(Clone, Copy)]
 pub struct Promise {
     name: &'static str,
@@ -126,7 +126,8 @@ macro_rules! promise {
     ($name:ident $(if $capability:ident)*) => {
         Promise {
             name: stringify!($name),
-            // Every store makes a promise without an `if`. The closure does not use its argument then, hence the underscore.
+            // Every store makes a promise without an `if`. The closure does not use its argument then, hence the
+            // underscore.
             is_made_by: |_store| true $(&& _store.capabilities().$capability)*,
             check: |subject| Box::pin($name(subject)),
         }

@@ -1,9 +1,4 @@
 //! Notes, for the stores that have them.
-//!
-//! * A *note* is a small value with a version, which never expires. `note(version, value)` makes one.
-//! * To *raise* a note is to write it, unless the stored one has the same or a higher version.
-//! * `here` and `there` are two handles of the store, as two processes would have them.
-//! * `new_key(prefix)` makes a name that nobody has used. `odd_names()` makes new names that are easily confused or encoded wrongly.
 
 use std::sync::Arc;
 
@@ -36,7 +31,8 @@ async fn remove(store: &Arc<dyn Store>, key: &Key) {
     notes(store).remove(key).await.expect("the note can be removed");
 }
 
-/// Writes a note with rising versions. After each write, it tries to replace the note with an equal version and with a lower one.
+/// Writes a note with rising versions. After each write, it tries to replace the note with an equal version and with a
+/// lower one.
 ///
 /// This check fails if an equal version replaces the note.
 pub(super) async fn only_a_higher_version_replaces_a_note(subject: Subject) {
@@ -44,14 +40,16 @@ pub(super) async fn only_a_higher_version_replaces_a_note(subject: Subject) {
     let there = subject.open().await;
     let key = new_key("");
     assert_eq!(get(&here, &key).await, None);
-    // The check writes the version just below each boundary, and then the boundary. A store that compares versions as text,
-    // as doubles or as signed numbers gets the order of one such pair wrong.
+
+    // The check writes the version just below each boundary, and then the boundary. A store that compares versions as
+    // text, as doubles or as signed numbers gets the order of one such pair wrong.
     let boundaries: [u128; 8] = [1, 10, 16, (1 << 53) + 1, 1 << 63, 1 << 64, 1 << 127, u128::MAX];
     let versions = boundaries.into_iter().flat_map(|boundary| [boundary - 1, boundary]);
     for version in versions {
         let stored = note(version, version.to_string());
         assert_eq!(raise(&here, &key, &stored).await, stored);
         assert_eq!(raise(&here, &key, &stored).await, stored, "a write can be repeated");
+
         let equal = note(version, "equal");
         assert_eq!(raise(&there, &key, &equal).await, stored);
         // No version is lower than 0, so the first round tries an equal version once more.
@@ -62,20 +60,20 @@ pub(super) async fn only_a_higher_version_replaces_a_note(subject: Subject) {
     remove(&here, &key).await;
 }
 
-/// Three writers write the same version at once. It is allowed that none of them wins: in a store of several nodes, each writer may
-/// reach only a minority of them first.
+/// Three writers write the same version at once. It is allowed that none of them wins: in a store of several nodes,
+/// each writer may reach only a minority of them first.
 ///
 /// This check fails if an equal version replaces the note.
 pub(super) async fn at_most_one_writer_gets_a_version_of_a_note(subject: Subject) {
     let handles = join_all((0..3).map(|_| subject.open())).await;
     let key = &new_key("");
     for version in 1..=10 {
-        // Each write says whether its writer has won, which means that the store kept this writer's value.
         let writes = handles.iter().enumerate().map(|(writer, store)| async move {
             let own_note = note(version, [writer as u8]);
             let stored = notes(store).raise(key, &own_note).await;
             stored.is_ok_and(|stored| stored == own_note)
         });
+
         let has_won: Vec<bool> = join_all(writes).await;
         let winners = has_won.into_iter().filter(|has_won| *has_won).count();
         assert!(winners <= 1, "{winners} writers got version {version}");
@@ -93,6 +91,7 @@ pub(super) async fn notes_of_any_name_are_listed_and_removed(subject: Subject) {
     for key in &names {
         raise(&here, key, &note(any_version, key.as_str())).await;
     }
+
     let listed = notes(&there).list().await.expect("the notes can be listed");
     assert!(listed.is_sorted_by(|one, next| one < next), "the list is sorted, and has each name once");
     for key in &names {
@@ -100,16 +99,18 @@ pub(super) async fn notes_of_any_name_are_listed_and_removed(subject: Subject) {
         assert_eq!(get(&there, key).await, Some(note(any_version, key.as_str())));
         remove(&there, key).await;
     }
+
     // Removing a note a second time is no error.
     remove(&there, &names[0]).await;
     let listed = notes(&here).list().await.expect("the notes can be listed");
     assert!(!names.iter().any(|key| listed.contains(key)), "removed notes are not listed");
+
     // The store forgets the version of a removed note, so it now accepts a lower one.
     assert_eq!(raise(&here, &names[0], &note(1, "")).await, note(1, ""), "the version begins anew");
     remove(&here, &names[0]).await;
 }
 
-/// A note and a lock may have the same name. `must_get` panics unless a request is granted, and `must_not_get` unless the lock is busy.
+/// A note and a lock may have the same name.
 ///
 /// This check fails if `remove` does nothing.
 pub(super) async fn a_note_and_its_lock_leave_each_other_alone(subject: Subject) {
@@ -119,15 +120,18 @@ pub(super) async fn a_note_and_its_lock_leave_each_other_alone(subject: Subject)
     let longest_value: Vec<u8> = (0..=u8::MAX).cycle().take(Note::MAX).collect();
     let longest = note(1, longest_value);
     raise(store, key, &longest).await;
+
     // The list of locks must not have the note, not even under a name with a prefix or a suffix.
     let locks = store.scan().await.expect("the locks can be listed");
     assert!(!locks.iter().any(|name| name.as_str().contains(key.as_str())), "a note is no lock");
+
     let first = mutex();
     let second = mutex();
     // Taking and releasing the lock leaves the note as it is.
     lock.must_get(&first).await;
     lock.release(first.id).await;
     assert_eq!(get(store, key).await, Some(longest));
+
     // Removing the note leaves the lock held.
     lock.must_get(&second).await;
     remove(store, key).await;

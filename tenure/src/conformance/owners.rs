@@ -1,12 +1,6 @@
 //! Owners that hold a lock more than once.
 //!
-//! * An *owner* is a name under which requests do not exclude each other. `.owned_by(owner, limit)` gives a request an owner, who may
-//!   have `limit` requests at once. In an *upgrade*, an owner that holds the lock as a reader asks for it exclusively.
-//! * `mutex()` and `reader()` each make a new request with the ttl `LONG`. It does not queue if the lock is busy. With
-//!   `.waiting(queue_ttl)` it does, and stays queued for that time.
-//! * `must_get` sends a request and panics unless it is granted. `must_not_get` sends it and panics unless the lock is busy.
-//! * `here` and `there` are two handles of the store, as two processes would have them.
-//! * `LONG` is longer than any check takes.
+//! In an *upgrade*, an owner that holds the lock as a reader asks for it exclusively.
 
 use super::Subject;
 use super::lock::{LONG, Lock, With, array_of, mutex, new_key, reader};
@@ -19,10 +13,11 @@ fn new_owner() -> Owner {
     Owner::new(new_key("owner-").as_str())
 }
 
-/// All holds of an owner have one fence. Others get the lock after the last of them. Requests without an owner do not count
-/// as requests of one owner.
+/// All holds of an owner have one fence. Others get the lock after the last of them. Requests without an owner do not
+/// count as requests of one owner.
 ///
-/// This check fails if owners are not compared, if each hold has a fence of its own, or if a release ends all holds of the owner.
+/// This check fails if owners are not compared, if each hold has a fence of its own, or if a release ends all holds of
+/// the owner.
 pub(super) async fn an_owner_gets_the_lock_again(subject: Subject) {
     let (here, there) = Lock::two_handles(&subject).await;
     let owner = new_owner();
@@ -30,18 +25,21 @@ pub(super) async fn an_owner_gets_the_lock_again(subject: Subject) {
     let first = mutex().owned_by(&owner, OWNER_LIMIT);
     let again = mutex().owned_by(&owner, OWNER_LIMIT);
     let as_reader = reader().owned_by(&owner, OWNER_LIMIT);
+
     let owners_fence = here.must_get(&first).await.fence;
     assert_eq!(there.must_get(&again).await.fence, owners_fence);
     assert_eq!(there.must_get(&as_reader).await.fence, owners_fence);
+
     let requests_of_others = [mutex(), reader(), mutex().owned_by(&other_owner, OWNER_LIMIT)];
-    // The owner releases its holds in another order than it got them. Before each release, the lock is still busy for others.
+    // The owner releases its holds in another order than it got them. Before each release, the lock is still busy for
+    // others.
     for own_request in [as_reader, first, again] {
         for request in &requests_of_others {
             there.must_not_get(request).await;
         }
         here.release(own_request.id).await;
     }
-    // The owner has no hold left. So one of the requests that were turned away now gets the lock, with a later fence.
+
     assert!(there.must_get(&requests_of_others[0]).await.fence > owners_fence);
 }
 
@@ -53,9 +51,11 @@ pub(super) async fn an_owner_has_no_more_requests_than_its_limit(subject: Subjec
     let owner = new_owner();
     let owner_limit = 2;
     let requests = array_of::<3>(|| mutex().owned_by(&owner, owner_limit));
+
     lock.must_get(&requests[0]).await;
     lock.must_get(&requests[1]).await;
     assert_eq!(lock.acquire(&requests[2]).await.outcome, Outcome::Refused(Refusal::OwnerLimit));
+
     // A repeated request does not count again.
     lock.must_get(&requests[1]).await;
     lock.release(requests[0].id).await;
@@ -63,8 +63,10 @@ pub(super) async fn an_owner_has_no_more_requests_than_its_limit(subject: Subjec
     for request in &requests[1..] {
         lock.release(request.id).await;
     }
+
     if lock.has_queue() {
-        // Now somebody else holds the lock, so the same three requests have to wait. The limit applies to them as waiters.
+        // Now somebody else holds the lock, so the same three requests have to wait. The limit applies to them as
+        // waiters.
         lock.must_get(&mutex()).await;
         let waiters = requests.map(|request| request.waiting(LONG));
         lock.must_not_get(&waiters[0]).await;
@@ -75,7 +77,8 @@ pub(super) async fn an_owner_has_no_more_requests_than_its_limit(subject: Subjec
     }
 }
 
-/// An owner holds the lock, and others wait for it. If that owner's next request queued behind them, it would be a deadlock.
+/// An owner holds the lock, and others wait for it. If that owner's next request queued behind them, it would be a
+/// deadlock.
 ///
 /// This check fails if the queue has to be empty for the owner's next request.
 pub(super) async fn an_owner_that_holds_the_lock_does_not_queue(subject: Subject) {
@@ -84,9 +87,11 @@ pub(super) async fn an_owner_that_holds_the_lock_does_not_queue(subject: Subject
     let first = reader().owned_by(&owner, OWNER_LIMIT);
     let again = reader().owned_by(&owner, OWNER_LIMIT).waiting(LONG);
     let writer = mutex().waiting(LONG);
+
     lock.must_get(&first).await;
     lock.must_not_get(&writer).await;
     lock.must_get(&again).await;
+
     lock.release(first.id).await;
     lock.must_not_get(&writer).await;
     lock.release(again.id).await;
@@ -103,16 +108,20 @@ pub(super) async fn an_upgrade_waits_for_the_other_readers_only(subject: Subject
     let upgrade = mutex().owned_by(&owner, OWNER_LIMIT).waiting(LONG);
     let other_reader = reader();
     let writer = mutex().waiting(LONG);
+
     lock.must_get(&read).await;
     let last_readers_fence = lock.must_get(&other_reader).await.fence;
     lock.must_not_get(&writer).await;
     assert_eq!(lock.must_not_get(&upgrade).await.ahead, 0, "it waits ahead of the writer");
+
     // Only readers hold the lock, but a new reader must not overtake the requests that wait.
     let new_reader = reader();
     lock.must_not_get(&new_reader).await;
+
     lock.release(other_reader.id).await;
     lock.must_not_get(&writer).await;
     assert!(lock.must_get(&upgrade).await.fence > last_readers_fence);
+
     // The writer has to wait until the owner has released both of its holds.
     for request in [read, upgrade] {
         lock.must_not_get(&writer).await;
@@ -121,23 +130,24 @@ pub(super) async fn an_upgrade_waits_for_the_other_readers_only(subject: Subject
     lock.must_get(&writer).await;
 }
 
-/// Two readers that want to write would wait for each other. The second one is refused, and the first gets the lock when the
-/// second has released its hold as a reader.
+/// Two readers that want to write would wait for each other. The second one is refused, and the first gets the lock
+/// when the second has released its hold as a reader.
 ///
 /// This check fails if the store queues an upgrade although the upgrade of another owner is waiting already.
 pub(super) async fn two_upgrades_are_a_deadlock(subject: Subject) {
     let (here, there) = Lock::two_handles(&subject).await;
     let one = new_owner();
     let other = new_owner();
-    // In both arrays, index 0 is the request of `one`, and index 1 is the request of `other`.
     let reads = [reader().owned_by(&one, OWNER_LIMIT), reader().owned_by(&other, OWNER_LIMIT)];
     let upgrades =
         [mutex().owned_by(&one, OWNER_LIMIT).waiting(LONG), mutex().owned_by(&other, OWNER_LIMIT).waiting(LONG)];
+
     here.must_get(&reads[0]).await;
     there.must_get(&reads[1]).await;
     here.must_not_get(&upgrades[0]).await;
     assert_eq!(there.acquire(&upgrades[1]).await.outcome, Outcome::Refused(Refusal::Deadlock));
     assert_eq!(here.requests().await.waiters, [upgrades[0].id], "the second is not queued");
+
     there.release(reads[1].id).await;
     here.must_get(&upgrades[0]).await;
 }

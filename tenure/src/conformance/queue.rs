@@ -1,17 +1,6 @@
 //! The queue, and notifications.
 //!
-//! * `mutex()` and `reader()` each make a new request with the ttl `LONG`. It does not queue if the lock is busy. With
-//!   `.waiting(queue_ttl)` it does, and stays queued for that time.
-//! * `must_get` sends a request and panics unless it is granted. `must_not_get` sends it and panics unless the lock is busy.
-//! * `release` returns the role that the request had before: holder, waiter, or none.
-//! * `here` and `there` are two handles of the store, as two processes would have them.
-//! * `LONG` is longer than any check takes. `SHORT` is a time whose end a check waits for. No wait may take `HANG_LIMIT`.
-//! * The *record* is the state of a lock in the store. In it and in replies, `until` is the time at which an entry expires, and `now`
-//!   is the store's clock. Both are in microseconds.
-//! * `with_expiry_bounds(ttl, operation)` runs the operation, and also returns the times between which its effect must expire.
-//!   `assert_expires_within` asks a closure again and again whether the effect has expired, and checks those times.
-//! * A *watch* receives the notifications for one request.
-//! * When a waiter is granted the lock, it *confirms* the grant by sending its request again.
+//! When a waiter is granted the lock, it *confirms* the grant by sending its request again.
 
 use std::sync::Weak;
 use std::time::Duration;
@@ -32,12 +21,13 @@ pub(super) async fn the_queue_is_served_in_order(subject: Subject) {
     let (here, there) = Lock::two_handles(&subject).await;
     let first = mutex();
     here.must_get(&first).await;
+
     let waiters = array_of::<4>(|| mutex().waiting(LONG));
-    // The waiters queue up through the two handles in turn.
     for (i, waiter) in waiters.iter().enumerate() {
         let lock = if i % 2 == 0 { &there } else { &here };
         assert_eq!(lock.must_not_get(waiter).await.ahead, i as u32, "waiters ahead");
     }
+
     // After each release, the later waiters ask first. Still only the first one in the queue may get the lock.
     let mut holder = first.id;
     for (i, waiter) in waiters.iter().enumerate() {
@@ -60,13 +50,14 @@ pub(super) async fn a_new_request_does_not_overtake_waiters(subject: Subject) {
     let first = reader();
     let writer = mutex().waiting(LONG);
     let late = reader().waiting(LONG);
+
     lock.must_get(&first).await;
     lock.must_not_get(&writer).await;
     // A new reader must not overtake the writer, whether that reader is willing to queue or not.
     let reader_that_does_not_queue = reader();
     lock.must_not_get(&reader_that_does_not_queue).await;
-    // Only the writer is ahead of `late` in the queue.
     assert_eq!(lock.must_not_get(&late).await.ahead, 1);
+
     lock.release(first.id).await;
     lock.must_not_get(&late).await;
     lock.must_get(&writer).await;
@@ -76,7 +67,8 @@ pub(super) async fn a_new_request_does_not_overtake_waiters(subject: Subject) {
 
 /// A waiter that asks again stays queued for its `queue_ttl` from then on, and never for less than before.
 ///
-/// This check fails if the waiter moves to the back, if its expiry stays as it was, or if a shorter `queue_ttl` shortens it.
+/// This check fails if the waiter moves to the back, if its expiry stays as it was, or if a shorter `queue_ttl`
+/// shortens it.
 pub(super) async fn asking_again_keeps_the_position(subject: Subject) {
     let lock = Lock::new(&subject).await;
     let next = mutex().waiting(LONG);
@@ -84,17 +76,21 @@ pub(super) async fn asking_again_keeps_the_position(subject: Subject) {
     lock.must_get(&mutex()).await;
     lock.must_not_get(&next).await;
     lock.must_not_get(&last).await;
+
     let before = lock.read().await;
     assert_eq!(lock.must_not_get(&next).await.ahead, 0);
     let queue = lock.read().await.record.queue;
     assert_eq!(queue.iter().map(|entry| entry.id).collect::<Vec<_>>(), [next.id, last.id]);
+
     let until_before = before.record.queue[0].until;
     let until_after = queue[0].until;
-    // Asking again has to extend the entry to a whole `queue_ttl`, which is `LONG` here. But if a store has no notifications, its waiters
-    // ask often. Such a store may leave the entry as it is while at least half of that time is left.
+    // Asking again has to extend the entry to a whole `queue_ttl`, which is `LONG` here. But if a store has no
+    // notifications, its waiters ask often. Such a store may leave the entry as it is while at least half of that time
+    // is left.
     let least_ttl = if lock.store.capabilities().notifications { LONG } else { LONG / 2 };
     assert!(until_after >= before.now + micros(least_ttl));
     assert!(until_after >= until_before);
+
     // Asking again with a shorter `queue_ttl` must not shorten the entry.
     lock.must_not_get(&next.clone().waiting(SHORT)).await;
     assert!(lock.read().await.record.queue[0].until >= until_after, "it expires sooner");
@@ -110,30 +106,37 @@ pub(super) async fn waiters_expire_anywhere_in_the_queue(subject: Subject) {
     for waiter in earlier_waiters {
         lock.acquire(waiter).await;
     }
+
     // Of the three waiters with the `SHORT` time, the last one expires last. So its bounds serve for all three.
     let (_, expiry) = lock.with_expiry_bounds(SHORT, lock.acquire(last_waiter)).await;
     let long_waiters = [waiters[1].id, waiters[3].id];
     let short_waiters_are_gone = |_asked_at| async { lock.requests().await.waiters == long_waiters };
     lock.assert_expires_within(expiry, short_waiters_are_gone).await;
-    // A read leaves out expired waiters, but the store may still have them. The release must not grant the lock to one of them.
+
+    // A read leaves out expired waiters, but the store may still have them. The release must not grant the lock to one
+    // of them.
     lock.release(holder.id).await;
     assert_eq!(lock.requests().await, Requests { holders: vec![long_waiters[0]], waiters: vec![long_waiters[1]] });
 }
 
 /// The release itself grants the lock: the waiters need not ask again for that.
 ///
-/// This check fails if waiters are granted the lock only by their next request, or if two grants in one microsecond have one fence.
+/// This check fails if waiters are granted the lock only by their next request, or if two grants in one microsecond
+/// have one fence.
 pub(super) async fn a_release_grants_the_lock_to_the_next_waiters(subject: Subject) {
     let (here, there) = Lock::two_handles(&subject).await;
     let first = mutex();
     let second = reader().waiting(LONG);
     let third = reader().waiting(LONG);
+
     let first_grant = here.must_get(&first).await;
     there.must_not_get(&second).await;
     there.must_not_get(&third).await;
+
     here.release(first.id).await;
     let holders = there.read().await.record.holders;
     assert_eq!(here.requests().await, Requests { holders: vec![second.id, third.id], waiters: vec![] });
+
     let fences: Vec<u64> = holders.iter().map(|holder| holder.fence).collect();
     let second_fence = fences[0];
     let third_fence = fences[1];
@@ -141,11 +144,11 @@ pub(super) async fn a_release_grants_the_lock_to_the_next_waiters(subject: Subje
     assert_eq!(there.must_get(&second).await.fence, second_fence);
 }
 
-/// A notification has the fence of the grant, or says that something has changed. Notifications are best effort, so one of ten
-/// may be lost.
+/// A notification has the fence of the grant, or says that something has changed. Notifications are best effort, so one
+/// of ten may be lost.
 ///
-/// This check fails if nothing is delivered, if the fence is wrong, if all waiters are notified, or if dropping a second
-/// watch of a request ends the first one.
+/// This check fails if nothing is delivered, if the fence is wrong, if all waiters are notified, or if dropping a
+/// second watch of a request ends the first one.
 pub(super) async fn a_waiter_is_notified_of_its_grant(subject: Subject) {
     let env = Env::system();
     let (here, there) = Lock::two_handles(&subject).await;
@@ -157,20 +160,24 @@ pub(super) async fn a_waiter_is_notified_of_its_grant(subject: Subject) {
         let next = mutex().waiting(LONG);
         let last = mutex().waiting(LONG);
         here.must_get(&holder).await;
+
         let mut watch_of_next = handle.store.watch(&handle.key, next.id);
         let mut watch_of_last = handle.store.watch(&handle.key, last.id);
         // Dropping a second watch of a request leaves the first one as it is.
         drop(handle.store.watch(&handle.key, next.id));
         handle.must_not_get(&next).await;
         handle.must_not_get(&last).await;
+
         here.release(holder.id).await;
-        // The release has granted the lock to `next`. If its notification does not come within this time, it counts as lost.
+        // The release has granted the lock to `next`. If its notification does not come within this time, it counts as
+        // lost.
         let notified = env.timeout(HANG_LIMIT / 2, notified_fence(handle, next.id, &mut watch_of_next)).await;
         let fence = handle.must_get(&next).await.fence;
         match notified {
             Some(notified) => assert_eq!(notified, fence, "the fence of the notification, and that of the hold"),
             None => lost += 1,
         }
+
         // `last` still waits. It may learn that something has changed, but must not be notified of a grant.
         let wakeup = env.timeout(Duration::from_millis(1), watch_of_last.next()).await;
         assert!(!matches!(wakeup, Some(Wakeup::Granted(_))), "the waiter behind it was notified: {wakeup:?}");
@@ -178,6 +185,7 @@ pub(super) async fn a_waiter_is_notified_of_its_grant(subject: Subject) {
             handle.release(request.id).await;
         }
     }
+
     assert!(lost <= 1, "{lost} of 10 notifications did not arrive");
 }
 
@@ -185,7 +193,6 @@ pub(super) async fn a_waiter_is_notified_of_its_grant(subject: Subject) {
 async fn notified_fence(lock: &Lock, id: RequestId, watch: &mut Watch) -> u64 {
     loop {
         let notification = watch.next().await;
-        // We read the holders after each notification, but only use them for `Changed`.
         let holders = lock.read().await.record.holders;
         match notification {
             Wakeup::Granted(fence) => return fence,
@@ -217,13 +224,12 @@ pub(super) async fn a_holder_is_notified_that_its_lock_was_broken(subject: Subje
     .await;
 }
 
-/// With `keep_for`, a client *keeps* a lock after its guard is dropped, until another client asks for it.
-///
 /// This check fails if the store does not notify a holder that somebody else asks.
 pub(super) async fn a_kept_lock_is_released_when_another_client_asks(subject: Subject) {
     until_a_holder_is_notified(subject, |ours, theirs, name| async move {
-        // Without a notification, the client releases a kept lock after two thirds of `keep_for`. That is longer than `LONG` here, and
-        // the check gives up before `LONG` has passed. So only a notification can release the lock in time.
+        // Without a notification, the client releases a kept lock after two thirds of `keep_for`. That is longer than
+        // `LONG` here, and the check gives up before `LONG` has passed. So only a notification can release the lock in
+        // time.
         let lock_and_keep = |client: &Client| client.lock(&*name).keep_for(2 * LONG);
         let our_guard = lock_and_keep(&ours).await?;
         // Our client keeps the lock, until a notification says that the other client wants it.
@@ -235,10 +241,12 @@ pub(super) async fn a_kept_lock_is_released_when_another_client_asks(subject: Su
     .await;
 }
 
-/// Runs `scenario`, which gets two clients and the name of a new lock. The scenario ends only if a holder gets a notification.
+/// Runs `scenario`, which gets two clients and the name of a new lock. The scenario ends only if a holder gets a
+/// notification.
 ///
-/// A store loses notifications until it has subscribed to them, and does not say when it has. So this starts the scenario again once
-/// a second, each time on a new lock. The earlier runs go on waiting. It is enough that one run ends.
+/// A store loses notifications until it has subscribed to them, and does not say when it has. So this starts the
+/// scenario again once a second, each time on a new lock. The earlier runs go on waiting. It is enough that one run
+/// ends.
 async fn until_a_holder_is_notified<F>(subject: Subject, scenario: fn(Client, Client, String) -> F)
 where
     F: Future<Output = Result<()>>,
@@ -248,12 +256,13 @@ where
         |store| Client::builder(store).ttl(2 * LONG).op_timeout(LONG).build().expect("the options are valid");
     let ours = new_client(subject.open().await);
     let theirs = new_client(subject.open().await);
-    // `listen` adds a listener, and returns whether the store notifies holders at all. Only that answer is needed here, so the
-    // listener is an empty `Weak`, which is never called.
+
+    // Only the result of `listen` is needed, so the listener is an empty `Weak`.
     let notifies_holders = ours.store().listen(Weak::<Nobody>::new());
     if !notifies_holders {
         return;
     }
+
     let mut running = FuturesUnordered::new();
     let one_second = Duration::from_secs(1);
     let seconds_to_wait = HANG_LIMIT.as_secs();
@@ -261,7 +270,6 @@ where
         let name = new_key("lock-").as_str().to_owned();
         running.push(scenario(ours.clone(), theirs.clone(), name));
         let Some(first_to_end) = Env::system().timeout(one_second, running.next()).await else {
-            // No scenario has ended within this second.
             continue;
         };
         match first_to_end.expect("a scenario was just added") {
@@ -272,7 +280,6 @@ where
     panic!("no notification arrived within {HANG_LIMIT:?}");
 }
 
-/// A listener that ignores everything.
 struct Nobody;
 
 impl HoldListener for Nobody {
@@ -281,8 +288,8 @@ impl HoldListener for Nobody {
     fn broken(&self, _: RequestId, _: &str) {}
 }
 
-/// A grant to a waiter first lasts only until its entry in the queue would have expired. When the waiter confirms the grant, the
-/// hold gets its whole ttl.
+/// A grant to a waiter first lasts only until its entry in the queue would have expired. When the waiter confirms the
+/// grant, the hold gets its whole ttl.
 ///
 /// This check fails if the grant lasts for the ttl from the start, or if asking again does not extend it.
 pub(super) async fn a_grant_lasts_as_long_as_the_waiter_would_have_waited(subject: Subject) {
@@ -290,30 +297,36 @@ pub(super) async fn a_grant_lasts_as_long_as_the_waiter_would_have_waited(subjec
     let first = mutex();
     // The `queue_ttl` and the ttl are far apart, so that the check can tell which one the grant has.
     let second = mutex().waiting(LONG / 2).ttl(LONG * 2);
+
     lock.must_get(&first).await;
     lock.must_not_get(&second).await;
     let until = lock.read().await.record.queue[0].until;
+
     lock.release(first.id).await;
     let granted = lock.read().await.record.holders[0].clone();
     assert!(granted.id == second.id && lock.is_same_time(granted.until, until), "{granted:?} until {until}");
+
     let confirmed = lock.must_get(&second).await;
     assert_eq!(confirmed.fence, granted.fence, "it is the same hold");
     assert_eq!(confirmed.until, confirmed.now + micros(second.ttl));
 }
 
-/// A waiter that died is granted the lock, and never confirms the grant. The next waiter gets the lock when the dead one would have
-/// left the queue.
+/// A waiter that died is granted the lock, and never confirms the grant. The next waiter gets the lock when the dead
+/// one would have left the queue.
 ///
 /// This check fails if the grant lasts for the ttl from the start.
 pub(super) async fn an_unconfirmed_grant_expires(subject: Subject) {
     let (here, there) = Lock::two_handles(&subject).await;
     let first = mutex();
-    // This waiter asks only once. Its `queue_ttl` leaves time for the release below, and is short enough to wait for its end.
+    // This waiter asks only once. Its `queue_ttl` leaves time for the release below, and is short enough to wait for
+    // its end.
     let dead = mutex().waiting(SHORT * 4);
     let alive = mutex().waiting(LONG);
+
     here.must_get(&first).await;
     let (_, expiry) = here.with_expiry_bounds(dead.queue_ttl, here.acquire(&dead)).await;
     there.must_not_get(&alive).await;
+
     here.release(first.id).await;
     let alive_is_granted = |_asked_at| async { Held::from_reply(there.acquire(&alive).await).is_some() };
     there.assert_expires_within(expiry, alive_is_granted).await;

@@ -1,16 +1,4 @@
 //! The store as a whole: several operations at once, reading, and what is left behind.
-//!
-//! * `mutex()`, `reader()` and `permits_out_of(count, limit)` each make a new request with the ttl `LONG`. It does not queue if the lock
-//!   is busy. With `.waiting(queue_ttl)` it does, and stays queued for that time.
-//! * `must_get` sends a request and panics unless it is granted. `must_not_get` sends it and panics unless the lock is busy.
-//! * `release` returns the role that the request had before: holder, waiter, or none.
-//! * `here` and `there` are two handles of the store, as two processes would have them.
-//! * `LONG` is longer than any check takes. `SHORT` is a time whose end a check waits for.
-//! * The *record* is the state of a lock in the store. In it and in replies, `until` is the time at which an entry expires, and `now`
-//!   is the store's clock. Both are in microseconds.
-//! * `with_expiry_bounds(ttl, operation)` runs the operation, and also returns the times between which its effect must expire.
-//!   `assert_expires_within` asks a closure again and again whether the effect has expired, and checks those times.
-//! * A release can leave a *tombstone*: the store then refuses the request's id for a given time.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -31,32 +19,33 @@ use crate::store::Snapshot;
 /// How much longer a store may take to forget a lock than to end a hold.
 const DELAY_OF_FORGETTING: Micros = 2_000_000;
 
-/// The store may or may not have carried out a call whose future was dropped. A release with a tombstone ends the request in both
-/// cases, and the calls of others go on.
+/// The store may or may not have carried out a call whose future was dropped. A release with a tombstone ends the
+/// request in both cases, and the calls of others go on.
 ///
-/// This check fails if there is no tombstone, and in most runs if a store stops working when the receiver of an answer is gone.
+/// This check fails if there is no tombstone, and in most runs if a store stops working when the receiver of an answer
+/// is gone.
 pub(super) async fn a_dropped_call_does_no_harm(subject: Subject) {
     let (here, there) = Lock::two_handles(&subject).await;
     for round in 0..200 {
         let request = mutex();
         let op = Op::Acquire(request.clone());
         let call = here.store.apply(&here.key, &op);
-        // Each round drops the future `call` at another stage. Round 0 never polls it, and each later round polls it for longer.
+        // Each round drops the future `call` at another stage. Round 0 never polls it, and each later round polls it
+        // for longer.
         if round > 0 {
-            // The call may run while this task yields 1, 3, 5, … times.
             let yields = round * 2 - 1;
             let countdown = pin!(async {
                 for _ in 0..yields {
                     tokio::task::yield_now().await;
                 }
             });
-            // `select` polls both futures until one of them ends, and its result owns the other future. So if the countdown ends first,
-            // dropping the result drops the unfinished call.
             let result_with_unfinished = select(call, countdown).await;
             drop(result_with_unfinished);
         }
+
         here.release_with_tombstone(request.id, LONG).await;
         assert_eq!(here.acquire(&request).await.outcome, Outcome::Refused(Refusal::AlreadyReleased));
+
         // The lock is free again, and still works for another handle.
         let other = mutex();
         there.must_get(&other).await;
@@ -71,9 +60,10 @@ pub(super) async fn a_dropped_call_does_no_harm(subject: Subject) {
 pub(super) async fn many_operations_are_answered_in_order(subject: Subject) {
     let store = subject.open().await;
     assert!(store.apply_many(&[]).await.is_empty());
+
     let keys: Vec<Key> = (0..60).map(|_| new_key("many-")).collect();
-    // Each key has one of three cases, in turn: its request is refused, stays held, or is released. So neighbours have different
-    // replies, and a wrong order shows.
+    // Each key has one of three cases, in turn: its request is refused, stays held, or is released. So neighbours have
+    // different replies, and a wrong order shows.
     let cases: Vec<Case> = Case::ALL.into_iter().cycle().take(keys.len()).collect();
     for (key, case) in keys.iter().zip(&cases) {
         if *case == Case::Refused {
@@ -81,6 +71,7 @@ pub(super) async fn many_operations_are_answered_in_order(subject: Subject) {
             Lock::with_key(store.clone(), key.clone()).must_get(&permits_out_of(1, 2)).await;
         }
     }
+
     // Sends one batch, in which `ops[i]` is for `keys[i]`, and returns the outcomes.
     let apply_many = async |ops: Vec<Op>| {
         let ops_with_keys: Vec<(Key, Op)> = keys.iter().cloned().zip(ops).collect();
@@ -91,7 +82,6 @@ pub(super) async fn many_operations_are_answered_in_order(subject: Subject) {
         outcomes
     };
 
-    // The first batch asks for each lock as a mutex.
     let requests: Vec<Acquire> = keys.iter().map(|_| mutex()).collect();
     let outcomes = apply_many(requests.iter().cloned().map(Op::Acquire).collect()).await;
     assert_eq!(outcomes.len(), keys.len());
@@ -103,7 +93,6 @@ pub(super) async fn many_operations_are_answered_in_order(subject: Subject) {
         }
     }
 
-    // The second batch has a release for each lock. The store answers each with `NotHeld`, and the role that the request had.
     let mut releases = Vec::new();
     let mut expected = Vec::new();
     for (request, case) in requests.iter().zip(cases) {
@@ -131,7 +120,8 @@ impl Case {
     const ALL: [Self; 3] = [Self::Refused, Self::StaysHeld, Self::Released];
 }
 
-/// Anybody can read the holders and waiters: in order, with owner, permits, times, fence, and their metadata byte for byte.
+/// Anybody can read the holders and waiters: in order, with owner, permits, times, fence, and their metadata byte for
+/// byte.
 ///
 /// This check fails if metadata is read as text, if waiters are missing, or if a waiter is shown that has expired.
 pub(super) async fn reading_shows_holders_and_waiters(subject: Subject) {
@@ -149,6 +139,7 @@ pub(super) async fn reading_shows_holders_and_waiters(subject: Subject) {
         meta: every_byte.clone(),
         ..permits_out_of(3, 3).waiting(LONG).owned_by(&Owner::new("third"), third_owner_limit)
     };
+
     let first_grant = here.must_get(&first).await;
     let second_grant = there.must_get(&second).await;
     let queued_at = here.acquire(&third).await.now;
@@ -196,11 +187,11 @@ pub(super) async fn reading_shows_holders_and_waiters(subject: Subject) {
 /// This check fails if names are listed in their stored form, or in any order.
 pub(super) async fn scanning_lists_every_name(subject: Subject) {
     let store = subject.open().await;
-    // These are new names that are easily confused or encoded wrongly.
     let mut names = odd_names();
     for key in &names {
         Lock::with_key(store.clone(), key.clone()).must_get(&mutex()).await;
     }
+
     let listed = subject.open().await.scan().await.expect("the store can be scanned");
     assert!(listed.is_sorted(), "{listed:?}");
     // The list also has the locks of other checks.
@@ -215,10 +206,12 @@ pub(super) async fn scanning_lists_every_name(subject: Subject) {
 pub(super) async fn an_unused_lock_is_forgotten(subject: Subject) {
     let (here, there) = Lock::two_handles(&subject).await;
     let retention = SHORT * 2;
-    // A *quorum* is a store made of several other stores, its nodes. The check below is stricter for a store that can be such a node.
-    // A node must know the time of its last possible loss of data, which is `kept_since`. `Micros::MAX` means that it does not know.
+    // The check is stricter for a store that can be a node of a quorum. A node must know the time of its last possible
+    // loss of data, and `Micros::MAX` means that it does not.
     let can_be_quorum_node = here.store.capabilities().kept_since != Micros::MAX;
-    // In the first round the hold is released. In the second round it expires, and the retention counts from the end of its ttl.
+
+    // In the first round the hold is released. In the second round it expires, and the retention counts from the end of
+    // its ttl.
     for is_released in [true, false] {
         let ttl = if is_released { LONG } else { SHORT };
         let request = Acquire { retention, ..mutex().ttl(ttl) };
@@ -228,32 +221,37 @@ pub(super) async fn an_unused_lock_is_forgotten(subject: Subject) {
             let (_, expiry_after_release) = here.with_expiry_bounds(retention, here.release(request.id)).await;
             expiry = expiry_after_release;
         }
-        // Returns whether the lock is gone from the list and has an empty record. It panics if the fence is forgotten too early.
+
+        // Returns whether the lock is gone from the list and has an empty record. It panics if the fence is forgotten
+        // too early.
         let is_forgotten = |_asked_at| async {
             let record = there.read().await.record;
             let names = there.store.scan().await.expect("it can be scanned");
-            // A quorum relies on its nodes to remember the fence for the whole retention. Any other store may forget the fence earlier.
+            // A quorum relies on its nodes to remember the fence for the whole retention. Any other store may forget
+            // the fence earlier.
             if can_be_quorum_node {
-                // A read may look at the clock first, and at the record later. If the retention ends in between, the read returns an
-                // empty record with a `now` before that end, and the fence seems to be forgotten too early. So we take the time from a
-                // second read.
+                // A read may look at the clock first, and at the record later. If the retention ends in between, the
+                // read returns an empty record with a `now` before that end, and the fence seems to be forgotten too
+                // early. So we take the time from a second read.
                 let now_after_read = there.read().await.now;
                 let may_be_forgotten_by_now = now_after_read >= expiry.earliest;
                 let remembers_fence = record.fence == held.fence;
                 assert!(remembers_fence || may_be_forgotten_by_now, "before {expiry:?}: {record:?}");
             }
+
             let is_listed = names.contains(&there.key);
             let is_record_blank = record.fence == 0 && record.is_empty();
             !is_listed && is_record_blank
         };
+
         // `is_forgotten` already checks the earliest time, so `assert_expires_within` only has to check the latest.
         let upper_bound = Expiry { earliest: 0, latest: expiry.latest, delay: expiry.delay + DELAY_OF_FORGETTING };
         there.assert_expires_within(upper_bound, is_forgotten).await;
     }
 }
 
-/// 32 tasks with four handles acquire a mutex, and then a semaphore. Each of them gets the lock each time, and the fences of the
-/// mutex rise.
+/// 32 tasks with four handles acquire a mutex, and then a semaphore. Each of them gets the lock each time, and the
+/// fences of the mutex rise.
 ///
 /// This check fails if holders are not counted, or if a store loads and writes the record in two steps.
 pub(super) async fn many_tasks_never_exceed_the_limit(subject: Subject) {
@@ -285,6 +283,7 @@ async fn run_many_tasks(subject: &Subject, contest: Contest) {
     const TASKS_PER_HANDLE: usize = 8;
     let lock = Lock::new(subject).await;
     let observed = Arc::new(Observed::default());
+
     let mut tasks = FuturesUnordered::new();
     for _ in 0..HANDLES {
         let handle = lock.other_handle(subject).await;
@@ -293,8 +292,9 @@ async fn run_many_tasks(subject: &Subject, contest: Contest) {
             tasks.push(task.expect("a tokio runtime"));
         }
     }
-    // Take the results in the order in which the tasks end. The first failure has to end the check, because the other tasks may
-    // wait for a lock that the failed task still holds.
+
+    // Take the results in the order in which the tasks end. The first failure has to end the check, because the other
+    // tasks may wait for a lock that the failed task still holds.
     while let Some(result) = tasks.next().await {
         result.expect("no task fails");
     }
@@ -308,40 +308,42 @@ async fn acquire_often(lock: Lock, contest: Contest, observed: Arc<Observed>) {
     let has_notifications = lock.store.capabilities().notifications;
     for _ in 0..4 {
         let request = new_request().waiting(LONG);
-        // The watch receives the store's notifications for this request.
         let mut watch = lock.store.watch(&lock.key, request.id);
         let begun = env.now();
-        // Ask until the request is granted.
+
         let fence = loop {
             let asked = env.now();
             let outcome = lock.acquire(&request).await.outcome;
             let took = env.now() - asked;
             let pause = match outcome {
                 Outcome::Held { fence, .. } => break fence,
-                // A notification usually ends this pause early, but the notification may be lost. A real client then asks again after
-                // up to 10 s. We ask sooner, to keep the check short.
+                // A notification usually ends this pause early, but the notification may be lost. A real client then
+                // asks again after up to 10 s. We ask sooner, to keep the check short.
                 Outcome::Busy { .. } if has_notifications => Duration::from_millis(500),
                 Outcome::Busy { ahead, .. } => polling_pause(ahead, took),
                 other => panic!("neither granted nor busy: {other:?}"),
             };
+
             // A task may wait for long while others get the lock. The check only fails if no task gets it.
             let last_grant_at = Moment(observed.last_grant_at.load(SeqCst));
             let without_progress_since = begun.max(last_grant_at);
             assert!(env.now() - without_progress_since < LONG, "nobody got the lock for {LONG:?}");
-            // Wait for a notification, or until the pause is over.
             env.timeout(pause, watch.next()).await;
         };
+
         let Moment(granted_at_micros) = env.now();
         observed.last_grant_at.store(granted_at_micros, SeqCst);
         let other_holders = observed.holders.fetch_add(1, SeqCst);
         let holders = other_holders + 1;
         assert!(holders <= limit, "{holders} hold it, and the limit is {limit}");
+
         let fence_before = observed.last_fence.fetch_max(fence, SeqCst);
         // Several holders of a semaphore may get here in any order, so only the fences of a mutex are compared.
         let is_mutex = limit == 1;
         if is_mutex {
             assert!(fence_before < fence, "{fence} was granted after {fence_before}");
         }
+
         // Let the other tasks run while this one holds the lock.
         tokio::task::yield_now().await;
         observed.holders.fetch_sub(1, SeqCst);
@@ -349,9 +351,11 @@ async fn acquire_often(lock: Lock, contest: Contest, observed: Arc<Observed>) {
     }
 }
 
-/// How long a waiter pauses before it asks a store without notifications again. `took` is the time of its last operation.
+/// How long a waiter pauses before it asks a store without notifications again. `took` is the time of its last
+/// operation.
 fn polling_pause(waiters_ahead: u32, took: Duration) -> Duration {
-    // Each waiter ahead needs two operations: a request and a release. Asking sooner would only keep a slow store from carrying them out.
+    // Each waiter ahead needs two operations: a request and a release. Asking sooner would only keep a slow store from
+    // carrying them out.
     let operations_ahead = 2 * u64::from(waiters_ahead);
     let millis_per_operation = (took.as_millis() as u64).max(1);
     let time_for_those_ahead = Duration::from_millis(operations_ahead * millis_per_operation);
