@@ -22,7 +22,7 @@ use crate::store::builtin::redis::topologies::sessions::Id;
 use crate::store::builtin::redis::topologies::target::Target;
 use crate::store::builtin::redis::url::{Address, Config};
 
-pub(super) struct Attempt {
+pub(super) struct SessionAttempt {
     id: Id,
     /// An attempt must not keep the connector alive. On a server that hangs, the attempts would otherwise never end.
     connector: Weak<Connector>,
@@ -36,7 +36,7 @@ pub(super) struct Attempt {
     pub(super) is_beside_silent_session: bool,
 }
 
-impl Attempt {
+impl SessionAttempt {
     pub(super) fn new(connector: &Arc<Connector>, id: Id) -> Self {
         Self {
             id,

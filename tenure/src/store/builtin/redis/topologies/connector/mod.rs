@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use self::attempt::Attempt;
+use self::attempt::SessionAttempt;
 use self::session::Session;
 use super::sessions::{Action, Id, Sessions};
 use super::target::Target;
@@ -161,7 +161,7 @@ impl Connector {
         }
 
         let id = self.update(|state, now| state.sessions.begin_attempt(now));
-        match Attempt::new(self, id).connect().await {
+        match SessionAttempt::new(self, id).connect().await {
             Ok(session) => {
                 self.adopt_session(session);
                 Ok(())
@@ -472,7 +472,7 @@ impl Connector {
     fn carry_out(self: &Arc<Self>, action: Action, state: &mut State) {
         match action {
             Action::Connect(id) => {
-                let mut attempt = Attempt::new(self, id);
+                let mut attempt = SessionAttempt::new(self, id);
                 // While there is a session, an attempt only begins because that session is silent.
                 attempt.is_beside_silent_session = state.present().is_some();
                 if let Some(task) = Executor::OwnThread.spawn(attempt.run()) {
