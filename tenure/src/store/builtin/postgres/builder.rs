@@ -61,8 +61,8 @@ impl PostgresBuilder {
         }
     }
 
-    /// Receives notifications over one more connection, which must lead to the same database, and not through a pooler in
-    /// transaction mode. Without notifications, tasks that wait for a lock ask again every 5 to 100 ms.
+    /// Receives notifications over one more connection, which must lead to the same database, and not through a pooler
+    /// in transaction mode. Without notifications, tasks that wait for a lock ask again every 5 to 100 ms.
     ///
     /// # Errors
     ///
@@ -82,8 +82,8 @@ impl PostgresBuilder {
         Self { schemas: vec![name.into()], ..self }
     }
 
-    /// The most connections in use, from 1 to 1,000: by default 8. Over the program's own client it is the most statements at
-    /// once, 32 by default, and renewals do not count.
+    /// The most connections in use, from 1 to 1,000: by default 8. Over the program's own client it is the most
+    /// statements at once, 32 by default, and renewals do not count.
     pub fn pool_size(self, pool_size: usize) -> Self {
         Self { pool_size, ..self }
     }
@@ -110,12 +110,14 @@ impl PostgresBuilder {
         if !(1..=MAX_POOL_SIZE).contains(&self.pool_size) {
             return Err(invalid(format!("invalid pool_size {}: expected 1 to {MAX_POOL_SIZE}", self.pool_size)));
         }
+
         let mut database = Database::new(self.connections());
         let LockTables { chosen: table, others: other_tables } = database.find_table(&self.schemas).await?;
         use_table(&mut database, &table, &other_tables);
+
         let user_may_lock = table.may_lock;
         let has_outdated_functions = !table.is_current;
-        // Outdated SQL functions still work, so they only cause a hint in the log. A user who may only read gets no hint.
+        // Outdated functions still work.
         if user_may_lock && has_outdated_functions {
             let server = database.location().to_owned();
             env::log(Level::INFO, move || {
@@ -125,10 +127,9 @@ impl PostgresBuilder {
                 )
             });
         }
-        // The hub passes the notifications that the listener receives on to the tasks of this process.
+
         let hub = Hub::new();
         let listener = Box::pin(self.listen(&database, &hub)).await;
-        // The inbox is the channel on which the listener listens. An empty one means that this store gets no notifications.
         let inbox = listener.as_ref().map(|listener| listener.inbox.clone()).unwrap_or_default();
         Ok(Postgres(Arc::new(Inner {
             upkeep: Upkeep::new(&table, database.location()),
@@ -136,7 +137,6 @@ impl PostgresBuilder {
             hub,
             inbox,
             listener,
-            // A waiting line is a queue in this process. It collects operations until a statement takes them to the server together.
             waiting_lines: WaitingLines::new(self.pool_size),
             row_mutexes: RowMutexes::new(),
         })))
@@ -145,12 +145,11 @@ impl PostgresBuilder {
     fn connections(&self) -> Connections {
         match &self.source {
             Source::Url(options) => {
-                // The connections run no `SET`. A pooler such as PgBouncer may be in between, and would pass it on to other programs.
+                // A pooler may be in between, and would pass a `SET` on to other programs.
                 let no_settings = String::new();
                 Connections::Own(Pool::new(self.with_builder_settings(options), no_settings))
             }
             Source::Client(clone_client) => {
-                // The permits limit how many statements run at once over the program's client.
                 Connections::Borrowed {
                     clone_client: clone_client.clone(),
                     permits: Arc::new(Semaphore::new(self.pool_size)),
@@ -170,9 +169,11 @@ impl PostgresBuilder {
         options
     }
 
-    /// Opens the connection for notifications. Returns `None` if no notifications arrive, and the store then works without them.
+    /// Opens the connection for notifications. Returns `None` if no notifications arrive, and the store then works
+    /// without them.
     ///
-    /// If they arrive over the pool's own URL, this also tells the pool that its connections lead directly to the server.
+    /// If they arrive over the pool's own URL, this also tells the pool that its connections lead directly to the
+    /// server.
     async fn listen(&self, database: &Database, hub: &Hub) -> Option<Listener> {
         let options = match (&self.listen_options, &self.source) {
             (Some(options), _) => self.with_builder_settings(options),
@@ -180,6 +181,7 @@ impl PostgresBuilder {
             // The program's own client cannot listen, and there is no URL to connect to.
             (None, Source::Client(_)) => return None,
         };
+
         let result_if_in_time =
             Env::system().timeout(LISTEN_TIMEOUT, Listener::open(options, database, hub.clone())).await;
         let listener = match result_if_in_time {
@@ -188,14 +190,13 @@ impl PostgresBuilder {
                 log_missing_notifications(database, Some(error));
                 return None;
             }
-            // The listener has found that no notifications arrive, or it has taken too long.
             Some(Ok(None)) | None => {
                 log_missing_notifications(database, None);
                 return None;
             }
         };
-        // A pooler that gives each transaction another session delivers no notifications. So if they arrive over the pool's own URL,
-        // no such pooler is in between, and the pool may keep statements prepared and share its connections.
+
+        // Notifications over the pool's own URL prove that no pooler in transaction mode is in between.
         let listens_at_url_of_pool = self.listen_options.is_none();
         if listens_at_url_of_pool && let Connections::Own(pool) = &database.connections {
             pool.set_direct();
@@ -204,21 +205,20 @@ impl PostgresBuilder {
     }
 }
 
-/// Makes the statements of `database` use this table for locks, and none of the `other_tables`, which are in other schemas.
+/// Makes the statements of `database` use this table for locks, and none of the `other_tables`, which are in other
+/// schemas.
 fn use_table(database: &mut Database, table: &LockTable, other_tables: &[LockTable]) {
-    // A database that was set up by an old version has only the table of locks. `has_apply` says that the database also has the
-    // newer table `tenure_request`, and the function `tenure_apply`.
+    // A database that an old version has set up lacks both `tenure_apply` and the table `tenure_request`.
     let has_all_tables = table.has_apply;
-    // A table that exists now may be missing later, while a backup is being restored. If this flag is set, the error for a missing
-    // table counts as transient.
     database.had_all_tables_at_open = has_all_tables;
+
     if table.is_alone_in_search_path(other_tables) {
-        // The statements name no schema. So each new connection has to check that its search path leads to the same table.
+        // The statements name no schema. So each new connection has to check that its search path leads to the same
+        // table.
         if let Connections::Own(pool) = &database.connections {
             pool.connector.expect_table_in(&table.schema);
         }
     } else {
-        // Each statement names the schema.
         database.schema = Some(Arc::from(table.schema.as_str()));
     }
 }

@@ -1,6 +1,4 @@
 //! A Postgres server for the other crates of this project: for journals, participants, and `tenure doctor`.
-//!
-//! A commit is *unconfirmed* if the server has made it, but has stopped waiting for its synchronous standby. A failover may undo it.
 
 #![cfg_attr(
     not(feature = "internals"),
@@ -67,6 +65,7 @@ impl PostgresServer {
     pub async fn connect(url: &str) -> Result<Self> {
         let mut options = Options::parse(url)?;
         options.drop_fallback_target();
+
         // A pooler would pass the settings of a session on to other programs, and run our next statement without them.
         let (session_settings, local_settings) = if options.is_pooler {
             (String::new(), IGNORE_SESSION.to_owned() + &settings("LOCAL", &options.schemas))
@@ -75,7 +74,7 @@ impl PostgresServer {
         };
 
         let pool = Pool::new(options, session_settings);
-        // This opens the first connection, and so shows that the server can be reached.
+        // Shows that the server can be reached.
         pool.lend().await?.give_back();
         Ok(Self { pool, local_settings })
     }
@@ -138,7 +137,7 @@ impl PostgresServer {
     pub(super) async fn migrate_locks(&self) -> Result<()> {
         self.run_in_schema(super::Postgres::MIGRATION).await?;
         let table = self.lock_tables().await?.chosen;
-        // Only the error of this call matters: it fails if the table lacks its primary key.
+        // This fails if the table lacks its primary key.
         table.has_rule(self.location())?;
         Ok(())
     }
@@ -160,22 +159,21 @@ impl PostgresServer {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::NoReply`] if the commit was not answered, or not confirmed by a synchronous standby. After any other error,
-    /// nothing has changed.
+    /// [`ErrorKind::NoReply`] if the commit was not answered, or not confirmed by a synchronous standby. After any
+    /// other error, nothing has changed.
     ///
     /// # Cancel safety
     ///
     /// The transaction is rolled back, unless its commit was sent.
     pub async fn transact<T>(&self, work: impl AsyncFnOnce(&Transaction<'_>) -> Result<End<T>>) -> Result<T> {
         let mut connection = self.pool.lend().await?;
-        // `give_back_and_check_standby` compares this count, in order to notice if the standby does not confirm our commit.
         let unconfirmed_commits_before = connection.session.unconfirmed_commits();
         let tx = connection.session.client.transaction().await.map_err(|error| self.explain(error))?;
         if !self.local_settings.is_empty() {
             tx.batch_execute(&self.local_settings).await.map_err(|error| self.explain(error))?;
         }
 
-        // An early return by `?` drops `connection` without giving it back to the pool. That closes it, and the server then rolls back.
+        // An early return closes the connection, and the server then rolls back.
         let value = match work(&tx).await? {
             End::Commit(value) => {
                 tx.commit().await.map_err(|error| self.explain_write(error))?;
@@ -186,6 +184,7 @@ impl PostgresServer {
                 value
             }
         };
+
         self.give_back_and_check_standby(connection, unconfirmed_commits_before)?;
         Ok(value)
     }
@@ -208,8 +207,8 @@ impl PostgresServer {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::NoReply`] if it was not answered, or not confirmed by a synchronous standby. After any other error, nothing
-    /// has changed.
+    /// [`ErrorKind::NoReply`] if it was not answered, or not confirmed by a synchronous standby. After any other error,
+    /// nothing has changed.
     ///
     /// # Cancel safety
     ///
@@ -218,8 +217,10 @@ impl PostgresServer {
         let lent = self.pool.lend().await?;
         let unconfirmed_commits_before = lent.session.unconfirmed_commits();
         self.begin_if_needed(&lent.session.client).await?;
+
         let value = work(&lent.session.client).await.map_err(|error| self.explain_write(error))?;
         self.commit_if_begun(&lent.session.client).await.map_err(|error| self.explain_write(error))?;
+
         self.give_back_and_check_standby(lent, unconfirmed_commits_before)?;
         Ok(value)
     }
@@ -257,8 +258,8 @@ impl PostgresServer {
     ///
     /// All tables are created, or none.
     pub async fn migrate(&self, statements: &str) -> Result<()> {
-        // The advisory lock keeps two processes from creating the same table. Its key is "tenu" in ASCII, read as a number.
-        // Postgres runs the statements of one batch in one transaction.
+        // The advisory lock keeps two processes from creating the same table. Its key is "tenu" in ASCII, read as a
+        // number. Postgres runs the statements of one batch in one transaction.
         let statements = format!("SELECT pg_advisory_xact_lock(1952804469); {statements}");
         self.write(async |client| client.batch_execute(&statements).await).await
     }
@@ -275,7 +276,8 @@ impl PostgresServer {
         explain(self.pool.connector.location(), error)
     }
 
-    /// Explains an error of a write. If the server has refused the write, nothing has changed. Otherwise the write may have been made.
+    /// Explains an error of a write. If the server has refused the write, nothing has changed. Otherwise the write may
+    /// have been made.
     fn explain_write(&self, error: Failure) -> Error {
         let mut message = format!(
             "the connection to {} was lost before the reply: the write may have been made",
@@ -288,6 +290,7 @@ impl PostgresServer {
             }
             message += &format!(" ({code} {})", answer.message());
         }
+
         Error::with_source(ErrorKind::NoReply, message, error)
     }
 }
@@ -295,7 +298,8 @@ impl PostgresServer {
 #[async_trait]
 impl PostgresClient for PostgresServer {
     async fn query(&mut self, statement: &str, parameters: &[&str]) -> Result<Vec<String>, PostgresError> {
-        // The pool keeps one connection free for renewals. This pool renews no locks, so the statement may use that connection too.
+        // The pool keeps one connection free for renewals. This pool renews no locks, so the statement may use that
+        // connection too.
         let class = StatementClass { is_renewal: true, ..StatementClass::SLOW };
         let reserved = self.pool.reserve(class).await.map_err(|error| PostgresError::NotSent(error.into()))?;
         reserved.query(statement, parameters, Plan::MayBeKept).await

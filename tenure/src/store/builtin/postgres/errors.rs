@@ -11,16 +11,16 @@ use crate::base::error::{Cause, Error, ErrorKind};
 use crate::base::key::Key;
 use crate::store::shared::url::shorten_for_message;
 
-/// Explains an error of tokio-postgres. Only call it if the statement cannot have changed the database. `location` names the server in
-/// the message.
+/// Explains an error of tokio-postgres. Only call it if the statement cannot have changed the database.
 pub(super) fn explain(location: &str, failure: Failure) -> Error {
     if let Some(answer) = failure.as_db_error() {
         let refusal = refused(location, answer.code().code(), answer.message());
-        // `refusal` has no source, and only a new error can get one. So we build a copy that has `failure` as its source.
+        // Only a new error can get a source.
         let copy = Error::with_source(refusal.kind(), refusal.to_string(), failure);
         return copy.with_cause(refusal.cause());
     }
-    // The server has not answered. The underlying error, such as that of the socket, says more than the text of tokio-postgres.
+
+    // The underlying error, such as that of the socket, says more than the text of tokio-postgres.
     let why = match failure.source() {
         Some(source) => source.to_string(),
         None => failure.to_string(),
@@ -28,6 +28,7 @@ pub(super) fn explain(location: &str, failure: Failure) -> Error {
     let message = format!(
         "{location} cannot be reached, or the connection was lost: {why}. Start it, or correct the host and port"
     );
+
     let socket_error = failure.source().and_then(|source| source.downcast_ref::<io::Error>());
     let has_timed_out = socket_error.is_some_and(|error| error.kind() == io::ErrorKind::TimedOut);
     let cause = if has_timed_out { Cause::Silent } else { Cause::Other };
@@ -39,8 +40,9 @@ pub(super) fn severity(answer: &DbError) -> String {
     answer.parsed_severity().map_or_else(|| answer.severity().to_owned(), |severity| severity.to_string())
 }
 
-/// Explains why the server has refused a statement, which has therefore changed nothing. `code` is the SQLSTATE, and `text` is the
-/// server's message. If a code has several meanings, the name of the table or function in `text` tells them apart.
+/// Explains why the server has refused a statement, which has therefore changed nothing. `code` is the SQLSTATE, and
+/// `text` is the server's message. If a code has several meanings, the name of the table or function in `text` tells
+/// them apart.
 pub(super) fn refused(location: &str, code: &str, text: &str) -> Error {
     let (kind, what) = match code {
         sqlstate::INVALID_PASSWORD => (ErrorKind::Denied, "refuses this user and password: correct them"),
@@ -62,11 +64,11 @@ pub(super) fn refused(location: &str, code: &str, text: &str) -> Error {
             ErrorKind::Mismatch,
             "has a table for locks already, and clients of a second one would not exclude its clients. Name the schema that you mean with ?schema=NAME",
         ),
-        // Jobs keep their state in the table `tenure_note`.
         sqlstate::UNDEFINED_TABLE if text.contains("tenure_note") => {
             (ErrorKind::Missing, "lacks the table for the state of jobs. Run `tenure migrate`")
         }
-        // `tenure_verify` runs in the program's own transaction, which may be in another database or schema than the locks.
+        // `tenure_verify` runs in the program's own transaction, which may be in another database or schema than the
+        // locks.
         sqlstate::UNDEFINED_FUNCTION if text.contains("tenure_verify") => (
             ErrorKind::Missing,
             "has no locks where this transaction looks. Begin it in the locks' database, with their schema in its search_path",
@@ -96,8 +98,7 @@ pub(super) fn refused(location: &str, code: &str, text: &str) -> Error {
             "found a name with two meanings. If a column of that name was added to tenure_lock, rename it as \
              `tenure doctor` shows",
         ),
-        // These errors are transient. The first three come while tables and functions are being replaced, and the rest if
-        // transactions conflict or the statement was cancelled.
+        // The first three come while tables and functions are being replaced.
         sqlstate::INTERNAL_ERROR
         | sqlstate::DATATYPE_MISMATCH
         | sqlstate::NOT_IN_PREREQUISITE_STATE
@@ -114,6 +115,7 @@ pub(super) fn refused(location: &str, code: &str, text: &str) -> Error {
         }
         _ => (ErrorKind::Unsupported, "refused the statement"),
     };
+
     Error::new(kind, format!("{location} {what} ({code} {text})")).with_cause(cause(code, text))
 }
 
@@ -123,8 +125,7 @@ pub(super) fn cause(code: &str, text: &str) -> Cause {
         sqlstate::INVALID_PASSWORD => Cause::WrongLogin,
         sqlstate::INVALID_AUTHORIZATION => Cause::Refused,
         sqlstate::TOO_MANY_CONNECTIONS => Cause::Full,
-        // `tenure_verify` runs in the program's own transaction. If the function is missing there, that transaction looks in the wrong
-        // database or schema, so a migration would not help.
+        // The program's own transaction looks in the wrong database or schema, so a migration would not help.
         sqlstate::UNDEFINED_FUNCTION if text.contains("tenure_verify") => Cause::Other,
         sqlstate::UNDEFINED_TABLE | sqlstate::UNDEFINED_FUNCTION | sqlstate::UNDEFINED_OBJECT => Cause::NeedsMigration,
         _ => Cause::Other,

@@ -52,60 +52,63 @@ pub(crate) use self::locks::verify::verify;
 ///
 /// # The tables
 ///
-/// `tenure --store URL migrate` creates the tables and their functions, and [`migrate`](Self::migrate) does the same. For a
-/// migration tool, [`MIGRATION`](Self::MIGRATION) has the SQL. The user needs `SELECT, INSERT, UPDATE, DELETE` on `tenure_lock`,
-/// `tenure_request` and `tenure_note`. The rows of locks that nobody uses any more are deleted after a minute or more.
+/// `tenure --store URL migrate` creates the tables and their functions, and [`migrate`](Self::migrate) does the same.
+/// For a migration tool, [`MIGRATION`](Self::MIGRATION) has the SQL. The user needs `SELECT, INSERT, UPDATE, DELETE` on
+/// `tenure_lock`, `tenure_request` and `tenure_note`. The rows of locks that nobody uses any more are deleted after a
+/// minute or more.
 ///
 /// # Notifications
 ///
-/// The store listens on one more connection. Each notification wakes all connections that listen in the database, so a hand-over
-/// takes longer with many clients. If notifications do not arrive, as through PgBouncer in transaction mode, waiters ask again every 5 to
-/// 100 ms. Give a direct connection for them in the URL: `?listen_url=postgres%3A%2F%2F…`.
+/// The store listens on one more connection. Each notification wakes all connections that listen in the database, so a
+/// hand-over takes longer with many clients. If notifications do not arrive, as through PgBouncer in transaction mode,
+/// waiters ask again every 5 to 100 ms. Give a direct connection for them in the URL: `?listen_url=postgres%3A%2F%2F…`.
 ///
 /// # Transactions
 ///
-/// [`Guard::verify`](crate::Guard::verify) makes sure that nobody else gets the lock before your own transaction has committed.
+/// [`Guard::verify`](crate::Guard::verify) makes sure that nobody else gets the lock before your own transaction has
+/// committed.
 ///
 /// # Durability
 ///
-/// A grant is on the disk before it is acknowledged, also with `synchronous_commit = off`. A crash may undo a release of the last moment,
-/// and then the lock is free after its ttl. A standby that takes over may lack the last grants, unless it is one of the
-/// `synchronous_standby_names`. The store waits for those also with `synchronous_commit = local`, and fails if the wait is cancelled.
-/// [Over the program's own client](Self::over), the user needs the role `pg_read_all_stats` to notice that.
+/// A grant is on the disk before it is acknowledged, also with `synchronous_commit = off`. A crash may undo a release
+/// of the last moment, and then the lock is free after its ttl. A standby that takes over may lack the last grants,
+/// unless it is one of the `synchronous_standby_names`. The store waits for those also with
+/// `synchronous_commit = local`, and fails if the wait is cancelled. [Over the program's own client](Self::over), the
+/// user needs the role `pg_read_all_stats` to notice that.
 ///
 /// # Further options of the URL
 ///
 /// `docs/stores/postgres.md` has the common options.
 ///
 /// * `tcp_user_timeout` is 5 s by default. A number means milliseconds, but values up to 300 mean seconds.
-/// * `keepalives_idle`, `keepalives_interval` and `keepalives_count` are 20 s, 2.5 s and 3. Only lower values take effect.
+/// * `keepalives_idle`, `keepalives_interval` and `keepalives_count` are 20 s, 2.5 s and 3. Only lower values take
+///   effect.
 /// * **Times** also take units, as in `connect_timeout=1500ms`.
 /// * **As in libpq:** `host`, `hostaddr`, `port`, `dbname`, `user`, `password`, `passfile`, `service`, `options`,
 ///   `application_name`, `fallback_application_name`, `keepalives`, `load_balance_hosts`, `channel_binding`, `sslmode`,
-///   `sslrootcert`, `sslcrl`, `sslcert`, `sslkey`, `sslnegotiation`, `sslsni`, `sslcertmode`, `ssl_min_protocol_version`,
-///   `ssl`, `requiressl`.
-/// * **Other clients' spellings:** `ApplicationName`, `connectTimeout`, `keepalives_retries`, `ssl-mode`, `ssl-root-cert`,
-///   `ssl-ca`, `ssl-cert`, `ssl-key`, `sslmode=no-verify`, and `sslaccept=strict` for `verify-full`.
-/// * **Ignored:** `client_encoding`, `sslcompression`, `sslpassword`, `ssl_max_protocol_version`, `krbsrvname`, `gsslib`,
-///   `gssdelegation`, `min_protocol_version`, `max_protocol_version`, `supa`, `workaround`, `connection_limit`, `pool_timeout`,
-///   `socket_timeout`, `statement_cache_size`, `statement-cache-capacity`, `prepared_statements`, `prepareThreshold`, `pool`,
-///   `pool_mode`, `pool_max_conns`, `pool_min_conns`, `encoding`, `charset`, `serverVersion`, `timezone`, `TimeZone`,
-///   `uselibpqcompat`.
+///   `sslrootcert`, `sslcrl`, `sslcert`, `sslkey`, `sslnegotiation`, `sslsni`, `sslcertmode`,
+///   `ssl_min_protocol_version`, `ssl`, `requiressl`.
+/// * **Other clients' spellings:** `ApplicationName`, `connectTimeout`, `keepalives_retries`, `ssl-mode`,
+///   `ssl-root-cert`, `ssl-ca`, `ssl-cert`, `ssl-key`, `sslmode=no-verify`, and `sslaccept=strict` for `verify-full`.
+/// * **Ignored:** `client_encoding`, `sslcompression`, `sslpassword`, `ssl_max_protocol_version`, `krbsrvname`,
+///   `gsslib`, `gssdelegation`, `min_protocol_version`, `max_protocol_version`, `supa`, `workaround`,
+///   `connection_limit`, `pool_timeout`, `socket_timeout`, `statement_cache_size`, `statement-cache-capacity`,
+///   `prepared_statements`, `prepareThreshold`, `pool`, `pool_mode`, `pool_max_conns`, `pool_min_conns`, `encoding`,
+///   `charset`, `serverVersion`, `timezone`, `TimeZone`, `uselibpqcompat`.
 ///
 /// Any other option is refused by name. tenure differs from `psql` in these ways:
 ///
-/// * `verify-full` without a root file trusts the system's authorities. A certificate file that the URL names must exist. A
-///   repeated `host` adds a host.
+/// * `verify-full` without a root file trusts the system's authorities. A certificate file that the URL names must
+///   exist. A repeated `host` adds a host.
 /// * Kerberos, OAuth, keys with a passphrase and the curve P-521 are not supported. With a server on that curve,
 ///   `sslmode=prefer` connects without TLS.
-/// * It refuses safeguards that it cannot check: `gssencmode=require`, `sslcertmode=require`, `sslcrldir`, `requirepeer`, and
-///   `require_auth` except for `scram-sha-256` with `channel_binding=require`.
+/// * It refuses safeguards that it cannot check: `gssencmode=require`, `sslcertmode=require`, `sslcrldir`,
+///   `requirepeer`, and `require_auth` except for `scram-sha-256` with `channel_binding=require`.
 #[derive(Clone)]
 pub struct Postgres(Arc<Inner>);
 
 struct Inner {
     database: connection::database::Database,
-    /// Passes notifications on to the tasks of this process.
     hub: Hub,
     /// The channel of this client's notifications; empty without notifications.
     inbox: Inbox,
@@ -117,10 +120,11 @@ struct Inner {
 }
 
 impl Postgres {
-    /// The SQL that creates the tables and their functions, in one statement. It can be run again, also by a later version.
+    /// The SQL that creates the tables and their functions, in one statement. It can be run again, also by a later
+    /// version.
     ///
-    /// It waits and fails as [`migrate`](Self::migrate) does. If it has to lock a table, clients wait until the transaction ends,
-    /// so give it a transaction of its own.
+    /// It waits and fails as [`migrate`](Self::migrate) does. If it has to lock a table, clients wait until the
+    /// transaction ends, so give it a transaction of its own.
     pub const MIGRATION: &str = concat!(
         include_str!("sql/begin.sql"),
         include_str!("sql/tables.sql"),
@@ -135,14 +139,14 @@ impl Postgres {
     const REPAIR: &str =
         concat!(include_str!("sql/begin.sql"), include_str!("sql/repair.sql"), include_str!("sql/end.sql"));
 
-    /// Connects to the database at a URL: `postgres://user:password@host:port/database`, with the options of `psql`. Like
-    /// `psql`, it takes what the URL leaves out from the `PG*` variables and `~/.pgpass`.
+    /// Connects to the database at a URL: `postgres://user:password@host:port/database`, with the options of `psql`.
+    /// Like `psql`, it takes what the URL leaves out from the `PG*` variables and `~/.pgpass`.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Missing`] without the table, [`ErrorKind::Invalid`] for an invalid URL, [`ErrorKind::Denied`] for a wrong login or
-    /// missing rights, [`ErrorKind::Mismatch`] if one table for locks hides another, and [`ErrorKind::Unavailable`]
-    /// if the server does not answer.
+    /// [`ErrorKind::Missing`] without the table, [`ErrorKind::Invalid`] for an invalid URL, [`ErrorKind::Denied`] for a
+    /// wrong login or missing rights, [`ErrorKind::Mismatch`] if one table for locks hides another, and
+    /// [`ErrorKind::Unavailable`] if the server does not answer.
     ///
     /// # Cancel safety
     ///
@@ -165,13 +169,14 @@ impl Postgres {
 
     /// Creates the tables and their functions at a URL, or brings them up to date.
     ///
-    /// It keeps no lock on a table that is up to date. If it has to change a table that is in use, it waits for half a second at a time, so that
-    /// renewals get through, and gives up after about 10 s.
+    /// It keeps no lock on a table that is up to date. If it has to change a table that is in use, it waits for half a
+    /// second at a time, so that renewals get through, and gives up after about 10 s.
     ///
     /// # Errors
     ///
-    /// As [`connect`](Self::connect). It is also [`ErrorKind::Unavailable`] if it has given up, if `pg_restore` has yet to complete the
-    /// tables, or if a table lacks its primary key. A restore may be about to add that key, so only [`repair`](Self::repair) adds it.
+    /// As [`connect`](Self::connect). It is also [`ErrorKind::Unavailable`] if it has given up, if `pg_restore` has yet
+    /// to complete the tables, or if a table lacks its primary key. A restore may be about to add that key, so only
+    /// [`repair`](Self::repair) adds it.
     ///
     /// # Cancel safety
     ///
@@ -180,11 +185,11 @@ impl Postgres {
         PostgresServer::new(url)?.migrate_locks().await
     }
 
-    /// Adds the primary keys that a failed restore has left out, and then [migrates](Self::migrate). Of several rows with one key,
-    /// it keeps the latest. `tenure migrate --repair` does the same.
+    /// Adds the primary keys that a failed restore has left out, and then [migrates](Self::migrate). Of several rows
+    /// with one key, it keeps the latest. `tenure migrate --repair` does the same.
     ///
-    /// **Call it only if no restore is running**, and never at each start. A restore could then fail to load the holds, and the
-    /// histories and pauses of jobs.
+    /// **Call it only if no restore is running**, and never at each start. A restore could then fail to load the holds,
+    /// and the histories and pauses of jobs.
     ///
     /// # Errors
     ///
@@ -201,8 +206,9 @@ impl Postgres {
 
     /// A store on connections that the program has, such as a pool. A statement uses a connection only while it runs.
     ///
-    /// **Locks over your connections are only renewed while their runtime runs**, and while the pool has a free connection. If the
-    /// program blocks that runtime for a ttl, it loses them. A store with a URL renews on tenure's own thread instead.
+    /// **Locks over your connections are only renewed while their runtime runs**, and while the pool has a free
+    /// connection. If the program blocks that runtime for a ttl, it loses them. A store with a URL renews on tenure's
+    /// own thread instead.
     ///
     /// ```no_run
     /// # async fn example(client: tokio_postgres::Client) -> tenure::Result<()> {
@@ -216,13 +222,13 @@ impl Postgres {
 }
 
 impl Inner {
-    /// A store that no client uses must keep no connection open. So this turns three things on or off: the pool's idle connections,
-    /// the upkeep, and the listener for notifications.
+    /// A store that no client uses must keep no connection open.
     fn set_used(&self, is_used: bool) {
-        // If this process is the child of a fork, it has inherited the store, and the connections belong to the parent.
+        // In the child of a fork, the connections belong to the parent.
         if self.database.process.has_forked() {
             return;
         }
+
         if let Connections::Own(pool) = &self.database.connections {
             pool.keep_idle(is_used);
         }
@@ -249,13 +255,13 @@ impl fmt::Debug for Postgres {
 #[async_trait]
 impl Store for Postgres {
     async fn apply(&self, key: &Key, op: &Op) -> Result<Reply> {
-        // Of all operations, only an acquisition marks the store as used. The mark keeps the connections open until a closing client calls
-        // `flush`. A release or a renewal may still come after `flush`. If those set the mark too, the connections would never close.
+        // A release or a renewal may still come after a closing client has called `flush`. If those marked the store as
+        // used too, the connections would never close.
         if let Op::Acquire(_) = op {
             self.0.set_used(true);
         }
+
         let reply = locks::apply::one(&self.0, key, op).await;
-        // The upkeep checks the table in the background. Only after a successful operation may it also delete the rows of unused locks.
         let may_delete_unused_rows = reply.is_ok();
         upkeep::start_if_due(&self.0, may_delete_unused_rows);
         reply
@@ -305,7 +311,6 @@ impl Store for Postgres {
     }
 
     async fn flush(&self) {
-        // A client is done when it is closed and holds no lock.
         let are_all_clients_done = self.0.hub.are_all_clients_done();
         self.0.set_used(!are_all_clients_done);
     }

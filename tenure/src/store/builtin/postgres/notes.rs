@@ -1,6 +1,4 @@
-//! Notes, in the table `tenure_note`. A *note* is a small value with a version that never expires, such as the state of a job.
-//!
-//! [`Database`] replaces each `@` in a statement with the schema of the tables.
+//! Notes, in the table `tenure_note`.
 
 use async_trait::async_trait;
 
@@ -12,7 +10,8 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
 use crate::store::shared::{Note, NoteStore};
 
-/// The update also runs for a lower version, because only then does it return the row that a concurrent writer has committed.
+/// The update also runs for a lower version, because only then does it return the row that a concurrent writer has
+/// committed.
 const RAISE: &str = r"
     INSERT INTO @tenure_note AS note SELECT $1, $2::numeric, $3::bytea
     FROM set_config('synchronous_commit', replace(current_setting('synchronous_commit'), 'off', 'on'), true)
@@ -36,8 +35,7 @@ impl NoteStore for Database {
         match answer.as_str() {
             "" => Ok(None),
             "standby" => {
-                // The next call should reach the primary. So this sends a write, which the standby refuses. After that refusal, the pool
-                // closes the connection, and opens a new one when it needs one.
+                // A refused write makes the pool close this connection, so that the next call can reach the primary.
                 let _ = self.query(StatementClass::QUICK, WRITE_WITHOUT_EFFECT, &[]).await;
                 let what = "is a standby, whose state of jobs may be old. Connect to the primary";
                 Err(Error::new(ErrorKind::Unavailable, format!("{} {what}", self.location())))

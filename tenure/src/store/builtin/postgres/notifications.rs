@@ -1,8 +1,6 @@
-//! Notifications: one connection listens on this client's channel, which is called its *inbox*. The *hub* passes the notifications on
-//! to the tasks of this process.
+//! Notifications: one connection listens on this client's channel, which is its inbox.
 //!
-//! A *pooler* is a proxy such as PgBouncer. In *transaction mode*, it may run each transaction of a connection in another *backend*,
-//! which is a process of the server. `LISTEN` does not work through such a pooler.
+//! `LISTEN` does not work through a pooler in transaction mode.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +23,8 @@ use crate::store::shared::net::listener::keep_listening;
 
 /// How long the notification that tests the connection may take.
 const TEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often [`connect_unless_pooled`] compares backends if a pooler may be in between. A busy pooler may pass a round by chance.
+/// How often [`connect_unless_pooled`] compares backends if a pooler may be in between. A busy pooler may pass a round
+/// by chance.
 const ROUNDS_FOR_POOLER: u32 = 12;
 /// Returns a [`Backend`].
 const BACKEND: &str = "SELECT concat_ws(' ', pid, coalesce(extract(epoch FROM backend_start), 0), extract(epoch FROM clock_timestamp())) \
@@ -46,27 +45,29 @@ struct Backend {
 }
 
 impl Listener {
-    /// Connects with these options, and starts the task that listens. Returns `None` if the connection leads to a pooler in transaction
-    /// mode, or if a test notification that `database` sends does not arrive.
+    /// Connects with these options, and starts the task that listens. Returns `None` if the connection leads to a
+    /// pooler in transaction mode, or if a test notification that `database` sends does not arrive.
     pub(super) async fn open(options: Options, database: &Database, hub: Hub) -> Result<Option<Self>> {
         if options.is_pooler {
             return Ok(None);
         }
+
         let env = Env::system();
         let connector = Connector::new(options);
         let random_id = env.random_bits();
         let inbox = Inbox::from(format!("tenure_{random_id:032x}"));
         let Some(mut session) = connect_unless_pooled(&connector, database).await? else { return Ok(None) };
         subscribe(&connector, &session, &inbox).await?;
+
         send(database, &inbox, "test").await?;
-        // `timeout` returns `None` if the time runs out, and `recv` returns `None` if the connection ends.
         let has_arrived = env.timeout(TEST_TIMEOUT, session.notifications.recv()).await.flatten().is_some();
         if !has_arrived {
-            // The cause may be a pooler that `connect_unless_pooled` has missed. We unsubscribe, because the subscription would
-            // otherwise stay on a backend that other programs use.
+            // The cause may be a pooler that `connect_unless_pooled` has missed. We unsubscribe, because the
+            // subscription would otherwise stay on a backend that other programs use.
             let _ = session.client.batch_execute(&format!("UNLISTEN {inbox}")).await;
             return Ok(None);
         }
+
         let task = Executor::OwnThread.spawn(listen(connector.clone(), inbox.clone(), hub, Some(session)));
         Ok(Some(Self { inbox, connector, task: Mutex::new(task) }))
     }
@@ -93,11 +94,11 @@ impl Drop for Listener {
     }
 }
 
-/// Opens a connection for listening. Returns `None` if it leads to a pooler in transaction mode, where a `LISTEN` would stay on a
-/// backend that others use.
+/// Opens a connection for listening. Returns `None` if it leads to a pooler in transaction mode, where a `LISTEN` would
+/// stay on a backend that others use.
 ///
-/// The function asks both the new connection and `database`, which has the store's other connections, for their backends. Two signs
-/// show such a pooler: both get the same backend, or the new connection moves to another backend.
+/// The function asks both the new connection and `database`, which has the store's other connections, for their
+/// backends. Two signs show such a pooler: both get the same backend, or the new connection moves to another backend.
 async fn connect_unless_pooled(connector: &Arc<Connector>, database: &Database) -> Result<Option<Session>> {
     let database_backend = Backend::of_database(database).await?;
     let mut session = connector.connect().await?;
@@ -106,14 +107,14 @@ async fn connect_unless_pooled(connector: &Arc<Connector>, database: &Database) 
     if shares_backend {
         return Ok(None);
     }
-    // The server starts a new backend for each direct connection. `database_backend` answered just before we connected, so a new backend
-    // has started after that answer. An older backend belongs to a pooler, and only several rounds show whether that pooler is in
-    // transaction mode.
+
+    // A direct connection gets a new backend, which has started after `database_backend` answered. An older backend
+    // belongs to a pooler, and only several rounds show whether that pooler is in transaction mode.
     let is_new_backend = session_backend.started_at > database_backend.answered_at;
     let rounds = if is_new_backend { 1 } else { ROUNDS_FOR_POOLER };
     for round in 0..rounds {
-        // A pooler may hand out its backends in a circle. If all rounds had the same number of statements, the new connection could
-        // get the same backend in each round, and would look direct. So the number alternates.
+        // A pooler may hand out its backends in a circle. If all rounds had the same number of statements, the new
+        // connection could get the same backend in each round, and would look direct. So the number alternates.
         let statements_of_database = if round % 2 == 0 { 2 } else { 1 };
         for _ in 0..statements_of_database {
             let is_shared = Backend::of_database(database).await?.pid == session_backend.pid;
@@ -121,11 +122,13 @@ async fn connect_unless_pooled(connector: &Arc<Connector>, database: &Database) 
                 return Ok(None);
             }
         }
+
         let has_moved = Backend::of_session(&mut session, connector).await?.pid != session_backend.pid;
         if has_moved {
             return Ok(None);
         }
     }
+
     Ok(Some(session))
 }
 
@@ -159,14 +162,13 @@ async fn subscribe(connector: &Connector, session: &Session, inbox: &str) -> Res
     }
 }
 
-/// Passes notifications on to the hub, and connects again whenever the connection ends. `first_session` is a connection that has
-/// subscribed already. If there is one, it is used first.
+/// Passes notifications on to the hub, and connects again whenever the connection ends. `first_session` is a connection
+/// that has subscribed already. If there is one, it is used first.
 async fn listen(connector: Arc<Connector>, inbox: Inbox, hub: Hub, mut first_session: Option<Session>) {
-    // The `async move` block below is created once for each connection, so it must capture references, and not the values.
     let connector = &connector;
     let inbox: &str = &inbox;
     let hub = &hub;
-    // `keep_listening` calls the closure again whenever its future has ended.
+
     keep_listening(Env::system(), hub.clone(), |link_to_hub| {
         let subscribed = first_session.take();
         async move {
@@ -178,7 +180,8 @@ async fn listen(connector: Arc<Connector>, inbox: Inbox, hub: Hub, mut first_ses
                     session
                 }
             };
-            // All waiters have to ask the store again, because they may have missed a notification while nobody listened.
+
+            // Waiters may have missed a notification while nobody listened.
             link_to_hub.confirm_and_wake_waiters();
             while let Some(text) = session.notifications.recv().await {
                 match request_to_wake(&text) {
@@ -192,11 +195,13 @@ async fn listen(connector: Arc<Connector>, inbox: Inbox, hub: Hub, mut first_ses
     .await;
 }
 
-/// Reads a *wake-up*, which only tells one waiter to ask the store again, and returns that waiter. `None` for any other notification.
+/// Reads a *wake-up*, which only tells one waiter to ask the store again, and returns that waiter. `None` for any other
+/// notification.
 fn request_to_wake(text: &str) -> Option<RequestId> {
     if let Some(id) = text.strip_prefix("wake ") {
         return RequestId::parse(id);
     }
+
     // Earlier versions of tenure write a wake-up as `granted ID 1`: a grant with the fence 1.
     let id = text.strip_prefix("granted ")?.strip_suffix(" 1")?;
     RequestId::parse(id)

@@ -1,7 +1,6 @@
 //! Finds the table for locks. Clients of two tables would not exclude each other, so it never guesses.
 //!
-//! Each schema of a database may have such a table. The *named* schemas are those that the URL or the builder names. The *rule* is the
-//! SQL function `tenure_apply`, which carries out any operation on a lock. A database with an old migration lacks it.
+//! Each schema of a database may have such a table. The *named* schemas are those that the URL or the builder names.
 
 #![cfg_attr(not(feature = "internals"), allow(unreachable_pub, reason = "`PostgresServer` returns the tables"))]
 
@@ -19,7 +18,7 @@ pub struct LockTable {
     pub schema: String,
     /// The position of the schema in the search path, if it is there.
     position: Option<usize>,
-    /// The schema is only in the search path because it has the user's name.
+    /// The schema is only in the search path as `$user`, because it has the user's name.
     is_implied: bool,
     /// The user has the right `USAGE` on the schema.
     may_enter: bool,
@@ -72,7 +71,8 @@ pub(super) const TABLES: &str = "
 impl LockTable {
     /// Whether the server has the rule, and this user has the rights that the rule needs.
     ///
-    /// It fails if the table lacks its primary key. The SQL functions of older migrations do not notice that themselves.
+    /// It fails if the table lacks its primary key. The SQL functions of older migrations do not notice that
+    /// themselves.
     pub(super) fn has_rule(&self, location: &str) -> Result<bool> {
         if self.has_key {
             Ok(self.has_apply && self.has_all_rights)
@@ -81,8 +81,8 @@ impl LockTable {
         }
     }
 
-    /// The position of its schema among the `named` ones, or in the search path if none are named. `None` if the client does not look
-    /// in that schema.
+    /// The position of its schema among the `named` ones, or in the search path if none are named. `None` if the client
+    /// does not look in that schema.
     fn rank(&self, named: &[String]) -> Option<usize> {
         if named.is_empty() { self.position } else { named.iter().position(|name| *name == self.schema) }
     }
@@ -97,7 +97,8 @@ impl LockTable {
     }
 }
 
-/// Picks the table again, for a store that is already open and uses the table in `our_schema`. `rows` is the result of [`TABLES`].
+/// Picks the table again, for a store that is already open and uses the table in `our_schema`. `rows` is the result of
+/// [`TABLES`].
 ///
 /// It fails if our table still exists, but another table now comes first and so *hides* it.
 pub(super) fn find_again(location: &str, rows: &[String], named: &[String], our_schema: &str) -> Result<LockTable> {
@@ -106,6 +107,7 @@ pub(super) fn find_again(location: &str, rows: &[String], named: &[String], our_
     if !is_our_table_hidden {
         return Ok(chosen);
     }
+
     let what = format!("a new table for locks in the schema {:?} hides the one in {our_schema:?}", chosen.schema);
     Err(Error::new(
         ErrorKind::Mismatch,
@@ -115,7 +117,8 @@ pub(super) fn find_again(location: &str, rows: &[String], named: &[String], our_
 
 /// Picks the table to use from the rows of [`TABLES`], and returns it with all other tables.
 ///
-/// It is the table in the first of the `named` schemas that has one. If no schemas are named, the search path takes their place.
+/// It is the table in the first of the `named` schemas that has one. If no schemas are named, the search path takes
+/// their place.
 pub(super) fn choose(location: &str, rows: &[String], named: &[String]) -> Result<LockTables> {
     let mut tables = Vec::new();
     for row in rows {
@@ -128,8 +131,6 @@ pub(super) fn choose(location: &str, rows: &[String], named: &[String]) -> Resul
         return Err(Error::new(ErrorKind::Missing, format!("{location} {what}")).with_cause(Cause::NeedsMigration));
     }
 
-    // The rank of a table is the position of its schema among those in which the client looks. A table in any other schema has no
-    // rank, and comes last.
     tables.sort_by_key(|table| table.rank(named).unwrap_or(usize::MAX));
     let table = tables.remove(0);
     let others = tables;
@@ -137,9 +138,9 @@ pub(super) fn choose(location: &str, rows: &[String], named: &[String]) -> Resul
         return Err(error_for_table_out_of_sight(location, &table));
     }
 
-    // In the search path, `$user` stands for the schema with the user's name. `is_implied` says that only `$user` leads to the table.
     let is_found_by_user_name = named.is_empty() && table.is_implied;
-    // If the search path has a second table, other users would take that second table, and their locks would not exclude ours.
+    // If the search path has a second table, other users would take that second table, and their locks would not
+    // exclude ours.
     if is_found_by_user_name && let Some(second_table) = others.iter().find(|other| other.is_in_search_path()) {
         return Err(error_for_two_tables(location, &table, second_table));
     }

@@ -1,4 +1,5 @@
-//! The error codes of Postgres that the store tells apart. They are text, because the program's own client passes them on as text.
+//! The error codes of Postgres that the store tells apart. They are text, because the program's own client passes them
+//! on as text.
 
 pub(super) const PROTOCOL_VIOLATION: &str = "08P01";
 pub(super) const READ_ONLY_TRANSACTION: &str = "25006";
@@ -27,8 +28,8 @@ pub(super) const INTERNAL_ERROR: &str = "XX000";
 /// Our own code, from `sql/begin.sql`.
 pub(super) const TABLE_IN_OTHER_SCHEMA: &str = "TN001";
 
-/// Whether the connection has failed or the server is shutting down. The server may then have carried out the statement. A connection
-/// pooler sends such codes when it has lost the server.
+/// Whether the connection has failed or the server is shutting down. The server may then have carried out the
+/// statement. A connection pooler sends such codes when it has lost the server.
 pub(super) fn is_away(code: &str) -> bool {
     code.starts_with("08") || code.starts_with("57P") || code == COMPLETION_UNKNOWN
 }

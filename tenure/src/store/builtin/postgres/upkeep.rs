@@ -1,7 +1,7 @@
-//! What a client does from time to time while it uses locks: it deletes unused rows, and notices a migration.
+//! Periodic maintenance while a client uses locks: it deletes unused rows, and notices a migration.
 //!
-//! A *check* looks at the table for locks again. A *cleaning* goes through all names of that table in *batches*, and deletes the rows of
-//! unused locks. The *rule* is the SQL function `tenure_apply`, which a database with an old migration lacks.
+//! A *check* looks at the table for locks again. A *cleaning* goes through all names of that table in batches, and
+//! deletes the rows of unused locks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,7 +37,8 @@ pub(super) struct Upkeep {
 }
 
 struct State {
-    /// The result of the last check: whether the server [has the rule](Upkeep::has_rule), or the reason why the table is unusable.
+    /// The result of the last check: whether the server [has the rule](Upkeep::has_rule), or the reason why the table
+    /// is unusable.
     last_check: Result<bool>,
     checked_at: Moment,
     /// When the next batch of a cleaning is due.
@@ -71,28 +72,29 @@ impl Upkeep {
     }
 }
 
-/// The work that is due.
 struct Due {
     check: bool,
     clean: bool,
 }
 
-/// Starts a check and a batch of a cleaning in the background, each only if it is due. Without `may_write` it deletes nothing, so a
-/// client that only reads never writes.
+/// Starts a check and a batch of a cleaning in the background, each only if it is due. Without `may_write` it deletes
+/// nothing, so a client that only reads never writes.
 pub(super) fn start_if_due(store: &Arc<Inner>, may_write: bool) {
     let now = Env::system().now();
     let mut state = store.upkeep.state.lock();
     let is_table_usable = state.last_check.is_ok();
     let pause = if is_table_usable { PAUSE } else { PAUSE_WHILE_UNUSABLE };
     let due = Due { check: now - state.checked_at >= pause, clean: may_write && now >= state.clean_at };
+
     if due.check {
         state.checked_at = now;
     }
     if due.clean {
-        // No second batch must begin while this one runs. The check and then the batch each take at most `TIME_LIMIT`. When the
-        // batch ends, it sets the real time of the next one.
+        // No second batch must begin while this one runs. The check and then the batch each take at most `TIME_LIMIT`.
+        // When the batch ends, it sets the real time of the next one.
         state.clean_at = now + 2 * TIME_LIMIT;
     }
+
     if due.check || due.clean {
         store.database.executor().spawn(work_while_used(store.clone(), due));
     }
@@ -108,33 +110,32 @@ async fn work_while_used(store: Arc<Inner>, due: Due) {
             Env::system().timeout(TIME_LIMIT, clean_batch(&store)).await;
         }
     };
+
     let mut is_used = store.upkeep.is_used.subscribe();
     tokio::select! {
         biased;
-        // The last client has closed, so the work is dropped.
         _ = is_used.wait_for(|is_used| !is_used) => {}
         () = work => {}
     }
 }
 
-/// Looks at the table for locks again, in order to notice a migration, a missing primary key, or a new table in another schema that
-/// comes before ours in the search path. It stores the result in `last_check`. While that is an error, all operations on locks fail.
+/// Notices a migration, a missing primary key, or a new table that hides ours. While `last_check` is an error, all
+/// operations on locks fail. If the check fails for another reason, the last result stays.
 async fn check_table(store: &Inner) {
     let Inner { database, upkeep, .. } = store;
-    // If the query fails, the store keeps the result of the last check.
     let Ok(rows) = database.query(StatementClass::QUICK, schema::TABLES, &[]).await else { return };
-    // The check has to look where the store's statements look: in their schema, or in the search path if they name none.
+
+    // The check has to look where the store's statements look: in their schema, or in the search path if they name
+    // none.
     let named_schemas = match &database.schema {
         Some(schema) => vec![schema.to_string()],
         None => Vec::new(),
     };
     let schema_of_our_table = &upkeep.schema;
     let check_result = match schema::find_again(database.location(), &rows, &named_schemas, schema_of_our_table) {
-        // `has_rule` fails if the table lacks its primary key.
         Ok(table) => table.has_rule(database.location()),
-        // Another table comes before ours in the search path. Both tables could grant the same lock, so operations have to fail.
+        // Both tables could grant the same lock, so operations have to fail.
         Err(error) if error.kind() == ErrorKind::Mismatch => Err(error),
-        // After any other error, the store keeps the result of the last check.
         Err(_) => return,
     };
     upkeep.state.lock().last_check = check_result;
@@ -144,15 +145,17 @@ async fn check_table(store: &Inner) {
 async fn clean_batch(store: &Inner) {
     let Inner { database, upkeep, .. } = store;
     let cleaned_up_to = upkeep.state.lock().cleaned_up_to.clone();
-    // `tenure_clean` deletes unused rows among the names after `cleaned_up_to`, and returns the last name that it has looked at. It
-    // returns an empty name at the end of the table. An error counts as an empty name, and so also ends this cleaning.
+    // `tenure_clean` returns the last name that it has looked at, or an empty one at the end of the table. An error
+    // also ends this cleaning.
     let statement = "SELECT @tenure_clean($1)";
     let last_name = database.query_one(StatementClass::SLOW, statement, &[&cleaned_up_to]).await.unwrap_or_default();
+
     let is_first_batch = cleaned_up_to.is_empty();
-    // The table of requests is cleaned once in each cleaning. Only a database with the rule has that table.
+    // Only a database with the rule has the table of requests.
     if is_first_batch && upkeep.has_rule().unwrap_or(false) {
         let _ = database.query(StatementClass::SLOW, DELETE_ORPHANED_REQUESTS, &[]).await;
     }
+
     let pause = if last_name.is_empty() { PAUSE } else { PAUSE_BETWEEN_BATCHES };
     let mut state = upkeep.state.lock();
     state.clean_at = Env::system().now() + pause;

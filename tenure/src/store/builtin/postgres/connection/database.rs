@@ -1,7 +1,6 @@
 //! Runs the store's statements: over our pool or the program's client, and in the schema that has the tables.
 //!
-//! In a statement, an `@` before the name of a table or function stands for that schema. A *pooler* is a proxy such as PgBouncer, which
-//! may run each statement in another session of the server.
+//! In a statement, an `@` before the name of a table or function stands for that schema.
 
 use std::sync::Arc;
 
@@ -23,10 +22,11 @@ pub(crate) type CloneClient = Arc<dyn Fn() -> Box<dyn PostgresClient> + Send + S
 
 /// How often a statement is sent again after a serialization failure.
 const RETRIES: u32 = 100;
-/// The same for a statement that [reads the table](Reservation::reading_table). It serves several locks, and one busy lock must not
-/// delay the others for long.
+/// The same for a statement that [reads the table](Reservation::reading_table). It serves several locks, and one busy
+/// lock must not delay the others for long.
 const RETRIES_WHEN_READING_TABLE: u32 = 2;
-/// Locks the table as a writer. A transaction that reads the table before its functions write it can deadlock with `REINDEX`.
+/// Locks the table as a writer. A transaction that reads the table before its functions write it can deadlock with
+/// `REINDEX`.
 const LOCK_TABLE_AS_WRITER: &str = "writer AS (DELETE FROM @tenure_lock WHERE false), ";
 
 #[derive(Clone)]
@@ -36,8 +36,8 @@ pub(crate) enum Connections {
     /// The program's client.
     Borrowed {
         clone_client: CloneClient,
-        /// Limits the statements that are in the program's pool at once. That pool serves in the order of arrival, so a renewal would
-        /// have to wait behind all of them. Renewals need no permit.
+        /// Limits the statements that are in the program's pool at once. That pool serves in the order of arrival, so a
+        /// renewal would have to wait behind all of them. Renewals need no permit.
         permits: Arc<Semaphore>,
     },
 }
@@ -52,7 +52,7 @@ pub(crate) struct Database {
     pub(crate) process: Process,
 }
 
-/// The right to send one statement. A statement has an `@` before the names of our tables and functions.
+/// The right to send one statement.
 pub(crate) struct Reservation<'a> {
     database: &'a Database,
     connection: ReservedConnection<'a>,
@@ -93,7 +93,8 @@ impl Database {
         }
     }
 
-    /// Runs `work` in a task of its own. Other callers may depend on the work, and this caller's future might never be polled again.
+    /// Runs `work` in a task of its own. Other callers may depend on the work, and this caller's future might never be
+    /// polled again.
     pub(crate) fn start(&self, work: impl Future<Output = ()> + Send + 'static) {
         match self.executor() {
             Executor::OwnThread => {
@@ -110,15 +111,14 @@ impl Database {
         &self,
         work: impl Future<Output = Result<T>> + Send + 'static,
     ) -> Result<T> {
-        // This fails in the child of a fork, where the connections belong to the parent.
         self.process.check_not_forked()?;
         let (task, result) = split_into_task_and_result(work);
         self.start(task);
         result.await
     }
 
-    /// Waits until a statement can be sent: for a connection of our pool, or for a permit to use the program's client. Call it in a
-    /// [task](Self::start).
+    /// Waits until a statement can be sent: for a connection of our pool, or for a permit to use the program's client.
+    /// Call it in a [task](Self::start).
     pub(crate) fn reserve(&self, class: StatementClass) -> BoxFuture<'_, Result<Reservation<'_>>> {
         Box::pin(async move {
             let connection = match &self.connections {
@@ -127,7 +127,8 @@ impl Database {
                     ReservedConnection::Own(reserved)
                 }
                 Connections::Borrowed { clone_client, permits } => {
-                    // A renewal must not wait behind other statements, so it needs no permit. The semaphore is never closed.
+                    // A renewal must not wait behind other statements, so it needs no permit. The semaphore is never
+                    // closed.
                     let permit = if class.is_renewal { None } else { permits.clone().acquire_owned().await.ok() };
                     ReservedConnection::Borrowed { clone_client, _permit: permit }
                 }
@@ -136,8 +137,9 @@ impl Database {
         })
     }
 
-    /// Turns the error for a missing table into a transient one, if the tables were there when the store was opened. A restore drops
-    /// the tables and creates them again, and callers that wait for a lock must not give up because of that.
+    /// Turns the error for a missing table into a transient one, if the tables were there when the store was opened. A
+    /// restore drops the tables and creates them again, and callers that wait for a lock must not give up because of
+    /// that.
     fn treat_missing_as_outage(&self, error: Error) -> Error {
         let is_gone = self.had_all_tables_at_open && error.kind() == ErrorKind::Missing;
         if is_gone { Error::with_source(ErrorKind::Unavailable, error.to_string(), error) } else { error }
@@ -197,6 +199,7 @@ impl Database {
         let database = self.clone();
         let statement = statement.to_owned();
         let parameters: Vec<String> = parameters.iter().map(ToString::to_string).collect();
+
         Box::pin(self.in_task(async move {
             let reservation = database.reserve(class).await?;
             let parameters: Vec<&str> = parameters.iter().map(String::as_str).collect();
@@ -209,8 +212,9 @@ impl Database {
 }
 
 impl Reservation<'_> {
-    /// Marks the reservation for a statement that serves several locks, and reads the table for locks itself, and not only through our
-    /// functions. The server has to plan it each time: a prepared one would keep scanning a table that has grown since.
+    /// Marks the reservation for a statement that serves several locks, and reads the table for locks itself, and not
+    /// only through our functions. The server has to plan it each time: a prepared one would keep scanning a table that
+    /// has grown since.
     pub(crate) fn reading_table(self) -> Self {
         Self { reads_table: true, ..self }
     }
@@ -224,24 +228,24 @@ impl Reservation<'_> {
     pub(crate) async fn write(self, statement: &str, parameters: &[&str]) -> Result<Vec<String>> {
         let database = self.database;
         let rows = self.run(&self.full_statement(Kind::Write, statement), parameters).await?;
-        // `standby::confirm` may have to ask the server how far the standbys are. Each such question makes a reservation of its own, so
-        // this reservation has to end first.
+        // Each question about the standbys makes a reservation of its own, so this one has to end first.
         drop(self);
+
         // The questions count as renewals, so that they do not wait behind other statements.
         let class = StatementClass { is_renewal: true, ..StatementClass::QUICK };
-        // A log position is a place in the server's write-ahead log. This query returns no row once the standbys have reached that place.
         let ask_how_far_standbys_are = |log_position: String| async move {
             database.query(class, standby::UNCONFIRMED_POSITION, &[&log_position]).await
         };
         standby::confirm(database.location(), rows, ask_how_far_standbys_are).await
     }
 
-    /// The SQL that is sent for a statement. It has the schema in the place of each `@`, and makes the settings that the statement needs.
+    /// The SQL that is sent for a statement. It has the schema in the place of each `@`, and makes the settings that
+    /// the statement needs.
     ///
-    /// A pooler keeps no setting of a session. So the statement is wrapped in a query whose `WHERE` calls `set_config`, in conditions
-    /// that are always true. Postgres checks such a condition, which has no columns, before it reads any row.
+    /// A pooler keeps no setting of a session. So the statement is wrapped in a query whose `WHERE` calls `set_config`,
+    /// in conditions that are always true. Postgres checks such a condition, which has no columns, before it reads any
+    /// row.
     fn full_statement(&self, kind: Kind, statement: &str) -> String {
-        // The schema is `None` if the session's search path finds the tables, or if the statement uses none of them.
         let schema = match &self.database.schema {
             Some(schema) if statement.contains('@') => Some(quoted(schema)),
             _ => None,
@@ -252,8 +256,8 @@ impl Reservation<'_> {
         };
         let statement = statement.replace('@', &prefix);
 
-        // Our SQL functions name their tables without a schema, so they need the schema as their search path. The argument `true`
-        // limits the setting to this transaction. `set_config` returns the new value, which is never empty, so `<> ''` is always true.
+        // Our SQL functions name their tables without a schema. The argument `true` limits the setting to this
+        // transaction. `set_config` returns the new value, which is never empty.
         let condition_that_sets_path =
             schema.map(|schema| format!("(SELECT set_config('search_path', {}, true)) <> ''", literal(&schema)));
         let mut conditions: Vec<&str> = Vec::new();
@@ -263,22 +267,21 @@ impl Reservation<'_> {
         if kind == Kind::Write {
             conditions.push(standby::WAIT_FOR_STANDBYS);
         }
-        // The statement needs no wrapper if it makes no settings, and does not have to lock the table.
         if conditions.is_empty() && !self.reads_table {
             return statement;
         }
 
-        // If the statement reads the table, it has to begin by locking the table as a writer. Otherwise it could deadlock with `REINDEX`.
         let lock_table_sql = if self.reads_table { LOCK_TABLE_AS_WRITER.replace('@', &prefix) } else { String::new() };
-        // If somebody cancels a commit's wait for the standbys, the commit succeeds with only a warning. The program's client does not
-        // pass that warning on. So over that client, a write that is going to wait for standbys appends a mark to its rows. When
-        // `standby::confirm` sees the mark, it asks the server whether the standbys have the write.
+        // The program's client does not pass on the warning about an unconfirmed commit. The mark makes
+        // `standby::confirm` ask the server instead.
         let is_borrowed = matches!(self.database.connections, Connections::Borrowed { .. });
         let append_mark_sql = if kind == Kind::Write && is_borrowed { standby::APPEND_MARK } else { "" };
         let all_conditions = if conditions.is_empty() { "true" } else { &conditions.join(" AND ") };
+
         // With both optional parts, the SQL looks like this:
         //
-        //   WITH writer AS (…), result (answer) AS MATERIALIZED (…) SELECT answer || CASE … END FROM result WHERE … AND …
+        //   WITH writer AS (…), result (answer) AS MATERIALIZED (…) SELECT answer || CASE … END FROM result WHERE … AND
+        //   …
         format!(
             "WITH {lock_table_sql}result (answer) AS MATERIALIZED ({statement}) \
              SELECT answer{append_mark_sql} FROM result WHERE {all_conditions}"
@@ -291,8 +294,8 @@ impl Reservation<'_> {
         loop {
             match self.send(statement, parameters).await {
                 Ok(rows) => return Ok(rows),
-                // The session has a stricter isolation level than READ COMMITTED, and somebody else has changed the row first. The
-                // statement has done nothing, and its next run sees the new row.
+                // The session has a stricter isolation level than READ COMMITTED, and somebody else has changed the row
+                // first. The statement has done nothing, and its next run sees the new row.
                 Err(PostgresError::Refused { code, .. })
                     if code == sqlstate::SERIALIZATION_FAILURE && retries_left > 0 =>
                 {

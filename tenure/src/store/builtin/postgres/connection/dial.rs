@@ -1,7 +1,6 @@
 //! Opens one connection as libpq would: to the first host that suits, with the TLS and the password that apply to it.
 //!
-//! A *target* is a kind of server that the option `target_session_attrs` asks for, such as the primary. A host *suits* if it is of that
-//! kind. A *location* is a server's URL without the password, as messages show it.
+//! A host *suits* if it is of the kind that the [`Target`] asks for, such as the primary.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -28,7 +27,8 @@ use crate::store::shared::net::dial;
 use crate::store::shared::net::server::KnownServer;
 use crate::store::shared::net::tls::{Tls, Verify};
 
-/// How long an attempt runs alone, before the next host or address is tried beside it. An attempt includes TLS and the login.
+/// How long an attempt runs alone, before the next host or address is tried beside it. An attempt includes TLS and the
+/// login.
 const HEAD_START: Duration = Duration::from_millis(500);
 
 /// Opens connections to one database.
@@ -57,6 +57,7 @@ impl Connector {
         } else {
             0
         };
+
         Arc::new(Self {
             options,
             first_host: AtomicUsize::new(first_host),
@@ -65,13 +66,14 @@ impl Connector {
         })
     }
 
-    /// From now on, refuses a connection whose search path leads to another table for locks. That table would grant the same locks
-    /// a second time.
+    /// From now on, refuses a connection whose search path leads to another table for locks. That table would grant the
+    /// same locks a second time.
     pub(crate) fn expect_table_in(&self, schema: &str) {
         self.schema.get_or_init(|| schema.to_owned());
     }
 
-    /// Fails if the session's search path leads to another table for locks than the one that the store [expects](Self::expect_table_in).
+    /// Fails if the session's search path leads to another table for locks than the one that the store
+    /// [expects](Self::expect_table_in).
     async fn check_table(&self, session: &Session, location: &str) -> Result<()> {
         let Some(ours) = self.schema.get() else { return Ok(()) };
         let rows = session.client.query_typed(schema::TABLES, &[]).await.map_err(|error| explain(location, error))?;
@@ -91,39 +93,42 @@ impl Connector {
         2 * *self.options.config.get_connect_timeout().unwrap_or(&SILENCE_LIMIT)
     }
 
-    /// Opens a connection. The options have one or two targets, the preferred one first, and this tries all hosts for each target in turn.
+    /// Opens a connection. The options have one or two targets, the preferred one first, and this tries all hosts for
+    /// each target in turn.
     pub(crate) fn connect(self: &Arc<Self>) -> BoxFuture<'_, Result<Session>> {
         Box::pin(async move {
             let host_count = self.options.hosts.len();
-            // An attempt sets this if its host has answered, but is not the kind of server that was wanted.
             let found_wrong_kind = Arc::new(AtomicBool::new(false));
             let mut errors = Vec::new();
             for target in self.options.targets {
                 let first_host = self.first_host.load(Relaxed);
-                // The hosts are tried in a circle, which begins with the one that has last suited.
                 let host_order = (0..host_count).map(|offset| (first_host + offset) % host_count);
-                // These futures have not started yet. `dial::first_success` starts them `HEAD_START` apart.
                 let attempts =
                     host_order.map(|host_index| self.try_host(host_index, *target, &found_wrong_kind)).collect();
                 match dial::first_success(&Env::system(), HEAD_START, attempts).await {
                     Ok(session) => return Ok(session),
                     Err(errors_of_hosts) => errors = errors_of_hosts,
                 }
-                // The user should see a lasting error, such as a refused login, and not get a server of the second choice instead.
+
+                // The user should see a lasting error, such as a refused login, and not get a server of the second
+                // choice instead.
                 let has_lasting_error = errors.iter().any(|error| !error.is_transient());
                 if has_lasting_error {
                     break;
                 }
-                // The next target can only help if a host was rejected for its kind. The other hosts would only fail again.
+                // The next target can only help if a host was rejected for its kind. The other hosts would only fail
+                // again.
                 if !found_wrong_kind.load(Relaxed) {
                     break;
                 }
             }
+
             Err(self.most_useful_error(errors))
         })
     }
 
-    /// Connects to the host at this index of the options within the time limit. After a success, later connections try that host first.
+    /// Connects to the host at this index of the options within the time limit. After a success, later connections try
+    /// that host first.
     ///
     /// It sets `found_wrong_kind` if the host answers, but is not the `target` kind of server.
     async fn try_host(
@@ -139,20 +144,21 @@ impl Connector {
         let attempt = async move {
             connector.try_addresses(&connector.options.hosts[host_index], target, &found_wrong_kind).await
         };
-        // `KnownServer` remembers how slow this server has been, and extends the limit for a slow one. Its `connect` returns `None`
-        // if the time runs out.
+
+        // `KnownServer` extends the limit for a server that has been slow.
         let Some(result) = KnownServer::find_or_create(location).connect(limit, Box::pin(attempt)).await else {
             let advice = "Check the host and port, or raise connect_timeout";
             let message = format!("{location} did not accept a connection within {limit:?}. {advice}");
             return Err(Error::new(ErrorKind::Unavailable, message).with_cause(Cause::Silent));
         };
+
         let session = result?;
         self.first_host.store(host_index, Relaxed);
         Ok(session)
     }
 
-    /// Tries each address of a host, until one leads to the `target` kind of server. It sets `found_wrong_kind` if an address leads to
-    /// another kind.
+    /// Tries each address of a host, until one leads to the `target` kind of server. It sets `found_wrong_kind` if an
+    /// address leads to another kind.
     async fn try_addresses(&self, host: &Host, target: Target, found_wrong_kind: &AtomicBool) -> Result<Session> {
         let location = &host.location;
         let try_address = |address| async move {
@@ -163,26 +169,30 @@ impl Connector {
                 let why = "is not the kind of server that target_session_attrs asks for. Locks need the primary";
                 return Err(Error::new(ErrorKind::Unavailable, format!("{location} {why}")));
             }
+
             self.check_table(&session, location).await?;
             Ok(session)
         };
-        // These futures have not started yet. `dial::first_success` starts them `HEAD_START` apart.
+
         let attempts = addresses_of(host).await?.into_iter().map(try_address).collect();
         dial::first_success(&Env::system(), HEAD_START, attempts).await.map_err(|errors| self.most_useful_error(errors))
     }
 
-    /// Picks the error to report after all attempts have failed: the first one that is not transient, or otherwise the first of all.
+    /// Picks the error to report after all attempts have failed: the first one that is not transient, or otherwise the
+    /// first of all.
     fn most_useful_error(&self, mut errors: Vec<Error>) -> Error {
         // Without any error, there was no address to try.
         if errors.is_empty() {
             let message = format!("{} has no address. Correct the host", self.options.location);
             return Error::new(ErrorKind::Unavailable, message);
         }
+
         let first_lasting = errors.iter().position(|error| !error.is_transient());
         errors.swap_remove(first_lasting.unwrap_or(0))
     }
 
-    /// Connects to one address of a host, and logs in. If `address` is `None`, the host's name is the folder of a Unix socket.
+    /// Connects to one address of a host, and logs in. If `address` is `None`, the host's name is the folder of a Unix
+    /// socket.
     async fn log_in(&self, host: &Host, address: Option<IpAddr>) -> Result<Session> {
         let location = &host.location;
         let mut config = self.options.config.clone();
@@ -194,11 +204,12 @@ impl Connector {
             config.user(self.system_user(location).await?);
         }
         let lookup = self.add_password(&mut config, host).await?;
+
         // The login is tried even if the lookup has found no password, because the server may need none.
         let opened = self.try_tls_modes(config, address, location, &lookup.advice_if_refused).await;
         let is_refused = opened.as_ref().is_err_and(|error| error.kind() == ErrorKind::Denied);
-        // A `thread_error` says that the file of passwords was not read, because no thread could be started for that. The file may have
-        // the right password, so that error is the real cause of a refusal.
+
+        // The unread file of passwords may have the right one, so `thread_error` is the real cause of a refusal.
         if is_refused && let Some(thread_error) = lookup.thread_error {
             return Err(thread_error);
         }
@@ -210,6 +221,7 @@ impl Connector {
         if let Some(user) = self.user.get() {
             return Ok(user);
         }
+
         // The error is transient, because the lookup also fails while a directory service is down.
         let why = "has no user, and this process's user name cannot be found. Give one in the URL, or by PGUSER";
         let nameless = || Error::new(ErrorKind::Unavailable, format!("{location} {why}"));
@@ -217,8 +229,9 @@ impl Connector {
         Ok(self.user.get_or_init(|| user))
     }
 
-    /// Opens the connection, with each mode of TLS that `sslmode` allows, until one works. For example, `sslmode=prefer` tries TLS first,
-    /// and then plain text. `password_advice` goes into the error if the server refuses the password.
+    /// Opens the connection, with each mode of TLS that `sslmode` allows, until one works. For example,
+    /// `sslmode=prefer` tries TLS first, and then plain text. `password_advice` goes into the error if the server
+    /// refuses the password.
     async fn try_tls_modes(
         &self,
         mut config: Config,
@@ -226,21 +239,19 @@ impl Connector {
         location: &str,
         password_advice: &str,
     ) -> Result<Session> {
-        // Without an address, the connection uses a Unix socket. Like libpq, this uses no TLS there.
+        // Like libpq, this uses no TLS on a Unix socket.
         let modes = if address.is_some() { self.options.ssl_modes } else { &[SslMode::Disable] };
         let mut errors = Vec::new();
         for &mode in modes {
             let config = config.ssl_mode(mode).clone();
             let tls = self.tls(mode).await?;
-            // A socket belongs to the runtime that has opened it, so tenure's own background thread has to open it. The outer `Result`
-            // only says whether that thread could run the future. The inner one is the result of the login.
+            // A socket belongs to the runtime that has opened it, so tenure's own thread has to open it.
             let opening = async move { Ok(Session::open(&config, tls).await) };
             let failure = match Executor::OwnThread.run(opening).await? {
                 Ok(session) => return Ok(session),
                 Err(failure) => failure,
             };
 
-            // TLS itself may have failed, for example because of a certificate. For any other failure, this is `None`.
             let error_if_tls_failed: Option<Error> = self.options.tls.explain(location, &failure);
             let may_try_next_mode = error_if_tls_failed.is_some() || login_errors::may_depend_on_tls(&failure);
             let attempt =
@@ -249,18 +260,20 @@ impl Connector {
             if !may_try_next_mode {
                 return Err(error);
             }
-            // If all modes fail, the caller gets the error at the front. An attempt with TLS has the more useful error, so it goes there.
+
+            // An attempt with TLS has the more useful error, so that goes first.
             if mode == SslMode::Disable {
                 errors.push(error);
             } else {
                 errors.insert(0, error);
             }
         }
+
         Err(errors.swap_remove(0))
     }
 
-    /// Adds the password from the options to `config`, or else the one from the user's file of passwords. It only fails if the
-    /// options have a password that cannot be fetched.
+    /// Adds the password from the options to `config`, or else the one from the user's file of passwords. It only fails
+    /// if the options have a password that cannot be fetched.
     async fn add_password(&self, config: &mut Config, host: &Host) -> Result<PasswordLookup> {
         if let Some(password) = &self.options.password {
             config.password(password.get().await?);
@@ -281,18 +294,21 @@ impl Connector {
             database: config.get_dbname().unwrap_or(user).to_owned(),
             user: user.to_owned(),
         };
+
         let file = path.clone();
         let found_in_file = match env::run_blocking_work(move || Ok(parameters::saved_password(&file, &login))).await {
             Ok(found_in_file) => found_in_file,
-            // No thread could be started to read the file. The server may need no password, so the login goes on without one.
+            // No thread could be started to read the file. The server may need no password, so the login goes on
+            // without one.
             Err(error) => return Ok(PasswordLookup { advice_if_refused: String::new(), thread_error: Some(error) }),
         };
+
         let advice_if_refused = match found_in_file {
             Ok(password) => {
                 config.password(password);
                 format!("Correct the user, or the password in {}", path.display())
             }
-            // The file has no password for this login. That is no error yet, because the server may need none.
+            // This is no error yet, because the server may need no password.
             Err(why) => format!("{} ({why})", how_to_give_password()),
         };
         Ok(PasswordLookup { advice_if_refused, thread_error: None })
@@ -300,12 +316,13 @@ impl Connector {
 
     /// The TLS connector for one attempt. It fails if other users can use the client's private key.
     async fn tls(&self, mode: SslMode) -> Result<MakeRustlsConnect> {
-        // tokio-postgres wants a connector even for a connection without TLS. The placeholder for that case verifies nothing, so it
-        // does not have to read any certificates.
+        // tokio-postgres wants a connector even for a connection without TLS. The placeholder for that case verifies
+        // nothing, so it does not have to read any certificates.
         let placeholder = Tls { verify: Verify::Nothing, ..Tls::new(url::TLS_CONVENTIONS) };
         let tls = if mode == SslMode::Disable { &placeholder } else { &self.options.tls };
         let mut config = tls.load_config().await?;
         config.enable_sni = self.options.sends_sni;
+
         // If the options name no file for the private key, the key is in the file of the certificate.
         if let Some(key_file) = tls.key.as_ref().or(tls.cert.as_ref()) {
             refuse_exposed_key(key_file).await?;
@@ -316,7 +333,6 @@ impl Connector {
 
 /// The addresses to try for a host. The folder of a Unix socket has the single address `None`.
 async fn addresses_of(host: &Host) -> Result<Vec<Option<IpAddr>>> {
-    // If the option `hostaddr` has given the address, no name has to be resolved.
     if let Some(address) = host.address {
         return Ok(vec![Some(address)]);
     }
@@ -324,6 +340,7 @@ async fn addresses_of(host: &Host) -> Result<Vec<Option<IpAddr>>> {
     if is_folder_of_socket {
         return Ok(vec![None]);
     }
+
     match dial::addresses(&host.name, host.port).await {
         Ok(addresses) => Ok(addresses.into_iter().map(|address| Some(address.ip())).collect()),
         Err(error) => {
@@ -342,7 +359,6 @@ fn how_to_give_password() -> String {
 async fn refuse_exposed_key(key_file: &Path) -> Result<()> {
     let path = key_file.to_owned();
     let metadata = env::run_blocking_work(move || Ok(path.metadata())).await?;
-    // A file whose metadata cannot be read is not refused here.
     let Ok(metadata) = metadata else { return Ok(()) };
     let has_safe_permissions = system::has_safe_key_permissions(&metadata);
     if !has_safe_permissions {

@@ -1,6 +1,4 @@
 //! Why a login has failed, and what to do about it.
-//!
-//! The refusal may also come from a *pooler*, which is a proxy such as PgBouncer in front of the server.
 
 use std::error::Error as _;
 
@@ -25,6 +23,7 @@ pub(super) fn may_depend_on_tls(failure: &Failure) -> bool {
             return true;
         }
     }
+
     // tokio-postgres shows a failed handshake only in the text of its error.
     failure.to_string().contains("TLS handshake")
 }
@@ -44,12 +43,14 @@ impl LoginAttempt<'_> {
     pub(super) fn explain(self, failure: Failure) -> Error {
         use ErrorKind::{Denied, Invalid, Missing, Unavailable, Unsupported};
         let Self { location, mode, has_certificate, password_advice } = self;
-        // Many reasons share one code, and the errors of tokio-postgres itself have none. So the arms below also look for words in the text.
+        // Many reasons share one code, and the errors of tokio-postgres itself have none. Only the text tells them
+        // apart.
         let (code, text) = match failure.as_db_error() {
             Some(answer) => (answer.code().code(), answer.message().to_owned()),
             None => (NO_CODE, failure.source().map(ToString::to_string).unwrap_or_default()),
         };
         let has = |words| text.contains(words);
+
         let (kind, what, advice) = match code {
             // tokio-postgres itself has given up.
             NO_CODE if has("password missing") => (Denied, "wants a password", password_advice),
@@ -88,8 +89,8 @@ impl LoginAttempt<'_> {
             sqlstate::PROTOCOL_VIOLATION | sqlstate::INTERNAL_ERROR if is_pooler_full(&text) => {
                 (Unavailable, "is a pooler that accepts no further connection", "Lower pool_size, or raise its limit")
             }
-            // The pooler's own login has failed, and the text quotes the server's answer to it. This arm must come before the next
-            // ones, which would mistake that answer for a refusal of our login.
+            // The pooler's own login has failed, and the text quotes the server's answer to it. This arm must come
+            // before the next ones, which would mistake that answer for a refusal of our login.
             sqlstate::PROTOCOL_VIOLATION if has("server_login_retry") => {
                 (Unavailable, "is a pooler that cannot log in to its server", "See its log")
             }
@@ -112,12 +113,11 @@ impl LoginAttempt<'_> {
                 "is a pooler that refuses an option",
                 "Remove options and PGOPTIONS; schema=NAME names a schema",
             ),
-            // The error is not specific to a login. So we call the `explain` of `errors.rs`, which is for any error of Postgres.
             _ => return explain(location, failure),
         };
+
         let detail = format!("{code} {text}");
         let message = format!("{location} {what} ({}). {advice}", detail.trim());
-        // The cause is an enum value such as `WrongLogin`. Other code decides by that value, and not by the message.
         let cause = cause(code, &text);
         Error::with_source(kind, message, failure).with_cause(cause)
     }

@@ -1,6 +1,4 @@
 //! One open connection.
-//!
-//! A commit is *unconfirmed* if the server has made it, but has stopped waiting for its synchronous standby. The server then sends a warning.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -36,8 +34,8 @@ pub(crate) struct Session {
     unconfirmed_commits: Arc<AtomicU64>,
 }
 
-/// The task of a connection. It ends by itself once the client is gone and the server has replied. A silent server never replies, so
-/// dropping this ends the task a moment later.
+/// The task of a connection. It ends by itself once the client is gone and the server has replied. A silent server
+/// never replies, so dropping this ends the task a moment later.
 pub(crate) struct SessionTask(Option<JoinHandle<()>>);
 
 impl SessionTask {
@@ -59,13 +57,14 @@ impl Drop for SessionTask {
 }
 
 impl Session {
-    /// Connects, and starts the task that reads and writes the socket. That task also passes notifications on, and counts the warnings
-    /// about unconfirmed commits.
+    /// Connects, and starts the task that reads and writes the socket. That task also passes notifications on, and
+    /// counts the warnings about unconfirmed commits.
     pub(super) async fn open(config: &Config, tls: MakeRustlsConnect) -> Result<Self, Failure> {
         let (client, mut connection) = config.connect(tls.clone()).await?;
         let (notification_sender, notifications) = mpsc::unbounded_channel();
         let unconfirmed_commits = Arc::new(AtomicU64::new(0));
         let unconfirmed_commits_of_task = unconfirmed_commits.clone();
+
         let task = Executor::OwnThread.spawn(async move {
             // Polling for messages also sends the client's statements and receives their replies.
             while let Some(message) = poll_fn(|context| connection.poll_message(context)).await {
@@ -84,6 +83,7 @@ impl Session {
                 }
             }
         });
+
         Ok(Self {
             client,
             task: SessionTask(task),
@@ -95,8 +95,8 @@ impl Session {
         })
     }
 
-    /// How many commits of this connection were unconfirmed. The server's warning comes before its reply to the commit, so the count is
-    /// up to date when that reply arrives.
+    /// How many commits of this connection were unconfirmed. The server's warning comes before its reply to the commit,
+    /// so the count is up to date when that reply arrives.
     pub(crate) fn unconfirmed_commits(&self) -> u64 {
         self.unconfirmed_commits.load(Relaxed)
     }
@@ -108,8 +108,8 @@ impl Session {
             let values: Vec<_> = parameters.iter().map(|parameter| parameter as &(dyn ToSql + Sync)).collect();
             return self.client.query(prepared, &values).await;
         }
-        // The statement is not prepared yet. In order to save a round trip, it runs unprepared now, and is prepared for its later runs
-        // at the same time.
+
+        // To save a round trip, the first run is unprepared, and the statement is prepared at the same time.
         let values = typed(parameters);
         let types = vec![Type::TEXT; parameters.len()];
         let (rows, prepared) =
@@ -123,8 +123,8 @@ impl Session {
 
     /// Runs a statement without preparing it. The first call also sets the session's `lock_timeout`.
     ///
-    /// Our SQL functions have a `lock_timeout` of their own. But a statement that names a table itself waits for the lock on that table
-    /// before any function runs, so it needs the limit in the session.
+    /// Our SQL functions have a `lock_timeout` of their own. But a statement that names a table itself waits for the
+    /// lock on that table before any function runs, so it needs the limit in the session.
     pub(super) async fn query_unprepared(&self, statement: &str, parameters: &[&str]) -> Result<Vec<Row>, Failure> {
         let set_timeout_once = async {
             let was_set = self.has_lock_timeout.swap(true, Relaxed);
@@ -132,7 +132,8 @@ impl Session {
                 let _ = self.client.batch_execute("SET lock_timeout = '3s'").await;
             }
         };
-        // `join` polls the `SET` first, so the server gets it first. The statement is sent without waiting for the reply to the `SET`.
+
+        // `join` polls the `SET` first, so the server gets it first.
         let ((), rows) = join(set_timeout_once, self.client.query_typed(statement, &typed(parameters))).await;
         rows
     }
@@ -148,8 +149,8 @@ impl Session {
             Target::Standby => (IS_STANDBY, true),
             Target::Primary => (IS_STANDBY, false),
         };
+
         let rows = self.client.query_typed(question, &[]).await?;
-        // The result is one row with one boolean. Any other result counts as the wrong kind of server.
         let Some(row) = rows.first() else { return Ok(false) };
         let answer: Option<bool> = row.try_get(0).ok();
         Ok(answer == Some(expected_answer))

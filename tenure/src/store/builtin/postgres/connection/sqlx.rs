@@ -1,13 +1,13 @@
 //! The pools, connections and transactions of sqlx.
 //!
-//! sqlx prepares each statement with parameters in a round trip of its own, even one without a name. A pooler in transaction mode
-//! may run it on another connection. So the parameters go into the statement's text.
+//! sqlx prepares each statement with parameters in a round trip of its own, even one without a name. A pooler in
+//! transaction mode may run it on another connection. So the parameters go into the statement's text.
 
 use super::user_connection::literal;
 
 /// The statement with a quoted value in the place of each `$1`, `$2` and so on.
 ///
-/// A *token* is such a placeholder, or a whole text in quotes. A quoted text is copied as it is, so a `$1` inside it is not replaced.
+/// A `$1` inside quotes is not replaced.
 fn with_values(statement: &str, parameters: &[&str]) -> String {
     let mut text = String::new();
     let mut rest = statement;
@@ -17,8 +17,7 @@ fn with_values(statement: &str, parameters: &[&str]) -> String {
         text.push_str(before);
         match value_for(token, parameters) {
             Some(value) => {
-                // For example, `$1` becomes `(E'deploy'::text)`. The cast gives the value the type that a real parameter would have.
-                // The parentheses keep both together, as one expression.
+                // The cast gives the value the type that a real parameter would have.
                 text.push('(');
                 text.push_str(&literal(value));
                 text.push_str("::text)");
@@ -37,7 +36,7 @@ fn token_length(text: &str) -> usize {
         let digits = rest.bytes().take_while(u8::is_ascii_digit).count();
         return opening.len() + digits;
     }
-    // `opening` is a quote, and the token ends with the next quote of the same kind.
+
     match rest.find(opening) {
         Some(length_between_quotes) => length_between_quotes + 2 * opening.len(),
         // The closing quote is missing.
@@ -52,8 +51,8 @@ fn value_for<'a>(token: &str, parameters: &[&'a str]) -> Option<&'a str> {
     parameters.get(index).copied()
 }
 
-/// Implements our traits for one version of sqlx, whose crates are `$core` and `$postgres`. `$sql` turns a `&str` into what that version
-/// accepts as a query.
+/// Implements our traits for one version of sqlx, whose crates are `$core` and `$postgres`. `$sql` turns a `&str` into
+/// what that version accepts as a query.
 macro_rules! clients {
     ($module:ident, $core:ident, $postgres:ident, $sql:path) => {
         mod $module {

@@ -1,7 +1,8 @@
 //! Makes sure that the synchronous standbys have a write before it is acknowledged.
 //!
-//! A commit waits for them, unless `synchronous_commit` is `off` or `local`. If somebody cancels that wait, the commit succeeds with
-//! a warning. Our own connections see the warning. A client of the program does not pass it on, so the store asks the server.
+//! A commit waits for them, unless `synchronous_commit` is `off` or `local`. If somebody cancels that wait, the commit
+//! succeeds with a warning. It is then *unconfirmed*, and a failover may undo it. Our own connections see the warning.
+//! A client of the program does not pass it on, so the store asks the server.
 
 use std::time::Duration;
 
@@ -19,8 +20,9 @@ pub(super) const WAIT_FOR_STANDBYS: &str = "(SELECT current_setting('synchronous
 pub(super) const APPEND_MARK: &str = " || CASE WHEN current_setting('synchronous_standby_names') <> ''
     AND current_setting('synchronous_commit') <> 'off' AND txid_current_if_assigned() IS NOT NULL THEN '!' ELSE '' END";
 
-/// Takes a position in the log. An empty text means the present end of the log. Returns that position if too few standbys have it, and
-/// otherwise no row. A user without `pg_read_all_stats` only sees that a standby is connected.
+/// Takes a position in the write-ahead log. An empty text means the present end of the log. Returns that position if
+/// too few standbys have it, and otherwise no row. A user without `pg_read_all_stats` only sees that a standby is
+/// connected.
 pub(super) const UNCONFIRMED_POSITION: &str = "
     SELECT wanted::text FROM coalesce(nullif($1, '')::pg_lsn, pg_current_wal_flush_lsn()) wanted,
         current_setting('synchronous_standby_names') names
@@ -33,10 +35,10 @@ const PAUSES: [u64; 8] = [1, 2, 4, 8, 16, 64, 128, 512];
 
 /// Returns the rows of a write once the standbys have that write, and fails if they do not get it in time.
 ///
-/// Only a write whose rows end with the [mark](APPEND_MARK) `!` needs this check. The rows are returned without the mark.
+/// Only a write whose rows end with the [mark](APPEND_MARK) `!` needs this check. The rows are returned without the
+/// mark.
 ///
-/// `ask` runs [`UNCONFIRMED_POSITION`] for a position in the server's write-ahead log. Its result is that position if the standbys
-/// still lack it, and empty if they have it.
+/// `ask` runs [`UNCONFIRMED_POSITION`].
 pub(super) async fn confirm<F>(location: &str, mut rows: Vec<String>, ask: impl Fn(String) -> F) -> Result<Vec<String>>
 where
     F: Future<Output = Result<Vec<String>>>,
@@ -51,28 +53,29 @@ where
     if !is_marked {
         return Ok(rows);
     }
-    // We first ask with an empty position, which means the present end of the log. A standby that has the log up to there also has our
-    // write. If the standbys lack that position, the answer names it. From then on we ask for that fixed position, because the end
-    // of the log moves on with the writes of others.
+
+    // A standby that has the log up to its present end also has our write. Later rounds ask for that same position,
+    // because the end moves on with the writes of others.
     let mut position = String::new();
     for pause in PAUSES {
         let mut answer_rows = match ask(position).await {
             Ok(answer_rows) => answer_rows,
-            // The write was made, so the error must not say that nothing has changed. `NoReply` says that the outcome is unknown.
+            // The write was made, so the error must not say that nothing has changed.
             Err(error) => return Err(Error::with_source(ErrorKind::NoReply, unconfirmed(location).to_string(), error)),
         };
         let Some(lacking_position) = answer_rows.pop() else {
-            // The standbys have caught up.
             return Ok(rows);
         };
+
         position = lacking_position;
         Env::system().sleep(Duration::from_millis(pause)).await;
     }
+
     Err(unconfirmed(location))
 }
 
-/// Whether this is the warning that a commit has stopped waiting for a standby. The warning's text depends on the server's language, so
-/// this looks at the name of the server's function that has sent it.
+/// Whether this is the warning that a commit has stopped waiting for a standby. The warning's text depends on the
+/// server's language, so this looks at the name of the server's function that has sent it.
 pub(super) fn is_unconfirmed_commit(notice: &DbError) -> bool {
     notice.routine() == Some("SyncRepWaitForLSN")
 }

@@ -12,9 +12,9 @@ use crate::store::builtin::postgres::sqlstate::{is_away, may_follow_commit};
 
 /// A way to run statements on a Postgres server: a connection, a pool or a transaction that the program has.
 ///
-/// `tokio-postgres` has it for its client and its transactions. With the feature `sqlx`, so have the pool, the connection and the
-/// transactions of sqlx 0.8, and with `sqlx-09` those of 0.9. For others, write a type with this one method.
-/// `examples/postgres_pool.rs` has one for `deadpool-postgres`.
+/// `tokio-postgres` has it for its client and its transactions. With the feature `sqlx`, so have the pool, the
+/// connection and the transactions of sqlx 0.8, and with `sqlx-09` those of 0.9. For others, write a type with this one
+/// method. `examples/postgres_pool.rs` has one for `deadpool-postgres`.
 #[async_trait]
 pub trait PostgresClient: Send {
     /// Runs a statement once. All parameters have the type `text`, and so has the only column of the result.
@@ -55,25 +55,22 @@ impl PostgresError {
         Self::Refused { code: code.to_owned(), message: message.to_owned() }
     }
 
-    /// Turns this into an error of this crate. `location` is the server, as messages name it.
     pub(crate) fn explain(self, location: &str) -> Error {
         match self {
             Self::NotSent(error) => match error.downcast::<Error>() {
-                // The error comes from tenure's own pool, so it already has its explanation.
+                // An error from tenure's own pool already has its explanation.
                 Ok(ours) => *ours,
                 Err(error) => {
                     let message = format!("{location} has no connection: {error}");
                     Error::with_source(ErrorKind::Unavailable, message, error)
                 }
             },
-            // The code says that the connection has failed or the server is shutting down. The server may have carried out the
-            // statement, so this counts as a missing reply.
+            // The server may have carried out the statement before it went away.
             Self::Refused { code, message } if is_away(&code) => {
                 Self::NoReply(format!("{code} {message}").into()).explain(location)
             }
             Self::Refused { code, message } => refused(location, &code, &message),
             Self::NoReply(error) => match error.downcast_ref::<Error>() {
-                // Here too, an error from tenure's own pool already has its explanation.
                 Some(ours) if ours.kind() == ErrorKind::NoReply => ours.clone(),
                 _ => {
                     let message = format!("{location} sent no reply: {error}. The statement may have been carried out");

@@ -1,7 +1,4 @@
 //! Carries out operations, and reads their answers.
-//!
-//! The server has two ways to carry out an operation. The *fast* SQL functions only serve a lock with a lone exclusive holder. The *rule*,
-//! which is the SQL function `tenure_apply`, serves any lock. A database with an old migration lacks the rule.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +15,8 @@ use crate::record::{Op, Outcome, Refusal, Reply, Role};
 use crate::store::builtin::postgres::Inner;
 use crate::store::builtin::postgres::errors::{damaged, unexpected};
 
-/// This answer says that the operation is not done, and asks the client to call the rule after a pause. It comes in two cases:
+/// This answer says that the operation is not done, and asks the client to call the rule after a pause. It comes in two
+/// cases:
 ///
 /// * A migration has added the rule since the store last looked, so the statement has only called a fast function.
 /// * The rule is that of an earlier migration, and *yields*: it lets a client go first that applies the rule itself.
@@ -38,9 +36,10 @@ pub(crate) async fn many(store: &Arc<Inner>, ops: &[(Key, Op)]) -> Vec<Result<Re
     if let Err(error) = check_usable(store) {
         return vec![Err(error); ops.len()];
     }
+
     let operations = ops.iter().map(|(key, op)| Operation::new(store, key, op)).collect();
-    // This queues all operations, so that they can share statements. It returns a future for each answer.
     let answers = join::send(store, operations);
+
     let mut replies = Vec::with_capacity(ops.len());
     for ((key, op), answer) in ops.iter().zip(answers) {
         replies.push(async move { finish(store, key, op, answer.await?).await });
@@ -48,15 +47,16 @@ pub(crate) async fn many(store: &Arc<Inner>, ops: &[(Key, Op)]) -> Vec<Result<Re
     join_all(replies).await
 }
 
-/// Fails in the child of a fork. It also fails while the table for locks lacks its primary key, or another such table comes before it
-/// in the search path.
+/// Fails in the child of a fork. It also fails while the table for locks lacks its primary key, or another such table
+/// comes before it in the search path.
 fn check_usable(store: &Inner) -> Result<()> {
     store.database.process.check_not_forked()?;
     store.upkeep.has_rule()?;
     Ok(())
 }
 
-/// Turns the server's first answer to an operation into the reply. If the operation is not done yet, this sends further statements.
+/// Turns the server's first answer to an operation into the reply. If the operation is not done yet, this sends further
+/// statements.
 ///
 /// The answer is that of a fast function, or [`LATER`], or that of the rule.
 async fn finish(store: &Arc<Inner>, key: &Key, op: &Op, mut answer: String) -> Result<Reply> {
@@ -65,11 +65,12 @@ async fn finish(store: &Arc<Inner>, key: &Key, op: &Op, mut answer: String) -> R
     if is_from_fast_function {
         let row = Answer::parse(&answer)?;
         if !row.done {
-            // When a fast function cannot do an operation, the statement goes on to call the rule. We have got the fast function's answer
-            // instead, so the database lacks the rule. `legacy` then does the rule's work in the client.
+            // The statement would have gone on to call the rule, so the database lacks it.
             return Box::pin(legacy::apply(store, key, op, row)).await;
         }
-        // A fast function only succeeds for a lone holder. So a release has ended a hold, and nobody waits behind a grant or a renewal.
+
+        // A fast function only succeeds for a lone holder. So a release has ended a hold, and nobody waits behind a
+        // grant or a renewal.
         let outcome = match op {
             Op::Release(_) => Outcome::NotHeld { was: Role::Holder },
             Op::Acquire(_) | Op::Renew(_) => Outcome::Held { fence: row.fence, until: row.until, waiting: 0 },
@@ -77,19 +78,19 @@ async fn finish(store: &Arc<Inner>, key: &Key, op: &Op, mut answer: String) -> R
         return Ok(Reply { outcome, now: row.now });
     }
 
-    // While the answer is `later`, the client pauses and calls the rule. On the last try, the rule must not yield again.
     for (position, pause) in PAUSES.into_iter().enumerate() {
         if answer != LATER {
             break;
         }
+
         Env::system().sleep(Duration::from_millis(pause)).await;
         let is_last_try = position == PAUSES.len() - 1;
         let flags = RuleFlags { is_only_operation_in_transaction: true, may_yield: !is_last_try };
         let argument = Operation::new(store, key, op).rule_argument(flags);
-        // The class tells the pool of connections that the statement may be slow, and whether it is a renewal, which goes first.
         let class = class_in_pool(op);
         answer = store.database.write_one(class, APPLY, &[&argument]).await?;
     }
+
     // The rule answers with this word if it cannot read the lock's row.
     if answer == "damaged" {
         return Err(damaged(key));

@@ -7,16 +7,17 @@
 //!
 //! A row is *kept* while another transaction has locked it.
 //!
-//! A *line* is a queue in this process, in which operations wait until a statement takes them to the server. There is one line for
-//! renewals and one for other operations. Their *joined* statements serve many locks, and skip kept rows. And there is a *line of a lock*
-//! for each lock whose row has to be waited for.
+//! A *line* is a queue in this process, in which operations wait until a statement takes them to the server. There is
+//! one line for renewals and one for other operations. Their *joined* statements serve many locks, and skip kept rows.
+//! And there is a *line of a lock* for each lock whose row has to be waited for.
 //!
-//! A statement is *under way* from the moment at which it begins to wait for a connection. It is *overdue* if it takes so long that its
-//! line stops counting it. A line sends its next statement at once, unless that statement would be tiny beside those under way. So
-//! about eight statements of similar size are under way, however far away the server is.
+//! A statement is *under way* from the moment at which it begins to wait for a connection. It is *overdue* if it takes
+//! so long that its line stops counting it. A line sends its next statement at once, unless that statement would be
+//! tiny beside those under way. So about eight statements of similar size are under way, however far away the server
+//! is.
 //!
-//! An operation goes directly to the line of its lock if the store has nothing else to do. An operation other than a renewal also
-//! goes there if that line already exists.
+//! An operation goes directly to the line of its lock if the store has nothing else to do. An operation other than a
+//! renewal also goes there if that line already exists.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::convert::Infallible;
@@ -39,8 +40,8 @@ use crate::store::builtin::postgres::connection::pool::{ROW_WAIT, SUSPECT_AFTER,
 const MAX_OPERATIONS: usize = 128;
 /// The same for the line of one lock, whose operations run the whole rule and keep a connection for themselves.
 const MAX_OPERATIONS_OF_ONE_LOCK: usize = 32;
-/// The same for a statement of renewals that has waited long for its connection. The next connection may come too late for the
-/// renewals that this statement leaves behind.
+/// The same for a statement of renewals that has waited long for its connection. The next connection may come too late
+/// for the renewals that this statement leaves behind.
 const MAX_OVERDUE_RENEWALS: usize = 32 * MAX_OPERATIONS;
 /// A line aims at so many statements of similar size under way.
 const PARALLEL_STATEMENTS: usize = 8;
@@ -52,8 +53,8 @@ pub(crate) struct WaitingLines {
     lines: Mutex<HashMap<LineId, Line>>,
     /// How many statements may wait for one row. Each takes a connection.
     statements_per_lock: usize,
-    /// Each statement that may wait for a row needs a permit. So those statements leave one connection to renewals, and one to
-    /// other locks.
+    /// Each statement that may wait for a row needs a permit. So those statements leave one connection to renewals, and
+    /// one to other locks.
     row_wait_permits: Semaphore,
     /// The joined statements of renewals that are under way.
     sent_renewals: Mutex<Vec<SentRenewals>>,
@@ -92,8 +93,8 @@ struct Statement {
     /// A random number that identifies the statement.
     number: u128,
     begun_at: Moment,
-    /// How many operations it has. This is zero only while the statement waits for a connection. With the connection, it takes the
-    /// operations that have come meanwhile.
+    /// How many operations it has. This is zero only while the statement waits for a connection. With the connection,
+    /// it takes the operations that have come meanwhile.
     operations: usize,
 }
 
@@ -127,7 +128,6 @@ struct Sending {
 
 impl WaitingLines {
     pub(crate) fn new(pool_size: usize) -> Self {
-        // Statements that wait for a row leave two connections free: one for renewals, and one for other locks.
         let connections_for_row_waits = pool_size.saturating_sub(2).max(1);
         Self {
             lines: Mutex::default(),
@@ -138,8 +138,8 @@ impl WaitingLines {
         }
     }
 
-    /// Records that a statement is about to renew these holds. The result also says which of them an earlier statement is still renewing,
-    /// if that statement is slow.
+    /// Records that a statement is about to renew these holds. The result also says which of them an earlier statement
+    /// is still renewing, if that statement is slow.
     fn begin_renewals(&self, operations: &[Operation]) -> Renewals {
         let holds: Arc<HashSet<HoldId>> = Arc::new(operations.iter().map(HoldId::of).collect());
 
@@ -148,11 +148,10 @@ impl WaitingLines {
         sent_renewals.retain(SentRenewals::is_under_way);
         sent_renewals.push(SentRenewals { sent_at: now, holds: Arc::downgrade(&holds) });
 
-        // An earlier statement counts as slow if it was sent more than this long ago.
         let slow_after = 2 * SUSPECT_AFTER;
         let mut repeated = HashSet::new();
         for earlier in sent_renewals.iter() {
-            // The list also has the statement that we have just added, but that one is never slow.
+            // The statement that we have just added is never slow.
             let is_slow = now - earlier.sent_at > slow_after;
             if is_slow && let Some(earlier_holds) = earlier.holds.upgrade() {
                 repeated.extend(earlier_holds.intersection(&holds).cloned());
@@ -166,8 +165,8 @@ impl WaitingLines {
     }
 }
 
-/// Puts each operation into a line, starts the statements that are due, and returns a future for each answer. If such a future is dropped
-/// while its operation still waits in the line, the operation is not sent.
+/// Puts each operation into a line, starts the statements that are due, and returns a future for each answer. If such a
+/// future is dropped while its operation still waits in the line, the operation is not sent.
 pub(super) fn send(
     store: &Arc<Inner>,
     operations: Vec<Operation>,
@@ -180,17 +179,16 @@ pub(super) fn send(
         let line_of_lock = LineId::of_lock(store, &operation);
         let runtime = line_of_lock.runtime;
         let line_id = if is_only_work {
-            // There is nothing to join the operation with. The line of its lock sends a single operation in a simple statement, which
-            // costs the server less than a joined one.
+            // With nothing to batch, the line of the lock sends a simple statement, which costs the server less.
             line_of_lock
         } else if operation.is_renewal {
             LineId { kind: Kind::Renewals, runtime }
         } else if lines.contains_key(&line_of_lock) {
-            // Other operations on this lock already have their own line, so this one goes behind them.
             line_of_lock
         } else {
             LineId { kind: Kind::Others, runtime }
         };
+
         let (reply_to, answer) = oneshot::channel();
         let line = lines.entry(line_id.clone()).or_default();
         line.waiting.push_back(Waiting { operation, reply_to });
@@ -198,6 +196,7 @@ pub(super) fn send(
         answers.push(receive(answer));
     }
     drop(lines);
+
     advance_each(store, line_ids);
     answers
 }
@@ -235,7 +234,6 @@ fn advance(store: &Arc<Inner>, line_id: &LineId) {
     let is_due = match line_id.kind {
         // Each statement of this line takes a connection while it waits for the row, so their number is limited.
         Kind::Lock(_) => line.under_way.len() < store.waiting_lines.statements_per_lock,
-        // The line waits for more operations if its next statement would be tiny beside those under way.
         Kind::Renewals | Kind::Others => line.waiting.len() >= line.smallest_next_statement(),
     };
     if !is_due {
@@ -243,16 +241,16 @@ fn advance(store: &Arc<Inner>, line_id: &LineId) {
     }
 
     let has_renewal = line.waiting.iter().any(|waiting| waiting.operation.is_renewal);
-    // A random number identifies the statement.
     let number = env.random_bits();
-    // The statement has no operations yet. It takes them from the line when it has got its connection.
     line.under_way.push(Statement { number, begun_at: now, operations: 0 });
     drop(lines);
+
     let sending = Sending { store: store.clone(), line_id: line_id.clone(), number };
     store.database.start(run_statement(sending, has_renewal));
 }
 
-/// The task of one statement. The line may begin its next statement when this one has ended, or earlier if this one is overdue.
+/// The task of one statement. The line may begin its next statement when this one has ended, or earlier if this one is
+/// overdue.
 async fn run_statement(sending: Sending, has_renewal: bool) {
     let overdue_after = sending.line_id.overdue_after();
     let mut work = pin!(send_and_reply(&sending, has_renewal));
@@ -262,45 +260,42 @@ async fn run_statement(sending: Sending, has_renewal: bool) {
         sending.leave_line_and_start_next();
         work.await;
     }
+
     // It does no harm if the statement has already left the line.
     sending.leave_line_and_start_next();
 }
 
-/// Waits for a connection, sends the operations that wait in the line by then, and passes the answers on to their callers. Operations that
-/// a joined statement leaves undone move to the lines of their locks.
+/// Waits for a connection, sends the operations that wait in the line by then, and passes the answers on to their
+/// callers. Operations that a joined statement leaves undone move to the lines of their locks.
 async fn send_and_reply(sending: &Sending, has_renewal: bool) {
     let Sending { store, line_id, .. } = sending;
     let may_wait_for_row = line_id.may_wait_for_row();
     let permit = if may_wait_for_row {
-        // The permits limit how many connections wait for rows at once, so this may take long.
         let acquired = store.waiting_lines.row_wait_permits.acquire().await;
-        // `acquire` only fails on a closed semaphore, and ours is never closed.
+        // The semaphore is never closed.
         acquired.ok()
     } else {
         None
     };
+
     let class = StatementClass { is_renewal: has_renewal, may_wait: may_wait_for_row };
     // If connecting fails, we still take the waiting operations, in order to send each caller the error.
     let connection_or_error = tokio::select! {
         biased;
         result = store.database.reserve(class) => result,
-        // All callers in the line have gone. The statement gives up, because the pool would otherwise go on connecting for it, even
-        // after the client has closed.
+        // The pool would otherwise go on connecting for this statement, even after the client has closed.
         () = sending.until_no_caller_waits() => return,
     };
 
     let mut taken = sending.take_operations();
     if !may_wait_for_row {
-        // Many operations on one lock would delay the other locks in this statement, so they move to the line of their lock.
         let operations_to_move = take_operations_of_crowded_locks(&mut taken);
         move_to_lines_of_their_locks(store, operations_to_move);
     }
     let (operations, mut callers): (Vec<Operation>, Vec<Caller>) =
         taken.into_iter().map(|waiting| (waiting.operation, waiting.reply_to)).unzip();
-    // If operations are left in the line, they may need the next statement.
     advance(store, line_id);
 
-    // If no connection could be got, the operations that this statement has taken fail with that error.
     let reservation = match connection_or_error {
         Ok(reservation) => reservation,
         Err(error) => {
@@ -310,6 +305,7 @@ async fn send_and_reply(sending: &Sending, has_renewal: bool) {
             return;
         }
     };
+
     // While `renewals` lives, later statements can see that these holds are being renewed.
     let renewals = match line_id.kind {
         Kind::Renewals => Some(store.waiting_lines.begin_renewals(&operations)),
@@ -317,15 +313,14 @@ async fn send_and_reply(sending: &Sending, has_renewal: bool) {
     };
     let answers = tokio::select! {
         biased;
-        // Nobody waits for the answers any more.
         () = until_all_have_gone(&mut callers) => return,
         answers = statement::run(store, reservation, &operations, may_wait_for_row) => answers,
-        // This arm never completes. It only returns the permit early if the statement hangs.
         never = return_permit_when_overdue(permit) => match never {},
     };
 
-    // After a single operation, probably only one task uses the store. This statement leaves the line before it replies, so that the
-    // task's next operation finds the store idle. An idle store sends a simple statement, which is cheaper than a joined one.
+    // After a single operation, probably only one task uses the store. This statement leaves the line before it
+    // replies, so that the task's next operation finds the store idle. An idle store sends a simple statement, which is
+    // cheaper than a joined one.
     if operations.len() == 1 {
         sending.leave_line_and_start_next();
     }
@@ -333,8 +328,8 @@ async fn send_and_reply(sending: &Sending, has_renewal: bool) {
     move_to_lines_of_their_locks(store, undone);
 }
 
-/// Takes out the operations of each *crowded* lock, which has at least [`OPERATIONS_FOR_OWN_LINE`] of them. `operations` must be
-/// sorted by lock.
+/// Takes out the operations of each *crowded* lock, which has at least [`OPERATIONS_FOR_OWN_LINE`] of them.
+/// `operations` must be sorted by lock.
 fn take_operations_of_crowded_locks(operations: &mut Vec<Waiting>) -> Vec<Waiting> {
     let mut crowded_locks = Vec::new();
     for of_one_lock in operations.chunk_by(|one, next| one.operation.name == next.operation.name) {
@@ -349,8 +344,8 @@ async fn until_all_have_gone(callers: &mut [Caller]) {
     join_all(callers.iter_mut().map(Caller::closed)).await;
 }
 
-/// Keeps a statement's permit to wait for a row until the server must have ended that wait. If the statement has no answer by then,
-/// its connection may be dead, and another statement should get the permit.
+/// Keeps a statement's permit to wait for a row until the server must have ended that wait. If the statement has no
+/// answer by then, its connection may be dead, and another statement should get the permit.
 ///
 /// The future never completes. Dropping it also returns the permit.
 async fn return_permit_when_overdue(permit: Option<SemaphorePermit<'_>>) -> Infallible {
@@ -361,10 +356,11 @@ async fn return_permit_when_overdue(permit: Option<SemaphorePermit<'_>>) -> Infa
     std::future::pending().await
 }
 
-/// Gives each caller its answer, except for the operations that a joined statement has left undone. It returns those, and they have to be
-/// sent again from the lines of their locks.
+/// Gives each caller its answer, except for the operations that a joined statement has left undone. It returns those,
+/// and they have to be sent again from the lines of their locks.
 ///
-/// `answers` has one answer for each operation, or the error of the whole statement. Only a statement of renewals has `renewals`.
+/// `answers` has one answer for each operation, or the error of the whole statement. Only a statement of renewals has
+/// `renewals`.
 fn reply(
     line_id: &LineId,
     operations: Vec<Operation>,
@@ -376,34 +372,36 @@ fn reply(
         Ok(texts) => (texts, None),
         Err(error) => (Vec::new(), Some(error)),
     };
+
     let mut remaining_texts = texts.into_iter();
     let mut undone = Vec::new();
     for (operation, reply_to) in operations.into_iter().zip(callers) {
         let answer = match &error_of_statement {
             Some(error) => Err(error.clone()),
-            // A missing answer counts as an empty text, which the caller reports as an unexpected answer.
+            // The caller reports an empty text as an unexpected answer.
             None => Ok(remaining_texts.next().unwrap_or_default()),
         };
+
         // The line of a lock is the last resort, so the answer of its statement is final.
         if line_id.may_wait_for_row() {
             let _ = reply_to.send(answer);
             continue;
         }
+
         match answer {
-            // The statement has skipped this operation, because its row is kept.
             Ok(text) if text == KEPT => {
                 let is_repeated = renewals.is_some_and(|renewals| renewals.repeated.contains(&HoldId::of(&operation)));
                 if is_repeated {
-                    // Our own earlier renewal of this hold keeps the row, because its commit is slow. Sending this renewal again from the
-                    // line of its lock would cost one more slow commit. So we let it fail instead.
+                    // Our own earlier renewal keeps the row, because its commit is slow. Sending this one again would
+                    // cost one more slow commit.
                     let error = Error::new(ErrorKind::Unavailable, "the store is slow to commit the last renewal");
                     let _ = reply_to.send(Err(error));
                 } else {
                     undone.push(Waiting { operation, reply_to });
                 }
             }
-            // An error that is not ambiguous means that the statement has done nothing. Another lock in the statement may be the
-            // cause, so the operation tries again without the others.
+            // The statement has done nothing. Another lock may be the cause, so the operation tries again without the
+            // others.
             Err(error) if !error.is_ambiguous() => undone.push(Waiting { operation, reply_to }),
             answer => {
                 let _ = reply_to.send(answer);
@@ -423,6 +421,7 @@ fn move_to_lines_of_their_locks(store: &Arc<Inner>, operations: Vec<Waiting>) {
         line.add_with_renewals_first(waiting);
         line_ids.push(line_id);
     }
+
     advance_each(store, line_ids);
 }
 
@@ -499,8 +498,8 @@ impl SentRenewals {
 }
 
 impl Sending {
-    /// Takes the operations of this statement from the line, and sorts them by lock. It also records their number in the line, which shows
-    /// that this statement no longer waits for a connection.
+    /// Takes the operations of this statement from the line, and sorts them by lock. It also records their number in
+    /// the line, which shows that this statement no longer waits for a connection.
     fn take_operations(&self) -> Vec<Waiting> {
         let mut lines = self.store.waiting_lines.lock();
         let Some(line) = lines.get_mut(&self.line_id) else { return Vec::new() };
@@ -508,16 +507,17 @@ impl Sending {
         let is_overdue = line.statement_under_way(self.number).is_none();
         let most = match self.line_id.kind {
             Kind::Lock(_) => MAX_OPERATIONS_OF_ONE_LOCK,
-            // The connection was slow to come, and the next one may come too late for any renewals that are left behind.
             Kind::Renewals if is_overdue => MAX_OVERDUE_RENEWALS,
             Kind::Renewals | Kind::Others => MAX_OPERATIONS,
         };
+
         let mut taken = line.take_waiting(most);
         if let Some(statement) = line.statement_under_way(self.number) {
-            // The count is at least one, because zero would mean that the statement still waits for a connection.
+            // Zero would mean that the statement still waits for a connection.
             statement.operations = taken.len().max(1);
         }
         drop(lines);
+
         // Every client locks the rows in this order, so no two statements wait for each other. The operations on one
         // lock keep their order.
         taken.sort_by(|one, other| one.operation.name.cmp(&other.operation.name));
@@ -577,7 +577,7 @@ impl LineId {
         matches!(self.kind, Kind::Lock(_))
     }
 
-    /// For how long a statement of this line holds up the next ones at most. After that time, it is *overdue*.
+    /// For how long a statement of this line holds up the next ones at most. After that time, it is overdue.
     fn overdue_after(&self) -> Duration {
         if self.may_wait_for_row() { ROW_WAIT } else { SUSPECT_AFTER }
     }

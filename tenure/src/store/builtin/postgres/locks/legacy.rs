@@ -1,10 +1,10 @@
-//! Locks in a database with an old migration, which lacks the rule in SQL. The *rule* decides how an operation changes a lock's *record*
-//! of holders and waiters. Here the client applies the rule itself, and replaces the lock's row if the row is still the same.
+//! Locks in a database with an old migration, which lacks the rule in SQL. The client applies the rule itself, and
+//! replaces the lock's row if the row is still the same.
 //!
 //! It is safe beside all other clients of such a database, but a distant client may have to try many times.
 //!
-//! A *verified transaction* is a transaction of a program that keeps the lock until it ends. The record does not show it, but it has locked
-//! the row, so the server refuses writes. An *inbox* is the channel on which a client gets notifications. A client without one polls.
+//! The record does not show a verified transaction. But such a transaction has locked the row, so the server refuses
+//! writes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,15 +25,15 @@ const REPLACE: &str = "SELECT @tenure_replace($1, $2::bigint, $3::bigint, $4::bi
 
 /// How long a task waits for one of the [`RowMutexes`]. The task that has the mutex may hang on its connection.
 const LONGEST_WAIT_FOR_MUTEX: Duration = Duration::from_secs(1);
-/// While a verified transaction keeps a request out, the request asks again after this time, because nobody sends a notification when
-/// a transaction ends.
+/// While a verified transaction keeps a request out, the request asks again after this time, because nobody sends a
+/// notification when a transaction ends.
 const TRANSACTION_POLL: Micros = 20_000;
-/// If the server refuses so many writes while the row stays the same, a verified transaction has locked the row. Fewer refusals do
-/// not show that, because another client also locks the row for a moment.
+/// If the server refuses so many writes while the row stays the same, a verified transaction has locked the row. Fewer
+/// refusals do not show that, because another client also locks the row for a moment.
 const REFUSALS_THAT_SHOW_TRANSACTION: u32 = 4;
 
-/// The tasks of this process change a row one after another, so that they do not make each other try again. Several locks share
-/// each mutex.
+/// The tasks of this process change a row one after another, so that they do not make each other try again. Several
+/// locks share each mutex.
 pub(crate) struct RowMutexes([tokio::sync::Mutex<()>; 64]);
 
 impl RowMutexes {
@@ -47,8 +47,8 @@ impl RowMutexes {
     }
 }
 
-/// Carries out an operation, starting from the `row` that the server has last returned. It first takes this process's mutex for that
-/// row. The work runs in a task, so that a caller that is no longer polled does not keep the mutex.
+/// Carries out an operation, starting from the `row` that the server has last returned. It first takes this process's
+/// mutex for that row. The work runs in a task, so that a caller that is no longer polled does not keep the mutex.
 pub(super) async fn apply(store: &Arc<Inner>, key: &Key, op: &Op, mut row: Answer) -> Result<Reply> {
     let work = {
         let store = store.clone();
@@ -59,7 +59,8 @@ pub(super) async fn apply(store: &Arc<Inner>, key: &Key, op: &Op, mut row: Answe
             let _guard = match mutex.try_lock() {
                 Ok(guard) => Some(guard),
                 Err(_) => {
-                    // If the time runs out, the task goes on without the mutex. That is safe, because the server checks each write.
+                    // If the time runs out, the task goes on without the mutex. That is safe, because the server checks
+                    // each write.
                     let guard = Env::system().timeout(LONGEST_WAIT_FOR_MUTEX, mutex.lock()).await;
                     // The task that had the mutex may have changed the row.
                     let text =
@@ -68,18 +69,19 @@ pub(super) async fn apply(store: &Arc<Inner>, key: &Key, op: &Op, mut row: Answe
                     guard
                 }
             };
+
             apply_and_write(&store, &key, &op, row).await
         }
     };
     store.database.in_task(work).await
 }
 
-/// Applies the rule to the row, and writes the result. If the server refuses the write, this begins again with the server's row.
+/// Applies the rule to the row, and writes the result. If the server refuses the write, this begins again with the
+/// server's row.
 ///
-/// The server refuses if another client has changed the row, or if a verified transaction keeps the lock. Several refusals for an
-/// unchanged row show such a transaction, and from then on the rule treats it as a holder.
+/// The server refuses if another client has changed the row, or if a verified transaction keeps the lock. Several
+/// refusals for an unchanged row show such a transaction, and from then on the rule treats it as a holder.
 async fn apply_and_write(store: &Inner, key: &Key, op: &Op, mut row: Answer) -> Result<Reply> {
-    // This counts the writes that the server has refused although the row stayed the same.
     let mut refusals = 0;
     loop {
         let before = row.record(key)?;
@@ -89,39 +91,35 @@ async fn apply_and_write(store: &Inner, key: &Key, op: &Op, mut row: Answer) -> 
         if is_kept_by_transaction {
             add_transaction(&mut after, op, row.now);
         }
-        // `Record::apply` is the rule. It changes `after` in place.
         let (reply, notifications_of_rule) = after.apply(op, row.now, &store.inbox);
+
         // The transaction was only added for the rule, and must not be stored.
         after.holders.retain(|holder| holder.id != TRANSACTION);
-        // The limit is the lock's number of permits, and the request may have set a new one. Without holders and waiters, the limit
-        // means nothing. So we restore the old limit, to avoid a write for that change alone.
+        // Without holders and waiters, the limit means nothing, and is not worth a write.
         if after.is_empty() {
             after.limit = before.limit;
         }
 
         let mut messages: Vec<Message> = notifications_of_rule.iter().map(Message::of).collect();
-        // Nobody sends a notification when the transaction ends, so the first waiter has to poll. If that waiter is another request, it
-        // is woken. It then asks the store, finds the transaction too, and starts to poll.
+        // Nobody sends a notification when the transaction ends, so the first waiter has to poll. Once woken, it finds
+        // the transaction too, and starts to do so.
         if is_kept_by_transaction
             && let Some(first_waiter) = after.queue.first()
             && first_waiter.id != op.id()
         {
             messages.push(Message::waking(first_waiter));
         }
-        // A client without an inbox gets no notifications.
         messages.retain(|message| !message.inbox.is_empty());
 
-        // If the server has a synchronous standby, we may only report a hold that the standby has too. Only a write waits for the
-        // standby. So if the request holds the lock, the row is written even without a change.
+        // We may only report a hold that the synchronous standby has too, and only a write waits for the standby.
         let is_held = matches!(reply.outcome, Outcome::Held { .. });
         let client_polls = store.inbox.is_empty();
         let needs_write = is_held || has_changed(&before, &after, op.id(), reply.now, client_polls);
         if !needs_write {
-            // A request that is already queued asks again and again, and would repeat its messages each time. So it sends none here.
-            // The holder has already been notified that this request wants the lock.
+            // A queued request polls, and would repeat its messages each time. The holder has already been notified.
             let was_queued = before.queue.iter().any(|waiter| waiter.id == op.id());
             if !was_queued {
-                // There is no write that could carry the messages, so each is sent on its own.
+                // There is no write that could carry the messages.
                 for message in messages {
                     let _ = notifications::send(&store.database, &message.inbox, &message.text).await;
                 }
@@ -139,13 +137,14 @@ async fn apply_and_write(store: &Inner, key: &Key, op: &Op, mut row: Answer) -> 
         if answer.done {
             return Ok(reply);
         }
+
         // The version zero means that the lock has no row, so no transaction can have locked one.
         let is_same_row = row.version > 0 && answer.version == row.version;
         refusals = if is_same_row {
             refusals + 1
         } else if is_kept_by_transaction {
-            // Another client has changed the row, so the transaction may have ended. The next round tries without the transaction, but
-            // a single further refusal is enough to show it again.
+            // Another client has changed the row, so the transaction may have ended. The next round tries without the
+            // transaction, but a single further refusal is enough to show it again.
             REFUSALS_THAT_SHOW_TRANSACTION - 1
         } else {
             0
@@ -154,7 +153,8 @@ async fn apply_and_write(store: &Inner, key: &Key, op: &Op, mut row: Answer) -> 
     }
 }
 
-/// Asks the server to make the change. The answer says whether the server has made it, and contains the row as it is now.
+/// Asks the server to make the change. The answer says whether the server has made it, and contains the row as it is
+/// now.
 async fn write(store: &Inner, key: &Key, op: &Op, change: Change) -> Result<Answer> {
     // The server takes the messages as a JSON list of `[inbox, text]`.
     let pairs = change.messages.into_iter().map(|message| vec![message.inbox, message.text]);
@@ -169,25 +169,26 @@ async fn write(store: &Inner, key: &Key, op: &Op, change: Change) -> Result<Answ
         &change.has_new_holder.to_string(),
         &messages,
     ];
+
     let text = store.database.write_one(class_in_pool(op), REPLACE, &parameters).await?;
     Answer::parse(&text)
 }
 
-/// Whether `after` has a holder that `before` lacks. A further request of an owner that already holds the lock does not count. It has
-/// the same fence as that owner's earlier request.
+/// Whether `after` has a holder that `before` lacks. A further request of an owner that already holds the lock does not
+/// count. It has the same fence as that owner's earlier request.
 fn has_new_holder(before: &Record, after: &Record) -> bool {
     let held_before =
         |holder: &Entry| before.holders.iter().any(|earlier| earlier.id == holder.id || earlier.fence == holder.fence);
     !after.holders.iter().all(held_before)
 }
 
-/// Whether the request `id` has changed the record enough to write it. The expiry of the record as a whole does not count.
+/// Whether the request `id` has changed the record enough to write it. The expiry of the record as a whole does not
+/// count.
 ///
-/// A waiter *refreshes* its entry in the queue each time it asks: the entry gets a later expiry. If `client_polls`, the waiter asks very
-/// often. Then we ignore its refresh until half of the entry's time has passed.
+/// A waiter *refreshes* its entry in the queue each time it asks: the entry gets a later expiry. If `client_polls`, the
+/// waiter asks very often. Then we ignore its refresh until half of the entry's time has passed.
 fn has_changed(before: &Record, after: &Record, id: RequestId, now: Micros, client_polls: bool) -> bool {
     let ignores_refresh = client_polls && old_entry_has_half_its_time(before, after, id, now);
-    // This copies a record, and sets the expiries that do not count to zero.
     let without_expiries = |record: &Record| {
         let mut record = record.clone();
         record.expires = 0;
@@ -214,14 +215,16 @@ fn old_entry_has_half_its_time(before: &Record, after: &Record, id: RequestId, n
     }
 }
 
-/// Adds a verified transaction to the record as one more holder, with all permits, so that the rule keeps everybody else out.
+/// Adds a verified transaction to the record as one more holder, with all permits, so that the rule keeps everybody
+/// else out.
 fn add_transaction(record: &mut Record, op: &Op, now: Micros) {
-    // The limit is the lock's number of permits. A lock without holders and waiters takes it from the request.
+    // A lock without holders and waiters takes its limit from the request.
     if record.is_empty()
         && let Op::Acquire(acquire) = op
     {
         record.limit = acquire.permits.limit();
     }
+
     // This holder expires soon, so the rule tells a waiter to ask again by then.
     let until = now + TRANSACTION_POLL;
     // The limit may still be zero, but a holder needs at least one permit.
@@ -266,15 +269,16 @@ struct Row {
 }
 
 impl Row {
-    /// The row that stores a record. A free lock and a lone exclusive holder have short forms. Any other row has the whole record in `data`.
+    /// The row that stores a record. A free lock and a lone exclusive holder have short forms. Any other row has the
+    /// whole record in `data`.
     fn of(record: &Record) -> Self {
         let Record { fence, limit, retention, expires, holders, queue, tombstones } = record;
-        // The short forms cannot store waiters, tombstones of released requests, or a time for which the last fence is retained.
+        // The short forms cannot store waiters, tombstones or a retention.
         let has_only_holders = queue.is_empty() && tombstones.is_empty() && *retention == 0;
         let is_exclusive_without_owner =
             |holder: &Entry| holder.permits == Permits::ALL && *limit == Permits::ALL && holder.owner.is_none();
+
         match holders.as_slice() {
-            // The lock is free, and the row keeps only its last fence.
             [] if has_only_holders => Self { fence: *fence, until: 0, holder: String::new(), data: String::new() },
             [holder] if has_only_holders && is_exclusive_without_owner(holder) => Self {
                 fence: *fence,

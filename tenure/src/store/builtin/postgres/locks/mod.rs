@@ -5,7 +5,11 @@
 //!       └─▶ legacy.rs, if the database lacks the rule
 //! ```
 //!
-//! `read.rs` lists and reads locks, `row.rs` decodes a row, and `verify.rs` ties a lock to a transaction of the program.
+//! `read.rs` lists and reads locks, `row.rs` decodes a row, and `verify.rs` ties a lock to a transaction of the
+//! program.
+//!
+//! The *fast* functions in `sql/row.sql` only serve a lock with a lone exclusive holder. The *rule*, which is the
+//! function `tenure_apply`, serves any lock. A database with an old migration lacks the rule.
 
 pub(super) mod apply;
 pub(super) mod join;

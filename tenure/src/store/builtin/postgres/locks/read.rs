@@ -1,10 +1,6 @@
 //! Reads locks. It writes nothing, so it works on a standby, and with the right `SELECT` alone.
 //!
-//! A *record* is the state of a lock: its holders, its waiters, and its *tombstones*, which are the ids of released requests. A part of
-//! it is in the lock's row, and the rest in the table `tenure_request`.
-//!
-//! A *verifier* is a transaction of a program that has verified a hold. It keeps the permits of that hold until it ends, even if the hold
-//! ends first.
+//! A part of a lock's record is in its row, and the rest in the table `tenure_request`.
 
 use std::collections::HashSet;
 
@@ -18,7 +14,8 @@ use crate::store::builtin::postgres::connection::pool::StatementClass;
 use crate::store::builtin::postgres::errors::{damaged, unexpected};
 use crate::store::shared::Snapshot;
 
-/// Answers in the format of `tenure_show`, but only from the locks' rows. It serves if the store cannot call that function.
+/// Answers in the format of `tenure_show`, but only from the locks' rows. It serves if the store cannot call that
+/// function.
 const SHOW_ROWS_ONLY: &str = r"
     SELECT concat_ws(' ', 'f', (extract(epoch FROM clock_timestamp()) * 1000000)::bigint, coalesce((
         SELECT concat_ws(' ', version, fence, until, coalesce(holder, '-'), coalesce(E'\\x' || encode(data, 'hex'), '-'))
@@ -33,7 +30,7 @@ pub(crate) async fn names(store: &Inner) -> Result<Vec<Key>> {
     sorted_keys(&store.database.query(StatementClass::SLOW, NAMES, &[]).await?)
 }
 
-/// A transaction that has verified the lock.
+/// A transaction that has verified a hold. It keeps the hold's permits until it ends, even if the hold ends first.
 struct Verifier {
     /// Its Postgres backend, or zero if the transaction is prepared.
     pid: u32,
@@ -43,15 +40,14 @@ struct Verifier {
 
 /// Reads the locks in one round trip, and returns one result for each key.
 pub(crate) async fn snapshots(store: &Inner, keys: &[Key]) -> Result<Vec<Result<Snapshot>>> {
-    // `tenure_show` is one of the newer SQL functions. `has_rule` says whether the database has those functions and their tables, and
-    // whether this user has the rights for them.
     let can_call_tenure_show = store.upkeep.has_rule()?;
     let statement = if can_call_tenure_show { "SELECT @tenure_show($1::json)" } else { SHOW_ROWS_ONLY };
     let names = serde_json::Value::from_iter(keys.iter().map(name_in_table)).to_string();
     let mut rows = store.database.query(StatementClass::QUICK, statement, &[&names]).await?.into_iter();
+
     let mut snapshots = Vec::with_capacity(keys.len());
     for key in keys {
-        // The rows come in the order of the keys. A missing row counts as an empty text, for which `snapshot` returns an error.
+        // The rows come in the order of the keys. `snapshot` fails for an empty text.
         let row = rows.next().unwrap_or_default();
         snapshots.push(snapshot(key, &row));
     }
@@ -61,7 +57,8 @@ pub(crate) async fn snapshots(store: &Inner, keys: &[Key]) -> Result<Vec<Result<
 /// Reads what `tenure_show` returns for one lock. It has up to three parts, with `;` between them:
 ///
 /// 1. the lock's row,
-/// 2. a record from the table `tenure_request`, in hex: the waiters, the tombstones, and the holders whose hold has ended,
+/// 2. a record from the table `tenure_request`, in hex: the waiters, the tombstones, and the holders whose hold has
+///    ended,
 /// 3. the transactions that have verified the lock.
 fn snapshot(key: &Key, text: &str) -> Result<Snapshot> {
     let mut parts = text.split(';');
@@ -70,13 +67,12 @@ fn snapshot(key: &Key, text: &str) -> Result<Snapshot> {
     let verifiers_text = parts.next().unwrap_or_default();
 
     let row = Answer::parse(row_text)?;
-    // The row of a free lock still has the last fence, but only the next grant needs that. So we take nothing from such a row.
+    // The row of a free lock still has the last fence, but only the next grant needs that.
     let is_free = row.until <= row.now;
     let mut record = if is_free { Record::default() } else { row.record(key)? };
 
     let from_request_table = match from_hex(requests_text) {
         Some(bytes) if !bytes.is_empty() => Record::from_bytes(&bytes).ok_or_else(|| damaged(key))?,
-        // The second part is missing or empty.
         _ => Record::default(),
     };
     add_waiters(&mut record, &from_request_table);
@@ -85,14 +81,16 @@ fn snapshot(key: &Key, text: &str) -> Result<Snapshot> {
     Ok(Snapshot { record, now: row.now })
 }
 
-/// Merges the waiters from the table `tenure_request` into `record`, before those of the lock's row. If a waiter is in both places, it
-/// is listed only once. A request that already holds the lock is left out.
+/// Merges the waiters from the table `tenure_request` into `record`, before those of the lock's row. If a waiter is in
+/// both places, it is listed only once. A request that already holds the lock is left out.
 fn add_waiters(record: &mut Record, from_request_table: &Record) {
     if from_request_table.queue.is_empty() {
         return;
     }
+
     // A record with waiters has to say how many permits the lock has.
     record.limit = known_limit(record, from_request_table);
+
     let mut seen: HashSet<RequestId> = record.holders.iter().map(|holder| holder.id).collect();
     let mut queue = Vec::new();
     for waiter in from_request_table.queue.iter().chain(&record.queue) {
@@ -111,8 +109,8 @@ fn add_tombstones(record: &mut Record, from_request_table: &Record) {
     record.tombstones.extend(missing.cloned());
 }
 
-/// If the hold of a verifier has ended, this lists the verifier as a holder, because its transaction still keeps the hold's permits.
-/// `verifiers_text` has one word for each verifier, which names the hold by its [`short_id`].
+/// If the hold of a verifier has ended, this lists the verifier as a holder, because its transaction still keeps the
+/// hold's permits. `verifiers_text` has one word for each verifier, which names the hold by its [`short_id`].
 fn add_verifiers(record: &mut Record, from_request_table: &Record, verifiers_text: &str) -> Result<()> {
     let short_ids_of_holders: Vec<u32> = record.holders.iter().map(short_id).collect();
     for word in verifiers_text.split_whitespace() {
@@ -121,13 +119,14 @@ fn add_verifiers(record: &mut Record, from_request_table: &Record, verifiers_tex
         if is_hold_still_shown {
             continue;
         }
+
         // A record with a holder has to say how many permits the lock has.
         record.limit = known_limit(record, from_request_table);
         let ended_holder =
             from_request_table.holders.iter().find(|holder| short_id(holder) == verifier.short_id_of_holder);
         let permits = match ended_holder {
             Some(holder) => holder.permits,
-            // The permits of the ended hold are unknown, so the transaction is shown with all permits.
+            // The permits of the ended hold are unknown.
             None => record.limit,
         };
         let meta = verifier.description().into();
@@ -137,8 +136,8 @@ fn add_verifiers(record: &mut Record, from_request_table: &Record, verifiers_tex
     Ok(())
 }
 
-/// The number of permits that the lock has, from the first record that knows it. The limit zero means that a record does not know it.
-/// If neither does, the lock counts as one that is no semaphore.
+/// The number of permits that the lock has, from the first record that knows it. The limit zero means that a record
+/// does not know it. If neither does, the lock counts as one that is no semaphore.
 fn known_limit(record: &Record, from_request_table: &Record) -> u32 {
     if record.limit > 0 {
         record.limit

@@ -1,7 +1,6 @@
 //! A lock's record as a row of the table `tenure_lock`; `sql/tables.sql` describes the columns.
 //!
-//! A *record* is the state of a lock: its holders, its waiters and its last fence. If a lock has one exclusive holder and nothing else,
-//! the row stores only that *lone holder*, and no record.
+//! If a lock has one exclusive holder and nothing else, the row stores only that *lone holder*, and no record.
 
 use bytes::Bytes;
 
@@ -53,12 +52,12 @@ impl Answer {
     /// The lock's record, without what has expired.
     pub(crate) fn record(&self, key: &Key) -> Result<Record> {
         if self.until <= self.now {
-            // The lock is free, so we return a record that has nothing but the last fence. `Record::apply` forgets the fence of an
-            // expired record, so our record must expire after `now`.
+            // `Record::apply` forgets the fence of an expired record, so this one must expire after `now`.
             let expires = self.now + 1;
             return Ok(Record { fence: self.fence, expires, ..Record::default() });
         }
-        // `from_hex` fails for the word that stands for `NULL`, and the data is then empty.
+
+        // `from_hex` fails for `NULL`.
         let data = from_hex(&self.data).unwrap_or_default();
         let has_lone_holder = self.holder != NULL;
         let record = if has_lone_holder {
@@ -72,21 +71,20 @@ impl Answer {
         Ok(record.snapshot_at(self.now))
     }
 
-    /// Builds the record of a lock whose only holder is the request `id`. `data` has the holder's inbox, which is its channel for
-    /// notifications, then a line break, and then the holder's description.
+    /// `data` has the holder's inbox, a line break, and the holder's description.
     fn record_of_lone_holder(&self, id: RequestId, data: &[u8]) -> Record {
         let found_line_break = data.iter().position(|byte| *byte == b'\n');
-        // Only damaged data lacks the line break. We then treat its first byte as the line break, so the inbox is empty.
+        // Only damaged data lacks the line break.
         let line_break = found_line_break.unwrap_or(0);
         let inbox = String::from_utf8_lossy(&data[..line_break]);
         let meta = data.get(line_break + 1..).unwrap_or_default();
+
         let until = self.until;
         let holder = Entry {
             id,
             owner: None,
             permits: Permits::ALL,
-            // The row does not store the time of the grant. But the server makes each fence from its current time, so the fence is about
-            // the time of the grant.
+            // The row does not store the time of the grant, but the server makes each fence from its current time.
             since: self.fence,
             until,
             fence: self.fence,
@@ -97,17 +95,20 @@ impl Answer {
     }
 }
 
-/// Whether this is the record of a lock with several holders, which only the table `tenure_request` has. `tenure_save` in
-/// `sql/record.sql` breaks such a record off where the holders would begin, with a byte that is not valid in MessagePack.
+/// Whether this is the record of a lock with several holders, which only the table `tenure_request` has. `tenure_save`
+/// in `sql/record.sql` breaks such a record off where the holders would begin, with a byte that is not valid in
+/// MessagePack.
 fn has_holders_in_other_table(data: &[u8]) -> bool {
     // These are the version of the record's encoding, and MessagePack's byte for an array.
     const START_OF_RECORD: [u8; 2] = [0x02, 0xdc];
     const OFFSET_OF_HOLDERS: usize = 40;
     const BREAK: u8 = 0xc1;
+
     data.starts_with(&START_OF_RECORD) && data.get(OFFSET_OF_HOLDERS) == Some(&BREAK)
 }
 
-/// Whether the SQL function `tenure_acquire` can serve this request. That function only stores a lone holder, and chooses the fence itself.
+/// Whether the SQL function `tenure_acquire` can serve this request. That function only stores a lone holder, and
+/// chooses the fence itself.
 pub(super) fn suits_fast_function(acquire: &Acquire) -> bool {
     acquire.permits == Permits::EXCLUSIVE
         && acquire.owner.is_none()
@@ -139,7 +140,8 @@ pub(crate) fn from_hex(text: &str) -> Option<Vec<u8>> {
     digits.chunks(2).map(byte).collect()
 }
 
-/// The lock's name in the table. Postgres allows no zero byte in a text, so that byte is percent-encoded, and so is `%` itself.
+/// The lock's name in the table. Postgres allows no zero byte in a text, so that byte is percent-encoded, and so is `%`
+/// itself.
 pub(crate) fn name_in_table(key: &Key) -> String {
     key.as_str().replace('%', "%25").replace('\0', "%00")
 }

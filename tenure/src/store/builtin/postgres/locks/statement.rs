@@ -1,13 +1,9 @@
 //! The SQL for one operation, and for several.
 //!
-//! The server has *fast* functions, which only serve a lock with a lone exclusive holder, and the *rule* (`tenure_apply`), which serves
-//! any lock. Each operation first calls its fast function, and then the rule if the fast function has left it undone. The answer of a
-//! fast function begins with `t` if the operation is done.
+//! Each operation first calls its fast function, and then the rule if the fast function has left it undone. The answer
+//! of a fast function begins with `t` if the operation is done.
 //!
-//! A database with an old migration has no rule. There the statement returns the lock's row instead, and `legacy.rs` takes over.
-//!
-//! A row is *kept* while another transaction has locked it. An `@` in a statement stands for the schema of the tables. A *tombstone* is
-//! the id of a released request, which the store refuses for a while.
+//! Without the rule, the statement returns the lock's row instead, and `legacy.rs` takes over.
 
 use std::sync::Arc;
 
@@ -25,8 +21,8 @@ use crate::store::builtin::postgres::connection::pool::StatementClass;
 pub(super) const KEPT: &str = "kept";
 
 pub(super) const APPLY: &str = "SELECT @tenure_apply($1::json)";
-/// Reads the row for `legacy.rs`. If a migration has added the rule meanwhile, the function recognizes the text `) fast` in the
-/// statement, and answers `later`.
+/// Reads the row for `legacy.rs`. If a migration has added the rule meanwhile, the function recognizes the text
+/// `) fast` in the statement, and answers `later`.
 const READ_ROW: &str = "SELECT fast FROM @tenure_read($1) fast";
 /// A release need not wait for the disk: if a crash undoes it, the lock expires.
 const NO_WAIT_FOR_DISK: &str = "set_config('synchronous_commit', 'off', true)";
@@ -34,10 +30,11 @@ const NO_WAIT_FOR_DISK: &str = "set_config('synchronous_commit', 'off', true)";
 /// The highest fence that is sent. Postgres has no unsigned numbers, and needs room to add to a fence.
 const MAX_FENCE: u64 = 1 << 62;
 
-/// Whether another transaction has locked the row of `op`. If none has, this check may lock the row, as the function after it would.
+/// Whether another transaction has locked the row of `op`. If none has, this check may lock the row, as the function
+/// after it would.
 ///
-/// `xmax` is zero if nobody has locked the row. If this statement has changed the row already, `SKIP LOCKED` would skip it.
-/// A transaction that has only verified the lock is in nobody's way.
+/// `xmax` is zero if nobody has locked the row. If this statement has changed the row already, `SKIP LOCKED` would skip
+/// it. A transaction that has only verified the lock is in nobody's way.
 const IS_KEPT: &str = "(
     SELECT NOT EXISTS (SELECT FROM @tenure_lock WHERE name = op.name FOR NO KEY UPDATE SKIP LOCKED) FROM @tenure_lock
     WHERE name = op.name AND xmax::text::bigint NOT IN (0, coalesce(txid_current_if_assigned() % 4294967296, 0)))";
@@ -110,13 +107,13 @@ impl Operation {
         let name = name_in_table(key);
         let id = op.id().to_string();
         let fast = FastFunction::of(op);
-        // The fast function stores `data` in the lock's row: the channel for this client's notifications, and the holder's description.
         let data = match op {
             Op::Acquire(acquire) if fast == FastFunction::Acquire => {
                 Some(row::holder_data(&store.inbox, &acquire.meta))
             }
             _ => None,
         };
+
         let argument = RuleArgument::new(&name, &id, op, &store.inbox);
         Self {
             ttl: argument.ttl,
@@ -165,7 +162,6 @@ impl<'a> RuleArgument<'a> {
                 Self { verb: "renew", name, id, fence: renew.fence, ttl: micros(renew.ttl), terms: None }
             }
             Op::Release(release) => {
-                // For a release, the field `ttl` says how long its tombstone lasts.
                 Self { verb: "release", name, id, fence: release.fence, ttl: micros(release.tombstone), terms: None }
             }
         };
@@ -179,11 +175,9 @@ impl<'a> AcquireTerms<'a> {
         Self {
             queue_ttl: micros(acquire.queue_ttl),
             permits: acquire.permits.count(),
-            // The lock's total number of permits.
             capacity: acquire.permits.limit(),
             owner: acquire.owner.as_ref().map(|owner| to_hex(owner.as_str().as_bytes())),
             owner_limit: acquire.owner_limit,
-            // How long the store remembers the last fence once the lock is free.
             retention: micros(acquire.retention),
             inbox,
             meta: to_hex(&acquire.meta),
@@ -191,8 +185,7 @@ impl<'a> AcquireTerms<'a> {
     }
 }
 
-/// How the pool of connections treats a statement for this one operation. The statement may have to wait for the lock's row, and a
-/// renewal goes first.
+/// The class of a statement for this one operation, which may have to wait for the lock's row.
 pub(super) fn class_in_pool(op: &Op) -> StatementClass {
     StatementClass { is_renewal: matches!(op, Op::Renew(_)), ..StatementClass::SLOW }
 }
@@ -210,8 +203,9 @@ fn json_without_closing_brace(value: &impl Serialize) -> String {
     text
 }
 
-/// Carries out operations in one transaction, and returns their answers. Another transaction may have locked an operation's row. If
-/// `may_wait_for_row` is set, the statement waits for that row. Otherwise it skips the operation, and answers [`KEPT`].
+/// Carries out operations in one transaction, and returns their answers. Another transaction may have locked an
+/// operation's row. If `may_wait_for_row` is set, the statement waits for that row. Otherwise it skips the operation,
+/// and answers [`KEPT`].
 pub(super) async fn run(
     store: &Inner,
     reservation: Reservation<'_>,
@@ -222,15 +216,18 @@ pub(super) async fn run(
     if may_wait_for_row && let [operation] = operations {
         return run_alone(reservation, operation, has_rule).await;
     }
+
     let list = json_list(operations);
     let only_releases = operations.iter().all(|operation| operation.fast == FastFunction::Release);
     let statement = joined_statement(has_rule, may_wait_for_row, only_releases);
+
     let skips_kept_rows = !may_wait_for_row;
-    // A statement that skips kept rows finds them with `IS_KEPT`, which reads the table directly, and not through our functions. Such a
-    // statement must lock the table first, and must be planned anew each time. `reading_table` tells the connection to see to that.
+    // `IS_KEPT` reads the table directly, and not through our functions.
     let reservation = if skips_kept_rows { reservation.reading_table() } else { reservation };
+
     if only_releases {
-        // Unlike `write`, `query` does not wait for the standbys. If a failover undoes a release, the lock simply expires.
+        // Unlike `write`, `query` does not wait for the standbys. If a failover undoes a release, the lock simply
+        // expires.
         reservation.query(&statement, &[&list]).await
     } else {
         reservation.write(&statement, &[&list]).await
@@ -239,25 +236,21 @@ pub(super) async fn run(
 
 /// Carries out one operation, with a statement that waits for the lock's row.
 ///
-/// The statement's parameters are the lock's name (`$1`), the request's id (`$2`), the ttl (`$3`), the holder's data or the fence (`$4`),
-/// and the rule's argument (`$5`) if the database has the rule.
+/// The statement's parameters are the lock's name (`$1`), the request's id (`$2`), the ttl (`$3`), the holder's data
+/// for an acquisition or else the fence (`$4`), and the rule's argument (`$5`) if the database has the rule.
 async fn run_alone(reservation: Reservation<'_>, operation: &Operation, has_rule: bool) -> Result<Vec<String>> {
     let rule_argument = operation.rule_argument(RuleFlags { is_only_operation_in_transaction: true, may_yield: true });
-    // This is the SQL that calls the fast function. If the operation has none, the last two arms send another statement and return.
     let from_clause = match operation.fast {
         FastFunction::Acquire => "@tenure_acquire($1, $2, $3::bigint, $4::bytea)",
         FastFunction::Renew => "@tenure_renew_or_release($1, $2, $3::bigint, $4::bigint)",
-        // `NO_WAIT_FOR_DISK` runs before the function. The function releases the lock if it gets the ttl -1. We write that -1 as
-        // `$3 - 1`, because the statement has to use all its parameters. `$3` is zero here, because a fast release leaves no tombstone.
+        // The ttl -1 releases. It is written as `$3 - 1`, because the statement has to use all its parameters. `$3` is
+        // zero, because a fast release leaves no tombstone.
         FastFunction::Release => {
             &format!("{NO_WAIT_FOR_DISK}, @tenure_renew_or_release($1, $2, $3::bigint - 1, $4::bigint)")
         }
-        // No fast function can carry out the operation, so the rule does.
         FastFunction::None if has_rule => return reservation.write(APPLY, &[&rule_argument]).await,
-        // The database lacks the rule too. The statement only reads the row, and `legacy.rs` does the rest.
         FastFunction::None => return reservation.query(READ_ROW, &[&operation.name]).await,
     };
-    // The last word, `fast`, is an SQL alias for the answer of the fast function. That answer begins with `t` if the operation is done.
     let statement = if has_rule {
         format!("SELECT CASE WHEN fast LIKE 't%' THEN fast ELSE @tenure_apply($5::json) END FROM {from_clause} fast")
     } else {
@@ -265,7 +258,6 @@ async fn run_alone(reservation: Reservation<'_>, operation: &Operation, has_rule
     };
 
     let ttl = operation.ttl.to_string();
-    // `$4` is the holder's data for an acquisition, and the fence for a renewal or a release.
     let data_or_fence = match &operation.data {
         Some(data) => data.clone(),
         None => operation.fence.to_string(),
@@ -275,8 +267,10 @@ async fn run_alone(reservation: Reservation<'_>, operation: &Operation, has_rule
     } else {
         &[&operation.name, &operation.id, &ttl, &data_or_fence]
     };
+
     if operation.fast == FastFunction::Release {
-        // Unlike `write`, `query` does not wait for the standbys. If a failover undoes a release, the lock simply expires.
+        // Unlike `write`, `query` does not wait for the standbys. If a failover undoes a release, the lock simply
+        // expires.
         reservation.query(&statement, parameters).await
     } else {
         reservation.write(&statement, parameters).await
@@ -287,20 +281,23 @@ async fn run_alone(reservation: Reservation<'_>, operation: &Operation, has_rule
 ///
 /// For each operation `op`, the server takes two steps:
 ///
-/// 1. The `LATERAL` part computes `answer`. It calls the fast function, or answers `kept`, or gives `NULL` if the operation has no fast
-///    function. The ttl -1 makes `tenure_renew_or_release` release. `OFFSET 0` keeps Postgres from merging this part into the outer query.
-/// 2. The first `CASE` returns `answer` if the operation is done or skipped. Otherwise it uses the fallback: the rule, or the lock's row
-///    if the database has no rule.
+/// 1. The `LATERAL` part computes `answer`. It calls the fast function, or answers `kept`, or gives `NULL` if the
+///    operation has no fast function. The ttl -1 makes `tenure_renew_or_release` release. `OFFSET 0` keeps Postgres
+///    from merging this part into the outer query.
+/// 2. The first `CASE` returns `answer` if the operation is done or skipped. Otherwise it uses the fallback: the rule,
+///    or the lock's row if the database has no rule.
 ///
-/// An acquisition checks for a kept row only in the second step. That check locks the row, and nothing may lock the row before
-/// `tenure_acquire` does: see `tenure_is_verified` in `sql/row.sql`. `tenure_acquire` skips a kept row by itself.
+/// An acquisition checks for a kept row only in the second step. That check locks the row, and nothing may lock the row
+/// before `tenure_acquire` does: see `tenure_is_verified` in `sql/row.sql`. `tenure_acquire` skips a kept row by
+/// itself.
 fn joined_statement(has_rule: bool, may_wait_for_row: bool, only_releases: bool) -> String {
-    // A statement that may wait skips no row, so it treats no row as kept.
     let is_kept = if may_wait_for_row { "false" } else { IS_KEPT };
     let fallback = if has_rule { "@tenure_apply(op.request)" } else { "coalesce(answer, @tenure_read(op.name))" };
-    // The statement's last word, `fast`, is the alias of the `LATERAL` part. It has nothing to do with the column `op.fast`.
-    // Do not rename that alias. A migration may add the rule while we still call `tenure_read`. That function then looks for the text
-    // `) fast` in our statement. If the text is there, the function answers `later`, and our caller tries again. If not, the call fails.
+
+    // The statement's last word, `fast`, is the alias of the `LATERAL` part. It has nothing to do with the column
+    // `op.fast`. Do not rename that alias. A migration may add the rule while we still call `tenure_read`. That
+    // function then looks for the text `) fast` in our statement. If the text is there, the function answers `later`,
+    // and our caller tries again. If not, the call fails.
     let statement = format!(
         "SELECT CASE WHEN answer LIKE 't%' OR answer = '{KEPT}' THEN answer
                      WHEN op.fast = 'acquire' AND {is_kept} THEN '{KEPT}' ELSE {fallback} END
@@ -311,8 +308,9 @@ fn joined_statement(has_rule: bool, may_wait_for_row: bool, only_releases: bool)
                                   op.name, op.id, CASE op.fast WHEN 'renew' THEN op.ttl ELSE -1 END, op.fence)
                          END AS answer OFFSET 0) fast"
     );
+
     if only_releases {
-        // Releases need not wait for the disk. The `WHERE` clause is always true, and is only there to turn that wait off.
+        // The `WHERE` clause is always true, and only there for its effect.
         format!("{statement} WHERE (SELECT {NO_WAIT_FOR_DISK}) <> ''")
     } else {
         statement

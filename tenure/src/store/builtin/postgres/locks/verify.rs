@@ -1,7 +1,7 @@
 //! Transactions of the program that keep a lock until they end.
 //!
-//! A transaction *verifies* a lock by calling the SQL function `tenure_verify`. Nobody else gets the permits of that hold until that
-//! transaction ends.
+//! A transaction *verifies* a lock by calling the SQL function `tenure_verify`. Nobody else gets the permits of that
+//! hold until that transaction ends.
 
 use bytes::Bytes;
 
@@ -14,7 +14,8 @@ use crate::store::builtin::postgres::PostgresTransaction;
 /// In a lock's record, this id stands for a transaction that has verified the lock.
 pub(super) const TRANSACTION: RequestId = RequestId::new(0);
 
-/// The entry that shows such a transaction as a holder. A transaction has no grant, so it has no fence and no time of a grant.
+/// The entry that shows such a transaction as a holder. A transaction has no grant, so it has no fence and no time of a
+/// grant.
 pub(super) fn transaction_as_holder(permits: u32, until: Micros) -> Entry {
     Entry {
         id: TRANSACTION,
@@ -36,11 +37,11 @@ pub(super) fn transaction_as_holder(permits: u32, until: Micros) -> Entry {
 pub(crate) async fn verify(transaction: &mut impl PostgresTransaction, key: &Key, id: RequestId) -> Result<()> {
     let rows = transaction.query("SELECT tenure_verify($1, $2)", &[&name_in_table(key), &id.to_string()]).await;
     let rows = rows.map_err(|error| error.explain("Postgres"))?;
+
     if let Some(text) = rows.first() {
         let answer = Answer::parse(text)?;
         let is_lock_held = answer.done;
-        // `done` only says that `tenure_verify` has found the lock held. The holders may all be other requests, so we also look for our
-        // request among them.
+        // The holders may all be other requests.
         if is_lock_held {
             let record = answer.record(key)?;
             if record.holders.iter().any(|holder| holder.id == id) {
@@ -48,6 +49,7 @@ pub(crate) async fn verify(transaction: &mut impl PostgresTransaction, key: &Key
             }
         }
     }
+
     let message =
         format!("the lock {key:?} is no longer held in the transaction's database. Roll the transaction back");
     Err(Error::new(ErrorKind::Lost, message))

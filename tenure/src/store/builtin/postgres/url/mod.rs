@@ -1,7 +1,4 @@
 //! Postgres URLs. `parameters.rs` collects the parameters of a connection, and this file says what they mean.
-//!
-//! The parameters are those of libpq, the library behind `psql`. A [`Conninfo`] has their texts by name, from the URL, a service file
-//! and the `PG*` variables. A *location* is a URL without the login and the options, as messages show it.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -39,7 +36,6 @@ const DEFAULT_PORT: &str = "5432";
 const DEFAULT_POOL_SIZE: usize = 8;
 const DEFAULT_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// The spellings of an option that is on or off.
 const ON_OR_OFF: [(&str, bool); 4] = [("true", true), ("false", false), ("1", true), ("0", false)];
 
 /// How to reach a database.
@@ -91,7 +87,7 @@ pub(super) enum Target {
     Standby,
 }
 
-/// What a value of `sslmode` means.
+/// The meaning of a value of `sslmode`.
 #[derive(Clone, Copy)]
 struct TlsPolicy {
     /// See [`Options::ssl_modes`].
@@ -99,7 +95,6 @@ struct TlsPolicy {
     verify: Verify,
 }
 
-/// The password of the parameters, and where it comes from.
 struct GivenPassword {
     password: Option<Password>,
     source: &'static str,
@@ -110,13 +105,15 @@ impl Options {
     pub(crate) fn parse(url: &str) -> Result<Self> {
         let info = Conninfo::read(url)?;
         let hosts = hosts(&info)?;
+
         let root_file = root_file(&info);
         let policy = tls_policy(&info, root_file.is_some())?;
         let tls = tls(&info, policy.verify, root_file)?;
         refuse_missing_safeguards(&info, &hosts, &tls)?;
+
         let given_password = password(&info)?;
         let config = config(&info, policy.ssl_modes)?;
-        // `choice` and `parsed` return `None` for a parameter that is not set. The defaults are at the end of this function.
+
         let starts_at_random_host = info.choice("load_balance_hosts", &[("disable", false), ("random", true)])?;
         let targets = targets(&info, hosts.len())?;
         let sends_sni = info.choice("sslsni", &ON_OR_OFF)?;
@@ -125,7 +122,7 @@ impl Options {
         let pool_size = info.parsed("pool_size", "a number from 1 to 1000", parse_pool_size)?;
         let idle_timeout = info.parsed("idle_timeout", "a time of at least 100ms", parse_idle_timeout)?;
 
-        // There is always a host. Without the parameter `host`, the location says `localhost`, and not the folder of the default socket.
+        // There is always a host.
         let first_host = &hosts[0];
         let shown_name = if info.get("host").is_some() { &first_host.name } else { "localhost" };
         Ok(Self {
@@ -168,7 +165,7 @@ fn location(info: &Conninfo, host: &str, port: u16) -> String {
 /// The password from the option `password_file`, or from the URL, or from the variable `PGPASSWORD`.
 fn password(info: &Conninfo) -> Result<GivenPassword> {
     let text = info.get("password");
-    // A password that is not from the variable is from the URL. A service file counts as a part of the URL here.
+    // A service file counts as part of the URL here.
     let is_from_variable = info.given_as("password") == "PGPASSWORD";
     if let Some(path) = info.get("password_file") {
         // The file overrides `PGPASSWORD`, but a URL that has both a password and the file contradicts itself.
@@ -178,6 +175,7 @@ fn password(info: &Conninfo) -> Result<GivenPassword> {
         }
         return Ok(GivenPassword { password: Some(Password::file(path)), source: "the file of password_file" });
     }
+
     let source = if is_from_variable { "PGPASSWORD" } else { "the URL" };
     Ok(GivenPassword { password: text.map(Password::new), source })
 }
@@ -210,13 +208,15 @@ fn parse_idle_timeout(text: &str) -> Option<Duration> {
     if time >= Duration::from_millis(100) { Some(time) } else { None }
 }
 
-/// Combines the lists `host`, `hostaddr` and `port`. Each has one item for each host, or is missing. A single port serves all hosts.
+/// Combines the lists `host`, `hostaddr` and `port`. Each has one item for each host, or is missing. A single port
+/// serves all hosts.
 fn hosts(info: &Conninfo) -> Result<Vec<Host>> {
     let names = info.list("host");
     let addresses = info.list("hostaddr");
     let ports = info.list("port");
     // Without any list, there is one host: the default one.
     let count = names.len().max(addresses.len()).max(1);
+
     let fits = |list: &[&str]| list.is_empty() || list.len() == count;
     let has_common_port = ports.len() == 1;
     let all_fit = fits(&names) && fits(&addresses) && (has_common_port || fits(&ports));
@@ -262,29 +262,29 @@ impl HostItems<'_> {
             let given_as = info.given_as(parameter);
             invalid(format!("invalid {given_as} for host {} of the Postgres URL: expected {expected}", self.number))
         };
+
         let name = self.name.or(self.address).unwrap_or_else(|| libpq::default_host()).to_owned();
         if name.len() > LONGEST_HOST_NAME || name.contains(char::is_control) {
             return Err(wrong("host", "a name, an address or a folder"));
         }
-        // A name that is an absolute path means the folder of a Unix socket, unless `hostaddr` gives an address.
         let is_socket_folder = self.address.is_none() && Path::new(&name).has_root();
         if is_socket_folder && !HAS_UNIX_SOCKETS {
             return Err(no_unix_sockets("postgres://host:port/database"));
         }
+
         let address = match self.address {
             Some(text) => Some(text.parse().map_err(|_| wrong("hostaddr", "an IP address"))?),
             None => None,
         };
         let port =
             self.port.unwrap_or(DEFAULT_PORT).trim().parse().map_err(|_| wrong("port", "a number up to 65535"))?;
-        // Messages call a single host `localhost` if the parameter `host` is missing.
+
         let shown_name = if info.get("host").is_some() || host_count > 1 { &name } else { "localhost" };
         let location = location(info, shown_name, port);
         Ok(Host { name, address, port, location })
     }
 }
 
-/// The file that a parameter names, or the file with the usual name in libpq's folder for TLS if it exists.
 fn tls_file(info: &Conninfo, parameter: &str, usual_name: &str) -> Option<PathBuf> {
     info.named_or_usual_file(parameter, Path::new(libpq::TLS_FOLDER).join(usual_name))
 }
@@ -298,10 +298,12 @@ fn root_file(info: &Conninfo) -> Option<PathBuf> {
     if trusts_system(info) { None } else { tls_file(info, "sslrootcert", "root.crt") }
 }
 
-/// Reads `sslmode`. Its value decides which modes a connection tries, in their order, and how it verifies the server's certificate.
+/// Reads `sslmode`. Its value decides which modes a connection tries, in their order, and how it verifies the server's
+/// certificate.
 fn tls_policy(info: &Conninfo, has_root_file: bool) -> Result<TlsPolicy> {
     use SslMode::{Disable, Prefer, Require};
-    // As in libpq, a file of root certificates makes even the weaker modes verify who has signed the server's certificate.
+    // As in libpq, a file of root certificates makes even the weaker modes verify who has signed the server's
+    // certificate.
     let verify_if_possible = if has_root_file { Verify::Authority } else { Verify::Nothing };
     let prefer = TlsPolicy { ssl_modes: &[Prefer, Disable], verify: verify_if_possible };
     let verify_full = TlsPolicy { ssl_modes: &[Require], verify: Verify::Full };
@@ -314,7 +316,9 @@ fn tls_policy(info: &Conninfo, has_root_file: bool) -> Result<TlsPolicy> {
         ("verify-ca", TlsPolicy { ssl_modes: &[Require], verify: Verify::Authority }),
         ("verify-full", verify_full),
     ];
-    // `sslrootcert=system` trusts all public authorities. Anybody can get a certificate from those, so the host's name must be checked too.
+
+    // `sslrootcert=system` trusts all public authorities. Anybody can get a certificate from those, so the host's name
+    // must be checked too.
     let default = if trusts_system(info) { verify_full } else { prefer };
     let policy = info.choice("sslmode", &values)?.unwrap_or(default);
     if trusts_system(info) && policy.verify != Verify::Full {
@@ -330,9 +334,11 @@ fn tls(info: &Conninfo, verify: Verify, ca: Option<PathBuf>) -> Result<Tls> {
     let sends_cert = info.choice("sslcertmode", &[("allow", true), ("disable", false)])?.unwrap_or(true);
     let cert = if sends_cert { tls_file(info, "sslcert", "postgresql.crt") } else { None };
     let key = if cert.is_some() { tls_file(info, "sslkey", "postgresql.key") } else { None };
-    // A CRL is a list of revoked certificates. One that `sslcrl` names is always used, but libpq's default file only together with `ca`.
+
+    // A CRL that `sslcrl` names is always used, but libpq's default file only together with `ca`.
     let uses_crl = ca.is_some() || info.get("sslcrl").is_some();
     let crl = if uses_crl { tls_file(info, "sslcrl", "root.crl") } else { None };
+
     let needs_tls13 = info.parsed("ssl_min_protocol_version", "TLSv1.2 or TLSv1.3", demands_tls13)?;
     Ok(Tls { verify, ca, crl, cert, key, needs_tls13: needs_tls13.unwrap_or(false), ..Tls::new(TLS_CONVENTIONS) })
 }
@@ -346,15 +352,15 @@ fn demands_tls13(min_version: &str) -> Option<bool> {
     }
 }
 
-/// Fails if the parameters demand a safeguard that this client cannot check. Each error names the parameter, and what to use instead.
+/// Fails if the parameters demand a safeguard that this client cannot check.
 fn refuse_missing_safeguards(info: &Conninfo, hosts: &[Host], tls: &Tls) -> Result<()> {
     let demands_kerberos = info.choice("gssencmode", &[("disable", false), ("prefer", false), ("require", true)])?;
     if demands_kerberos.unwrap_or(false) {
         return Err(info.unsupported("gssencmode", "sslmode=verify-full"));
     }
+
     if info.get("require_auth").is_some() {
-        // `require_auth` lists the allowed methods of login, and this client cannot check the method. But there is one case in which the
-        // demand is met anyway: the list has SCRAM, and channel binding is required, which only a login by SCRAM can provide.
+        // This client cannot check the method of login. But only SCRAM can provide channel binding.
         let enforces_scram = info.get("channel_binding") == Some("require");
         let allows_scram = info.list("require_auth").contains(&"scram-sha-256");
         let is_met = enforces_scram && allows_scram;
@@ -362,12 +368,14 @@ fn refuse_missing_safeguards(info: &Conninfo, hosts: &[Host], tls: &Tls) -> Resu
             return Err(info.unsupported("require_auth", "channel_binding=require"));
         }
     }
-    // `requirepeer` demands that the server runs as a certain user. It only applies to a Unix socket, whose host is a folder.
+
+    // `requirepeer` only applies to a Unix socket.
     let has_unix_socket = hosts.iter().any(|host| host.name.starts_with('/'));
     if info.get("requirepeer").is_some() && has_unix_socket {
         return Err(info.unsupported("requirepeer", "a socket in a folder that only the server may write to"));
     }
-    // `sslcrldir` names a folder with lists of revoked certificates. It only matters if the server's certificate is verified.
+
+    // Revocation lists only matter if the server's certificate is verified.
     if info.get("sslcrldir").is_some() && tls.verify != Verify::Nothing {
         return Err(info.unsupported("sslcrldir", "sslcrl=FILE"));
     }
@@ -386,6 +394,7 @@ fn refuse_replication(info: &Conninfo) -> Result<()> {
 /// The settings that tokio-postgres applies itself.
 fn config(info: &Conninfo, ssl_modes: &[SslMode]) -> Result<Config> {
     refuse_replication(info)?;
+
     let mut config = Config::new();
     if let Some(user) = info.get("user") {
         config.user(user);
@@ -398,10 +407,11 @@ fn config(info: &Conninfo, ssl_modes: &[SslMode]) -> Result<Config> {
     }
     config.application_name(info.get("application_name").or(info.get("fallback_application_name")).unwrap_or("tenure"));
 
-    // With `direct`, the connection begins with the TLS handshake, and does not ask the server first whether it has TLS.
+    // With `direct`, the connection begins with the TLS handshake, and does not ask the server first whether it has
+    // TLS.
     let is_direct = info.choice("sslnegotiation", &[("postgres", false), ("direct", true)])?.unwrap_or(false);
     if is_direct {
-        // `ssl_modes` only has a second entry with `sslmode=allow` or `sslmode=prefer`. Both of those permit plain text.
+        // Only `allow` and `prefer` have a second mode, and both permit plain text.
         let has_fallback = ssl_modes.len() > 1;
         if has_fallback {
             return Err(invalid(
@@ -411,7 +421,6 @@ fn config(info: &Conninfo, ssl_modes: &[SslMode]) -> Result<Config> {
         config.ssl_negotiation(SslNegotiation::Direct);
     }
 
-    // The last argument of `read_time` says what a number without a unit means.
     let user_timeout = read_time(info, "tcp_user_timeout", seconds_or_milliseconds)?;
     config.tcp_user_timeout(user_timeout.unwrap_or(SILENCE_LIMIT));
 
@@ -430,15 +439,16 @@ fn config(info: &Conninfo, ssl_modes: &[SslMode]) -> Result<Config> {
     Ok(config)
 }
 
-/// Sets the TCP keepalives. The parameters can lower the times and the number of retries, but cannot raise them above the defaults. The
-/// connection for notifications is silent for long, and needs keepalives in order to notice soon that the server is gone.
+/// Sets the TCP keepalives. The parameters can lower the times and the number of retries, but cannot raise them above
+/// the defaults. The connection for notifications is silent for long, and needs keepalives in order to notice soon that
+/// the server is gone.
 fn set_keepalives(config: &mut Config, info: &Conninfo) -> Result<()> {
     const MOST_RETRIES: u32 = 3;
     let longest_idle = 4 * SILENCE_LIMIT;
     let longest_interval = SILENCE_LIMIT / 2;
-    // Keepalives are on by default. `keepalives=0` turns them off, and so does a negative number.
+
+    // `keepalives=0` turns them off, and so does a negative number.
     let is_unset = info.get("keepalives").is_none();
-    // `positive_number` gives `None` for zero and less, but also for a parameter that is unset. So we need both checks.
     let is_positive = info.positive_number("keepalives")?.is_some();
     config.keepalives(is_unset || is_positive);
     config.keepalives_idle(keepalive_time(info, "keepalives_idle", longest_idle)?);
@@ -456,19 +466,21 @@ fn keepalive_time(info: &Conninfo, parameter: &'static str, longest: Duration) -
     Ok(wanted.clamp(shortest, longest))
 }
 
-/// Reads a time with its unit, or a bare number, which `of_number` turns into a time. Zero means the default, and gives `None`.
+/// Reads a time with its unit, or a bare number, which `of_number` turns into a time. Zero means the default, and gives
+/// `None`.
 fn read_time(info: &Conninfo, parameter: &'static str, of_number: fn(u64) -> Duration) -> Result<Option<Duration>> {
     if let Some(text) = info.get(parameter)
         && let Ok(time) = duration::parse(text)
     {
         return Ok(if time.is_zero() { None } else { Some(time) });
     }
+
     let number = info.positive_number(parameter)?;
     Ok(number.map(|number| of_number(u64::from(number))))
 }
 
-/// What a bare number means for `tcp_user_timeout`. libpq counts milliseconds, and tokio-postgres seconds. No connection would survive
-/// the small values as milliseconds, so those count as seconds.
+/// What a bare number means for `tcp_user_timeout`. libpq counts milliseconds, and tokio-postgres seconds. No
+/// connection would survive the small values as milliseconds, so those count as seconds.
 fn seconds_or_milliseconds(number: u64) -> Duration {
     if number <= 300 { Duration::from_secs(number) } else { Duration::from_millis(number) }
 }

@@ -1,7 +1,7 @@
 //! The parameters of a connection, from where libpq takes them: the URL, then a service file, then the `PG*` variables.
 //!
-//! libpq is the library behind `psql`. A *service file* has named sets of parameters, and the parameter `service` selects one. The first
-//! source that sets a parameter wins.
+//! The first source that sets a parameter wins. A *service file* has named sets of parameters, and the parameter
+//! `service` selects one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -95,7 +95,6 @@ impl Conninfo {
     /// Reads a URL, or the form `host=db1 dbname=shop`. A service file and the variables fill in what that leaves out.
     pub(super) fn read(text: &str) -> Result<Self> {
         let mut info = Self::default();
-        // A URL has a colon before its first `=`. The keyword form `host=db1 dbname=shop` has an `=` before any colon.
         let before_colon = text.split(':').next().unwrap_or_default();
         let is_keyword_form = before_colon.contains('=');
         // The keyword form and a service are both turned into URLs, so that one function reads all parameters.
@@ -104,21 +103,24 @@ impl Conninfo {
         } else {
             info.add_url(text)?;
         }
+
         let service_name = info.get("service").map(str::to_owned).or_else(|| env_variable("PGSERVICE"));
         if let Some(service_name) = service_name {
             info.add_url(&as_url(read_service(&service_name)?))?;
         }
+
         for (name, variable_name) in VARIABLES {
             if let Some(value) = env_variable(variable_name) {
                 info.set_if_missing(name, value, variable_name);
             }
         }
+
         info.set_sslmode_from_synonyms()?;
         Ok(info)
     }
 
-    /// Adds the parameters of a URL that are not set yet. The options behind the `?` are added first, so `?host=a` wins over the host
-    /// before the path. The same holds for the port, the database, the user and the password.
+    /// Adds the parameters of a URL that are not set yet. The options behind the `?` are added first, so `?host=a` wins
+    /// over the host before the path. The same holds for the port, the database, the user and the password.
     fn add_url(&mut self, text: &str) -> Result<()> {
         let mut url = parse_url(text)?;
         let hosts = match url.hosts {
@@ -141,32 +143,30 @@ impl Conninfo {
             if let Some(value) = value
                 && !value.is_empty()
             {
-                // These parts of a URL have no names of their own, so error messages call them by the parameter's name.
                 let given_as = name;
                 self.set_if_missing(name, value, given_as);
             }
         }
+
         self.set_sslmode_from_synonyms()
     }
 
     /// Adds the options behind the URL's `?` that are not set yet, and refuses unknown ones.
     fn add_options(&mut self, url: &mut Url<'_>) -> Result<()> {
-        // These two facts decide below whether `ssl=true` overrides `sslmode`. We note them now, because the loop takes the options out
-        // of the URL and puts them into `self`. So far no option is taken, so `not_taken_as_query` gives all the text behind the `?`.
+        // These must be read before the loop moves the options from the URL into `self`.
         let has_sslmode_from_earlier_source = self.get("sslmode").is_some();
         let url_demands_tls = ends_with_demand_for_tls(&url.options.not_taken_as_query());
 
-        // Each option may be given under the name of its parameter, and some also under an alias.
         let names_with_variable = VARIABLES.iter().map(|(name, _)| *name);
         let names = names_with_variable.chain(PARAMETERS_WITHOUT_VARIABLE.split(' '));
-        // The loop needs pairs of a spelling in the URL and a parameter's name, as in `ALIASES`. Each name is also a spelling of itself.
         let own_spellings = names.map(|name| (name, name));
         for (given_as, name) in own_spellings.chain(ALIASES) {
             let values = url.options.take_all(given_as);
             self.add_option(name, values, given_as)?;
         }
 
-        // In libpq, `ssl=true` overrides an `sslmode` that comes before it in the same URL, but not one from an earlier source.
+        // In libpq, `ssl=true` overrides an `sslmode` that comes before it in the same URL, but not one from an earlier
+        // source.
         let allows_plain_text = matches!(self.get("sslmode"), Some("disable" | "allow" | "prefer"));
         if url_demands_tls && allows_plain_text && !has_sslmode_from_earlier_source {
             let given_as = "ssl";
@@ -174,23 +174,23 @@ impl Conninfo {
         }
         self.refuse_empty_values()?;
 
-        // This takes the ignored options out of the URL, so that only unknown ones are left.
         for name in IGNORED.split(' ') {
             url.options.take_all(name);
         }
-        // The error for an unknown option shows this summary, because the whole list of known options would be too long.
+        // The whole list of known options would be too long for an error.
         let summary_of_known = "those of psql, and schema, listen_url, password_file, pool_size, idle_timeout";
         url.options.refuse_unknown_and_list(summary_of_known)
     }
 
-    /// Sets the parameter `name`, unless it is set already or has no value. `values` has one value for each time that the option occurs in
-    /// the URL. `given_as` is the option's spelling there, which may be an alias.
+    /// Sets the parameter `name`, unless it is set already or has no value. `values` has one value for each time that
+    /// the option occurs in the URL. `given_as` is the option's spelling there, which may be an alias.
     fn add_option(&mut self, name: &'static str, mut values: Vec<String>, given_as: &'static str) -> Result<()> {
         // The schema decides which table has the locks, so two different values are an error.
         let names_schema = matches!(name, "schema" | "search_path");
         if names_schema && values.iter().any(|value| *value != values[0]) {
             return Err(invalid(format!("the postgres URL contains the option {given_as:?} twice: remove one")));
         }
+
         // Repeating `host`, `hostaddr` or `port` makes a list of hosts. Of any other option, the last value counts.
         let is_list = matches!(name, "host" | "hostaddr" | "port") && values.len() > 1;
         let value = if is_list { Some(values.join(",")) } else { values.pop() };
@@ -200,8 +200,8 @@ impl Conninfo {
         Ok(())
     }
 
-    /// Refuses an empty value for the parameters below. Such a value usually comes from an unset variable in a template. It would move
-    /// the locks to another schema, or cancel a safeguard that a `PG*` variable demands.
+    /// Refuses an empty value for the parameters below. Such a value usually comes from an unset variable in a
+    /// template. It would move the locks to another schema, or cancel a safeguard that a `PG*` variable demands.
     fn refuse_empty_values(&self) -> Result<()> {
         for name in ["schema", "search_path", "sslmode", "channel_binding", "gssencmode"] {
             if self.parameters.get(name).is_some_and(|parameter| parameter.value.is_empty()) {
@@ -211,16 +211,15 @@ impl Conninfo {
         Ok(())
     }
 
-    /// Sets `sslmode` from the parameters `sslaccept`, `ssl` and `requiressl`, which other clients use for it. `sslaccept=strict` replaces
-    /// any mode but `disable`. The other two only count if no mode is set.
-    ///
-    /// The last argument of `set` and `set_if_missing` is the option that error messages blame for the value.
+    /// Sets `sslmode` from the parameters `sslaccept`, `ssl` and `requiressl`, which other clients use for it.
+    /// `sslaccept=strict` replaces any mode but `disable`. The other two only count if no mode is set.
     fn set_sslmode_from_synonyms(&mut self) -> Result<()> {
         let allowed_values = [("strict", SslAccept::Strict), ("accept_invalid_certs", SslAccept::InvalidCerts)];
         let sslaccept = self.choice("sslaccept", &allowed_values)?;
         if sslaccept == Some(SslAccept::Strict) && self.get("sslmode") != Some("disable") {
             self.set("sslmode", "verify-full".to_owned(), "sslaccept");
         }
+
         if let Some(ssl) = self.get("ssl") {
             let mode = match ssl {
                 "true" | "1" => "require",
@@ -230,6 +229,7 @@ impl Conninfo {
             };
             self.set_if_missing("sslmode", mode.to_owned(), "ssl");
         }
+
         if self.get("requiressl") == Some("1") {
             self.set_if_missing("sslmode", "require".to_owned(), "requiressl");
         }
@@ -291,7 +291,8 @@ impl Conninfo {
         Ok(number.filter(|number| *number > 0).map(i32::unsigned_abs))
     }
 
-    /// The file that a parameter names. Without the parameter, it is the file `usual_name` in the user's folder for libpq, if that exists.
+    /// The file that a parameter names. Without the parameter, it is the file `usual_name` in the user's folder for
+    /// libpq, if that exists.
     pub(super) fn named_or_usual_file(&self, name: &str, usual_name: impl AsRef<Path>) -> Option<PathBuf> {
         if let Some(path) = self.get(name) {
             return Some(std::path::absolute(path).unwrap_or_else(|_| PathBuf::from(path)));
@@ -309,8 +310,8 @@ impl Conninfo {
     }
 }
 
-/// Whether the last option about TLS is `ssl=true` or `requiressl=1`. In libpq, those two are spellings of `sslmode=require`, and of
-/// all three options the last one counts.
+/// Whether the last option about TLS is `ssl=true` or `requiressl=1`. In libpq, those two are spellings of
+/// `sslmode=require`, and of all three options the last one counts.
 fn ends_with_demand_for_tls(options: &str) -> bool {
     let demands = |option: &str| matches!(option, "ssl=true" | "requiressl=1");
     let last_about_tls = options.rsplit('&').find(|option| demands(option) || option.starts_with("sslmode="));
@@ -335,10 +336,12 @@ fn as_url(pairs: Vec<(String, String)>) -> String {
     format!("postgres:///?{}", options.join("&"))
 }
 
-/// Reads pairs such as `name=value name = 'a value'`. A value ends at the next whitespace, or at its closing quote if it begins with one.
+/// Reads pairs such as `name=value name = 'a value'`. A value ends at the next whitespace, or at its closing quote if
+/// it begins with one.
 fn parse_keyword_form(mut text: &str) -> Result<Vec<(String, String)>> {
     let wrong =
         || invalid("invalid Postgres connection string: expected name=value, with a value in '…' if it has spaces");
+
     let mut pairs = Vec::new();
     while !text.trim().is_empty() {
         let (name, after_name) = text.split_once('=').ok_or_else(wrong)?;
@@ -346,7 +349,6 @@ fn parse_keyword_form(mut text: &str) -> Result<Vec<(String, String)>> {
         let field = match after_name.strip_prefix('\'') {
             Some(after_quote) => {
                 let field = first_field(after_quote, |c| c == '\'');
-                // `rest` is `None` if the text has ended before the separator, which is the closing quote here.
                 let has_closing_quote = field.rest.is_some();
                 if !has_closing_quote {
                     return Err(wrong());
@@ -355,6 +357,7 @@ fn parse_keyword_form(mut text: &str) -> Result<Vec<(String, String)>> {
             }
             None => first_field(after_name, char::is_whitespace),
         };
+
         pairs.push((name.trim().to_owned(), field.value));
         text = field.rest.unwrap_or_default();
     }
@@ -390,13 +393,15 @@ fn read_text(path: &Path) -> std::io::Result<String> {
     read_file(path, MAX_FILE).map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// The parameters of a service, from the first file that has a section `[name]`: the user's service file, or else the system's.
+/// The parameters of a service, from the first file that has a section `[name]`: the user's service file, or else the
+/// system's.
 fn read_service(name: &str) -> Result<Vec<(String, String)>> {
     let heading = format!("[{name}]");
     for path in [users_service_file(), systems_service_file()].into_iter().flatten() {
         if !path.exists() {
             continue;
         }
+
         let wrong = |why: &str| invalid(format!("the service file {} cannot be read: {why}", path.display()));
         let text = read_text(&path).map_err(|error| wrong(&error.to_string()))?;
         let Some(lines) = section(&text, &heading) else { continue };
@@ -413,6 +418,7 @@ fn read_service(name: &str) -> Result<Vec<(String, String)>> {
         }
         return Ok(pairs);
     }
+
     Err(invalid(format!(
         "no Postgres service is named {:?}. Add it to {}.pg_service.conf, or correct service or PGSERVICE",
         shorten_for_message(name),
@@ -432,7 +438,8 @@ fn systems_service_file() -> Option<PathBuf> {
     Some(Path::new(&folder).join("pg_service.conf"))
 }
 
-/// The lines between this heading and the next one, without empty lines and comments. `None` if the text lacks the heading.
+/// The lines between this heading and the next one, without empty lines and comments. `None` if the text lacks the
+/// heading.
 fn section<'a>(text: &'a str, heading: &str) -> Option<Vec<&'a str>> {
     let lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
     let mut from_heading = lines.skip_while(|line| !line.starts_with(heading));
@@ -459,6 +466,7 @@ pub(crate) fn saved_password(path: &Path, login: &Login) -> Result<String, Strin
             path.display()
         ));
     }
+
     let text = read_text(path).map_err(unreadable)?;
     let wanted: [&str; 4] = [&login.host, &login.port.to_string(), &login.database, &login.user];
     let password = text.lines().find_map(|line| password_in(line, &wanted));
@@ -479,5 +487,6 @@ fn password_in(line: &str, wanted: &[&str]) -> Option<String> {
         }
         rest = field.rest?;
     }
+
     Some(first_field(rest, is_colon).value)
 }

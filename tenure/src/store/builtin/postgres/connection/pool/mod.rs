@@ -1,11 +1,9 @@
 //! The connections that this crate opens itself. There are few, and statements share them.
 //!
-//! `state.rs` makes all decisions. This file reports the events to it, and carries out its actions. Each connection has a task, each
-//! statement has one, and one more is the timer.
+//! `state.rs` makes all decisions. This file reports the events to it, and carries out its actions. Each connection has
+//! a task, each statement has one, and one more is the timer.
 //!
-//! A *ticket* names a statement, from its request for a connection until its end. A *grant* gives a statement its connection. A *pooler*
-//! is a proxy such as PgBouncer, which shares its sessions on the server with other programs. The pool is *direct* if no pooler is
-//! between it and the server.
+//! The pool is *direct* if no pooler is between it and the server.
 
 use std::collections::BTreeMap;
 use std::error::Error as _;
@@ -56,8 +54,8 @@ pub(crate) enum Plan {
 pub(crate) struct Pool {
     pub(crate) connector: Arc<Connector>,
     process: Process,
-    /// SQL that sets the options of a new session. Empty if a connection pooler may be in between: the pooler would pass
-    /// the options on to other programs.
+    /// SQL that sets the options of a new session. Empty if a connection pooler may be in between: the pooler would
+    /// pass the options on to other programs.
     settings: String,
     /// Measures how long the server takes to answer.
     health: Health,
@@ -86,6 +84,7 @@ struct Timer {
     _stop: oneshot::Sender<()>,
 }
 
+/// The connection that a statement has got.
 struct Grant {
     id: ConnectionId,
     session: Arc<Session>,
@@ -99,7 +98,8 @@ struct TicketGuard {
     ticket: Ticket,
 }
 
-/// A statement's use of a connection. The grant is dropped first, because the next user may need the session for itself.
+/// A statement's use of a connection. The grant is dropped first, because the next user may need the session for
+/// itself.
 struct InUse {
     grant: Grant,
     guard: TicketGuard,
@@ -123,6 +123,7 @@ impl Pool {
             idle_timeout: connector.options.idle_timeout,
             stuck_timeout: connector.time_limit(),
         });
+
         let shared = Shared { state, connections: BTreeMap::new(), waiters: BTreeMap::new(), timer: None };
         Arc::new(Self {
             connector,
@@ -159,13 +160,14 @@ impl Pool {
 
     /// Waits for a connection that the caller can use as it likes. The pool must not be [direct](Self::set_direct).
     pub(crate) async fn lend(self: &Arc<Self>) -> Result<Lent> {
-        // A pool of several connections keeps one free for renewals. But a pool that lends connections renews no locks, so that
-        // connection would never be used. We mark the request as a renewal, so that it may get that connection too.
+        // A pool that lends connections renews no locks, so the caller may also get the connection that is kept for
+        // renewals.
         let class = StatementClass { is_renewal: true, ..StatementClass::SLOW };
         let InUse { grant, guard } = self.wait_for_connection(class).await?;
+
         self.report_and_act(|shared, _| {
             shared.state.lend(guard.ticket);
-            // The pool drops its reference to the session, so that the grant has the only one.
+            // The grant must have the only reference to the session.
             shared.set_session(grant.id, None);
         });
         let session = Arc::into_inner(grant.session).expect("only a direct pool shares its connections");
@@ -174,8 +176,8 @@ impl Pool {
 
     /// Queues a statement, and waits until the state grants it a connection or fails it.
     async fn wait_for_connection(self: &Arc<Self>, class: StatementClass) -> Result<InUse> {
-        // This fails in the child of a fork, where the connections belong to the parent.
         self.process.check_not_forked()?;
+
         let (sender, receiver) = oneshot::channel();
         let ticket = self.report_and_act(|shared, now| {
             let slowest_answer = self.health.slowest_recent_answer(now);
@@ -185,24 +187,26 @@ impl Pool {
         });
         // If the caller stops waiting, this guard takes the ticket out of the queue.
         let guard = TicketGuard { pool: self.clone(), ticket };
+
         // The pool drops the sender if the connection that it wanted to grant has ended meanwhile.
         let Ok(answer) = receiver.await else { return Err(self.unavailable("has lost a connection. Try again")) };
         let grant = answer?;
         Ok(InUse { grant, guard })
     }
 
-    /// Runs `event`, which reports to the state, with the mutex locked. Then it carries out the actions that the state has decided on, and
-    /// sets the timer for the state's next deadline.
+    /// Runs `event`, which reports to the state, with the mutex locked. Then it carries out the actions that the state
+    /// has decided on, and sets the timer for the state's next deadline.
     fn report_and_act<T>(self: &Arc<Self>, event: impl FnOnce(&mut Shared, Moment) -> T) -> T {
         let mut shared = self.shared.lock();
         let now = Env::system().now();
         let result = event(&mut shared, now);
+
         while let Some(action) = shared.state.next_action() {
             self.carry_out(action, &mut shared, now);
         }
+
         if let Some(due) = shared.state.next_wake(now) {
-            // A timer that fires too early does no harm: it calls this function, which sets the next timer. So we keep the running
-            // timer, unless it would fire too late.
+            // A timer that fires too early does no harm: it calls this function, which sets the next timer.
             let is_timer_in_time = shared.timer.as_ref().is_some_and(|timer| timer.due <= due);
             if !is_timer_in_time {
                 shared.timer = Some(self.start_timer(due));
@@ -214,9 +218,7 @@ impl Pool {
     fn carry_out(self: &Arc<Self>, action: Action, shared: &mut Shared, now: Moment) {
         match action {
             Action::Connect(id) => {
-                // The task ends its connection when `cancel` sends a value or is dropped.
                 let (cancel, order_to_end) = oneshot::channel();
-                // This future has not started yet. The task of the connection runs it.
                 let opening = open(self.connector.clone(), self.settings.clone());
                 let has_started = Executor::OwnThread
                     .spawn(run_connection(Arc::downgrade(self), id, opening, order_to_end))
@@ -230,19 +232,16 @@ impl Pool {
                 }
             }
             Action::Close(id) => {
-                // Dropping the connection closes it.
                 shared.connections.remove(&id);
             }
             Action::Cancel(id) => {
-                // The task of the connection cancels the statement on the server, and then closes the connection.
                 if let Some(connection) = shared.connections.remove(&id) {
                     let _ = connection.cancel.send(());
                 }
             }
             Action::Grant { ticket, connection: id } => {
                 let session = shared.connections.get(&id).and_then(|connection| connection.session.clone());
-                // The waiter is removed in any case. If the connection has ended meanwhile, there is no session. The waiter's sender is
-                // then dropped unused, which tells its caller that the connection is lost.
+                // If the connection has ended meanwhile, dropping the sender tells the caller so.
                 let waiter = shared.waiters.remove(&ticket);
                 if let Some(waiter) = waiter
                     && let Some(session) = session
@@ -261,7 +260,6 @@ impl Pool {
         let pool = Arc::downgrade(self);
         Executor::OwnThread.spawn(async move {
             let env = Env::system();
-            // `stopped` completes when the `Timer` is dropped. If the timeout comes first, the timer is due.
             let was_stopped = env.timeout(due - env.now(), stopped).await.is_some();
             if !was_stopped {
                 report_if_alive(&pool, |shared, now| {
@@ -314,13 +312,14 @@ impl Lent {
 impl Reserved {
     /// Runs a statement whose parameters and result are text.
     ///
-    /// The statement runs in a task, which keeps the connection reserved until the reply has come, even if the caller has gone. So the
-    /// pool still counts a connection whose statement hangs, and does not open more and more new ones.
+    /// The statement runs in a task, which keeps the connection reserved until the reply has come, even if the caller
+    /// has gone. So the pool still counts a connection whose statement hangs, and does not open more and more new ones.
     pub(crate) async fn query(&self, statement: &str, parameters: &[&str], plan: Plan) -> Rows {
         let (mut reply_to, reply) = oneshot::channel();
         let in_use = self.0.clone();
         let statement = statement.to_owned();
         let parameters: Vec<String> = parameters.iter().map(ToString::to_string).collect();
+
         Executor::OwnThread.spawn(async move {
             let mut run = pin!(in_use.run(&statement, &parameters, plan));
             tokio::select! {
@@ -329,14 +328,16 @@ impl Reserved {
                     let _ = reply_to.send(rows);
                     return;
                 }
-                // The caller has dropped its future.
                 () = reply_to.closed() => {}
             }
-            // The statement is still on the connection. The pool may cancel it from now on, and this task waits for its end.
+
+            // The statement is still on the connection. The pool may cancel it from now on, and this task waits for its
+            // end.
             let TicketGuard { pool, ticket } = &in_use.guard;
             pool.report_and_act(|shared, now| shared.state.abandon(*ticket, now));
             let _ = run.await;
         });
+
         reply.await.unwrap_or_else(|_| Err(PostgresError::NoReply("the task that sent it has panicked".into())))
     }
 }
@@ -344,11 +345,12 @@ impl Reserved {
 impl InUse {
     /// Runs a statement, and reports to the pool how long it took and whether the connection is still usable.
     ///
-    /// It also fails if the server has committed, but has stopped waiting for its synchronous standby. Such a commit is *unconfirmed*.
+    /// It also fails after an unconfirmed commit.
     async fn run(&self, statement: &str, parameters: &[String], plan: Plan) -> Rows {
         let Grant { session, is_direct, .. } = &self.grant;
         let TicketGuard { pool, ticket } = &self.guard;
         let parameters: Vec<&str> = parameters.iter().map(String::as_str).collect();
+
         let unconfirmed_commits_before = session.unconfirmed_commits();
         let sent_at = Env::system().now();
         let result = if *is_direct {
@@ -357,8 +359,8 @@ impl InUse {
                 Plan::EachTime => session.query_unprepared(statement, &parameters).await,
             }
         } else {
-            // Behind a pooler, other programs use the session too, so we must leave nothing in it. `query_prepared` would leave a
-            // prepared statement, and `query_unprepared` a setting. `query_typed` leaves neither.
+            // Behind a pooler, other programs use the session too. `query_prepared` would leave a prepared statement in
+            // it, and `query_unprepared` a setting.
             session.client.query_typed(statement, &typed(&parameters)).await
         };
         let rows = first_column(result);
@@ -375,19 +377,20 @@ impl InUse {
         };
         pool.report_and_act(|shared, now| shared.state.answered(*ticket, condition, now));
 
-        // The server's warning about an unconfirmed commit does not say which statement it is about. So if such a warning has come on
-        // this connection while our statement was under way, our statement fails with the error for an unknown outcome.
+        // The warning about an unconfirmed commit does not say which statement it is about, so it may be ours.
         if session.unconfirmed_commits() != unconfirmed_commits_before {
             return Err(PostgresError::NoReply(unconfirmed(pool.location()).into()));
         }
         rows
     }
 
-    /// Removes the cause of a refusal from the session if it can, and returns whether the connection may serve further statements.
+    /// Removes the cause of a refusal from the session if it can, and returns whether the connection may serve further
+    /// statements.
     async fn recover_from_refusal(&self, code: &str) -> Condition {
         match code {
-            // Another transaction has changed the statement's row. That is only an error if the session's isolation level is stricter
-            // than READ COMMITTED, so we lower the level. Only a direct pool may do so: a pooler would pass it on to other programs.
+            // Another transaction has changed the statement's row. That is only an error if the session's isolation
+            // level is stricter than READ COMMITTED, so we lower the level. Only a direct pool may do so: a pooler
+            // would pass it on to other programs.
             sqlstate::SERIALIZATION_FAILURE if self.grant.is_direct => {
                 let client = &self.grant.session.client;
                 match client.batch_execute("SET default_transaction_isolation = 'read committed'").await {
@@ -399,14 +402,14 @@ impl InUse {
             sqlstate::READ_ONLY_TRANSACTION => Condition::Broken,
             // The session's plans are for a table that was replaced. A new connection makes new plans.
             sqlstate::DATATYPE_MISMATCH => Condition::Broken,
-            // The connection has failed, or the server is shutting down.
             _ if sqlstate::is_away(code) => Condition::Broken,
             _ => Condition::Usable,
         }
     }
 }
 
-/// The task that reads and writes a socket. It is aborted when this is dropped, because it would wait for ever for a lost reply.
+/// The task that reads and writes a socket. It is aborted when this is dropped, because it would wait for ever for a
+/// lost reply.
 struct SocketTask {
     task: JoinHandle<()>,
 }
@@ -424,8 +427,8 @@ struct Opened {
 
 /// The life of one connection: this opens it, reports it to the pool, waits until it has to end, and reports its end.
 ///
-/// The pool ends the connection through `order_to_end`. It sends a value if the connection's statement has to be cancelled first. It
-/// drops the sender if the connection only has to close.
+/// The pool ends the connection through `order_to_end`. It sends a value if the connection's statement has to be
+/// cancelled first. It drops the sender if the connection only has to close.
 async fn run_connection(
     pool: Weak<Pool>,
     id: ConnectionId,
@@ -452,7 +455,7 @@ async fn run_connection(
             return;
         }
     };
-    // The session moves into the pool, so this task first takes what it needs in order to cancel a statement.
+
     let cancel_token = session.client.cancel_token();
     let tls = session.tls.clone();
     report_if_alive(&pool, |shared, now| {
@@ -461,21 +464,19 @@ async fn run_connection(
     });
 
     tokio::select! {
-        // The connection has ended by itself.
         _ = &mut socket.task => {}
         order = order_to_end => match order {
-            // The pool wants the statement cancelled. The request for that goes over a new connection.
+            // The request to cancel goes over a new connection.
             Ok(()) => {
                 let cancelling = Box::pin(cancel_token.cancel_query(tls));
                 let _ = Env::system().timeout(CANCEL_TIMEOUT, cancelling).await;
             }
-            // The pool closes the connection. The socket's task gets a moment to say goodbye to the server.
             Err(_) => {
                 let _ = Env::system().timeout(GOODBYE_TIMEOUT, &mut socket.task).await;
             }
         },
     }
-    // This aborts the socket's task, if that still runs.
+
     drop(socket);
     report_if_alive(&pool, |shared, now| {
         shared.connections.remove(&id);
@@ -486,12 +487,13 @@ async fn run_connection(
 /// Opens a connection, and runs the SQL in `settings` on it.
 async fn open(connector: Arc<Connector>, settings: String) -> Result<Opened> {
     let mut session = connector.connect().await?;
-    // A pooler may pass on the notifications of other programs. Nobody reads them here, so we close their queue before they pile up.
+    // A pooler may pass on the notifications of other programs. Nobody reads them here, so we close their queue before
+    // they pile up.
     session.notifications.close();
-    // The pool takes over the task that reads and writes the socket, so that it can watch the task and abort it.
-    // A session only lacks that task if tenure's thread could not start.
+    // The pool takes over the socket's task, so that it can watch the task and abort it.
     let task = session.task.take().expect("this runs on tenure's thread, so the task has started");
     let socket = SocketTask { task };
+
     if !settings.is_empty() {
         match Env::system().timeout(connector.time_limit(), session.client.batch_execute(&settings)).await {
             Some(Ok(())) => {}
@@ -502,7 +504,8 @@ async fn open(connector: Arc<Connector>, settings: String) -> Result<Opened> {
     Ok(Opened { session, socket })
 }
 
-/// Calls [`Pool::report_and_act`] if the pool still exists. The tasks use this, because they must not keep the pool alive.
+/// Calls [`Pool::report_and_act`] if the pool still exists. The tasks use this, because they must not keep the pool
+/// alive.
 fn report_if_alive(pool: &Weak<Pool>, event: impl FnOnce(&mut Shared, Moment)) {
     if let Some(pool) = pool.upgrade() {
         pool.report_and_act(event);

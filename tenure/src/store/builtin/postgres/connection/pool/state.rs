@@ -6,19 +6,19 @@
 //!                └──────────── a reply ────────────┴─────────────┘
 //! ```
 //!
-//! The pool has `size` *places*. A connection takes one while it is in use or silent, and an attempt to connect needs a free one to
-//! begin. There are never more than twice as many connections and attempts as places.
+//! The pool has `size` *places*. A connection takes one while it is in use or silent, and an attempt to connect needs a
+//! free one to begin. There are never more than twice as many connections and attempts as places.
 //!
-//! A *waiter* is a statement that has no connection yet. No waiter is bound to an attempt: the first waiter gets the next idle
-//! connection, wherever that comes from. A *renewal* is a statement that renews a lock. Renewals are served first, and one place is
-//! kept free for them.
+//! A *waiter* is a statement that has no connection yet. No waiter is bound to an attempt: the first waiter gets the
+//! next idle connection, wherever that comes from. A *renewal* is a statement that renews a lock. Renewals are served
+//! first, and one place is kept free for them.
 //!
-//! Quick statements may *share* a connection: each is sent without waiting for the replies to the earlier ones. Any other statement is
-//! *alone*: no further statement is sent behind it.
+//! Quick statements may *share* a connection: each is sent without waiting for the replies to the earlier ones. Any
+//! other statement is *alone*: no further statement is sent behind it.
 //!
-//! A connection is *silent* if it has owed a reply for [`SUSPECT_AFTER`], and *written off* once it has also lost its place. A NAT that has
-//! forgotten one connection has probably forgotten the idle ones too. So an idle connection is *doubtful* if it has not replied since
-//! the latest silence began.
+//! A connection is *silent* if it has owed a reply for [`SUSPECT_AFTER`], and *written off* once it has also lost its
+//! place. A NAT that has forgotten one connection has probably forgotten the idle ones too. So an idle connection is
+//! *doubtful* if it has not replied since the latest silence began.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -134,7 +134,8 @@ pub(super) struct State {
     attempts: Vec<Attempt>,
     idle: Vec<Idle>,
     busy: Vec<Busy>,
-    /// When the latest silence began. The idle connections that have not replied since then are doubtful. `None` if none is doubtful.
+    /// When the latest silence began. The idle connections that have not replied since then are doubtful. `None` if
+    /// none is doubtful.
     doubt_since: Option<Moment>,
     /// No attempt begins before this time.
     paused_until: Moment,
@@ -205,7 +206,7 @@ struct Statement {
     abandoned_at: Option<Moment>,
 }
 
-/// How many statements have found no idle connection, in the second that began at `since`.
+/// How many statements have found all connections busy, in the second that began at `since`.
 #[derive(Default)]
 struct Collisions {
     count: u32,
@@ -217,7 +218,8 @@ struct Collisions {
 enum Accept {
     /// Only an idle connection that is not doubtful, or a shared one if the waiter may share it.
     OnlyGood,
-    /// Also a doubtful connection. A waiter that must be alone also accepts a shared one, which then takes no further statement.
+    /// Also a doubtful connection. A waiter that must be alone also accepts a shared one, which then takes no further
+    /// statement.
     Any,
 }
 
@@ -266,23 +268,25 @@ impl State {
         }
     }
 
-    /// A statement needs a connection. This queues the statement, and an [`Action`] answers its ticket, now or later. `slowest_answer` is
-    /// how long the server's slowest recent answer took.
+    /// A statement needs a connection. This queues the statement, and an [`Action`] answers its ticket, now or later.
+    /// `slowest_answer` is how long the server's slowest recent answer took.
     pub(super) fn reserve(&mut self, class: StatementClass, slowest_answer: Duration, now: Moment) -> Ticket {
         self.slowest_answer = slowest_answer;
-        // A statement that may wait for a row would hold up those behind it. On a slow server any statement would, because the
-        // times of the commits add up.
+
+        // A statement that may wait for a row would hold up those behind it. On a slow server any statement would,
+        // because the times of the commits add up.
         let may_share = self.is_direct && !class.may_wait && !self.is_slow();
         let ticket = Ticket {
             rank: if class.is_renewal { Rank::Renewal } else { Rank::Other },
             number: self.next_number(),
             is_alone: !may_share,
         };
-        // A statement that finds all connections busy is a *collision*. Only frequent collisions make a second connection worth opening.
+
         let are_all_busy = self.idle.is_empty() && !self.busy.is_empty();
         if are_all_busy {
             self.collisions.count_one(now);
         }
+
         self.queue.insert(ticket, now);
         self.advance(now);
         ticket
@@ -295,18 +299,17 @@ impl State {
         }
     }
 
-    /// A statement has ended, with a reply or an error. Its ticket keeps the connection until [`release`](Self::release), so the caller
-    /// may send the statement again.
+    /// A statement has ended, with a reply or an error. Its ticket keeps the connection until
+    /// [`release`](Self::release), so the caller may send the statement again.
     pub(super) fn answered(&mut self, ticket: Ticket, condition: Condition, now: Moment) {
         let Some(index) = self.index_of_connection_with(ticket) else { return };
         let busy = &mut self.busy[index];
         match busy.phase {
-            // The connection is already being closed.
             Phase::Cancelled => return,
             Phase::Shared | Phase::Exclusive => {}
-            // The caller has given the connection back.
             Phase::Lent => busy.phase = Phase::Exclusive,
-            // A late reply shows that the network has not forgotten our connections. So the idle ones are no longer doubtful.
+            // A late reply shows that the network has not forgotten our connections. So the idle ones are no longer
+            // doubtful.
             Phase::Silent => {
                 busy.phase = Phase::Exclusive;
                 self.doubt_since = None;
@@ -314,6 +317,7 @@ impl State {
             // This late reply also ends the doubt. But the connection stays written off until `release` makes it idle.
             Phase::WrittenOff => self.doubt_since = None,
         }
+
         busy.replied_at = now;
         busy.quiet_since = now;
         if condition == Condition::Broken {
@@ -330,22 +334,23 @@ impl State {
         self.advance(now);
     }
 
-    /// A statement needs no connection any more, whether it has got one or not. A connection whose last statement this was becomes idle,
-    /// or closes if it is broken.
+    /// A statement needs no connection any more, whether it has got one or not. A connection whose last statement this
+    /// was becomes idle, or closes if it is broken.
     pub(super) fn release(&mut self, ticket: Ticket, now: Moment) {
         self.queue.remove(ticket);
         if let Some(index) = self.index_of_connection_with(ticket) {
             let busy = &mut self.busy[index];
             if busy.phase == Phase::Lent {
-                // The caller has dropped a lent connection, and has not given it back. Such a connection ends by itself, unless the
-                // server hangs. For that case, the ticket stays on it as an abandoned statement, which the pool cancels after a while.
+                // The caller has dropped a lent connection, and has not given it back. Such a connection ends by
+                // itself, unless the server hangs. For that case, the ticket stays on it as an abandoned statement,
+                // which the pool cancels after a while.
                 busy.phase = Phase::Exclusive;
                 busy.quiet_since = now;
                 busy.abandon(ticket, now);
             } else {
                 busy.statements.retain(|statement| statement.ticket != ticket);
             }
-            // A cancelled connection stays in `busy` until it has ended.
+
             if busy.statements.is_empty() && busy.phase != Phase::Cancelled {
                 let Busy { id, replied_at, is_broken, .. } = self.busy.remove(index);
                 if is_broken {
@@ -355,16 +360,17 @@ impl State {
                 }
             }
         }
+
         self.advance(now);
     }
 
     /// An attempt to connect has succeeded.
     pub(super) fn opened(&mut self, id: ConnectionId, now: Moment) {
-        // If the attempt is not in the list, the pool has already given it up.
+        // The pool may have given up the attempt already.
         let Some(_attempt) = self.take_attempt(id) else { return };
         self.is_server_full = false;
 
-        // The new connection replaces the doubtful ones. They close, and so none is doubtful any more.
+        // The new connection replaces the doubtful ones.
         if let Some(doubt_since) = self.doubt_since.take() {
             self.close_idle(|idle| idle.replied_at <= doubt_since);
         }
@@ -372,13 +378,14 @@ impl State {
         self.advance(now);
     }
 
-    /// An attempt to connect has failed. This fails the waiters that have no hope of another connection. If the pool has no other
-    /// connection or attempt, all waiters fail.
+    /// An attempt to connect has failed. This fails the waiters that have no hope of another connection. If the pool
+    /// has no other connection or attempt, all waiters fail.
     ///
-    /// It also pauses further attempts if the server is full, or if the pool has another connection or attempt. Otherwise the next
-    /// statement may try to connect at once.
+    /// It also pauses further attempts if the server is full, or if the pool has another connection or attempt.
+    /// Otherwise the next statement may try to connect at once.
     pub(super) fn failed(&mut self, id: ConnectionId, refusal: Refusal, now: Moment) {
         let Some(attempt) = self.take_attempt(id) else { return };
+
         let cancelled_count = self.busy.iter().filter(|busy| busy.phase == Phase::Cancelled).count();
         // Any other connection or attempt may still serve the waiters, unless it is cancelled.
         let has_other_connection = self.connection_count() > cancelled_count;
@@ -387,9 +394,11 @@ impl State {
             self.paused_until = now + CONNECT_PAUSE;
             self.is_server_full = true;
         } else if has_other_connection {
-            // The pause counts from the start of the failed attempt. So if that attempt has hung for long, the next one begins at once.
+            // The pause counts from the start of the failed attempt. So if that attempt has hung for long, the next one
+            // begins at once.
             self.paused_until = self.paused_until.max(attempt.since + CONNECT_PAUSE);
         }
+
         // No new connection has come, so the waiters now also take doubtful and shared ones.
         self.grant_all(Accept::Any, now);
 
@@ -397,7 +406,6 @@ impl State {
         let hopeless_waiters = if !has_other_connection {
             self.queue.remove_all()
         } else if queue_stands_still {
-            // The other connections have served no waiter for `WAIT_FOR_OPEN`. So each waiter that has waited that long fails.
             self.queue.remove_older_than(WAIT_FOR_OPEN, now)
         } else {
             Vec::new()
@@ -405,6 +413,7 @@ impl State {
         for ticket in hopeless_waiters {
             self.actions.push_back(Action::Fail { ticket, error: refusal.error.clone() });
         }
+
         self.advance(now);
     }
 
@@ -413,13 +422,14 @@ impl State {
         self.idle.retain(|idle| idle.id != id);
         if let Some(index) = self.busy.iter().position(|busy| busy.id == id) {
             let busy = self.busy.remove(index);
-            // A connection that ends while a caller waits for its reply has broken, and the others have probably broken too. But a
-            // connection that was lent, or whose callers have all gone, may have been ended on purpose.
+            // A connection that ends while a caller waits for its reply has broken, and the others have probably broken
+            // too. But a connection that was lent, or whose callers have all gone, may have been ended on purpose.
             let has_waiting_caller = busy.abandoned_at().is_none();
             if has_waiting_caller && busy.phase != Phase::Lent {
                 self.close_idle_and_stop_sharing();
             }
         }
+
         self.advance(now);
     }
 
@@ -428,15 +438,16 @@ impl State {
         let idle_timeout = self.limits.idle_timeout;
         self.close_idle(|idle| now - idle.replied_at >= idle_timeout);
         self.advance_phases(now);
+
         if !self.queue.is_empty() {
             self.serve(now);
             self.restart_youngest_attempt_if_due(now);
         }
         self.time_out_waiters_if_stuck(now);
-        // If no client uses the store and no statement waits, the idle connections and the attempts end.
-        //
-        // While a client uses the store, the attempts go on even without a waiter. The client's timeout may be shorter than connecting
-        // takes. If each attempt ended when its caller gave up, that client would never get a connection.
+
+        // While a client uses the store, the attempts go on even without a waiter. The client's timeout may be shorter
+        // than connecting takes. If each attempt ended when its caller gave up, that client would never get a
+        // connection.
         if !self.keeps_idle && self.queue.is_empty() {
             self.close_all_idle();
             for attempt in self.attempts.drain(..) {
@@ -462,8 +473,8 @@ impl State {
 
 /// The decisions.
 impl State {
-    /// Moves each connection that owes a reply to the phase that is due: silent, then written off, then cancelled. A connection may pass
-    /// several phases in one call.
+    /// Moves each connection that owes a reply to the phase that is due: silent, then written off, then cancelled. A
+    /// connection may pass several phases in one call.
     fn advance_phases(&mut self, now: Moment) {
         let cancel_after = self.cancel_after();
         for busy in &mut self.busy {
@@ -475,7 +486,6 @@ impl State {
                         busy.phase = Phase::Silent;
                         let is_latest_silence = self.doubt_since.is_none_or(|since| since < busy.quiet_since);
                         if is_latest_silence {
-                            // The idle connections that have not replied since this silence began become doubtful.
                             self.doubt_since = Some(busy.quiet_since);
                         }
                     }
@@ -491,14 +501,16 @@ impl State {
         }
     }
 
-    /// Fails the waiters if the pool has been stuck for too long: no attempt is under way, and no connection has a place. Any other
-    /// wait ends by itself, because an attempt has its own time limit, and a connection either replies or loses its place.
+    /// Fails the waiters if the pool has been stuck for too long: no attempt is under way, and no connection has a
+    /// place. Any other wait ends by itself, because an attempt has its own time limit, and a connection either replies
+    /// or loses its place.
     fn time_out_waiters_if_stuck(&mut self, now: Moment) {
         let is_stuck = !self.queue.is_empty() && self.attempts.is_empty() && self.places_taken() == 0;
         if !is_stuck {
             self.stuck_since = None;
             return;
         }
+
         let stuck_since = *self.stuck_since.get_or_insert(now);
         if now - stuck_since >= self.limits.stuck_timeout {
             self.stuck_since = None;
@@ -508,8 +520,8 @@ impl State {
         }
     }
 
-    /// Gives the waiters [good](Accept::OnlyGood) connections, and begins attempts to connect for the remaining waiters. If no new
-    /// connection is about to come, a waiter gets [any](Accept::Any) connection instead.
+    /// Gives the waiters [good](Accept::OnlyGood) connections, and begins attempts to connect for the remaining
+    /// waiters. If no new connection is about to come, a waiter gets [any](Accept::Any) connection instead.
     fn serve(&mut self, now: Moment) {
         self.grant_all(Accept::OnlyGood, now);
         while let Some(first) = self.first_waiter() {
@@ -517,6 +529,7 @@ impl State {
             if self.waits_for_new_connection(first, now) {
                 return;
             }
+
             let was_granted = self.grant_next(Accept::Any, now);
             if !was_granted {
                 return;
@@ -528,17 +541,18 @@ impl State {
 
     /// Whether the waiter should wait for an attempt to connect, rather than take a worse connection.
     fn waits_for_new_connection(&self, waiter: Waiter, now: Moment) -> bool {
-        // On a slow server, doubt means little, because every statement takes long enough to cause it. A new connection is also slow to
-        // come. So only a renewal waits there, because it would lose a whole try on a dead connection.
+        // On a slow server, doubt means little, because every statement takes long enough to cause it. A new connection
+        // is also slow to come. So only a renewal waits there, because it would lose a whole try on a dead connection.
         if self.is_slow() && !waiter.ticket.is_renewal() {
             return false;
         }
+
         let oldest_attempt = self.attempts_for(waiter).min_by_key(|attempt| attempt.since);
-        // The waiter waits until the oldest attempt seems to hang. Without an attempt, it has nothing to wait for.
         oldest_attempt.is_some_and(|attempt| now < attempt.suspect_at())
     }
 
-    /// The next time at which [`serve`](Self::serve) may decide differently for the first waiter, although no event has come.
+    /// The next time at which [`serve`](Self::serve) may decide differently for the first waiter, although no event has
+    /// come.
     fn serve_again_at(&self, now: Moment) -> Option<Moment> {
         let first = self.first_waiter()?;
         let attempts_seem_to_hang = self.attempts_for(first).map(Attempt::suspect_at);
@@ -565,6 +579,7 @@ impl State {
             if ticket.is_alone {
                 busy.phase = Phase::Exclusive;
             }
+
             self.queue.remove(ticket);
             self.granted_at = now;
             self.actions.push_back(Action::Grant { ticket, connection: busy.id });
@@ -573,11 +588,11 @@ impl State {
         false
     }
 
-    /// Takes the best connection for a statement, and returns its index in `busy`. The best is an idle one that is not doubtful, the
-    /// second best a shared one, and the last a doubtful one. Taking a shared one may also begin an attempt to connect.
+    /// Takes the best connection for a statement, and returns its index in `busy`. The best is an idle one that is not
+    /// doubtful, the second best a shared one, and the last a doubtful one. Taking a shared one may also begin an
+    /// attempt to connect.
     fn take_connection(&mut self, ticket: Ticket, accept: Accept, now: Moment) -> Option<usize> {
         let has_free_place = self.places_taken() < self.limits.size;
-        // An idle connection needs a free place in order to be used.
         let idle_index = if has_free_place { self.last_used_idle() } else { None };
         if let Some(index) = idle_index
             && !self.is_doubtful(&self.idle[index])
@@ -601,8 +616,8 @@ impl State {
         None
     }
 
-    /// The index in `idle` of the connection that has replied last. The pool prefers it, so that the others can reach their idle
-    /// timeout.
+    /// The index in `idle` of the connection that has replied last. The pool prefers it, so that the others can reach
+    /// their idle timeout.
     fn last_used_idle(&self) -> Option<usize> {
         (0..self.idle.len()).max_by_key(|index| self.idle[*index].replied_at)
     }
@@ -621,17 +636,18 @@ impl State {
         }
     }
 
-    /// Begins attempts to connect until there are as many as the waiters want, as far as the limits allow. `first` is the first waiter.
+    /// Begins attempts to connect until there are as many as the waiters want, as far as the limits allow. `first` is
+    /// the first waiter.
     fn connect_for_waiters(&mut self, first: Waiter, now: Moment) {
-        // The pool may have only one connection, which is busy now, but usually free. The waiter then waits a moment for that
-        // connection, before the pool opens a second one.
         let waits_for_only_connection = self.is_rarely_busy() && now < first.patience_ends_at();
         if waits_for_only_connection || !self.may_connect(now) {
             return;
         }
+
         let attempts_under_way = self.attempts_for(first).count();
         let missing = self.wanted_connections().saturating_sub(attempts_under_way);
-        // Attempts may hang. So unless the first waiter is a renewal, the attempts leave one place free for a later renewal.
+        // Attempts may hang. So unless the first waiter is a renewal, the attempts leave one place free for a later
+        // renewal.
         let most_attempts = if first.ticket.is_renewal() { self.limits.size } else { self.places_for_non_renewals() };
         for _ in 0..missing {
             if self.attempts.len() >= most_attempts || !self.may_connect(now) {
@@ -656,15 +672,17 @@ impl State {
         alone + self.queue.sharing.len()
     }
 
-    /// Begins a new attempt, even without a free place, if the attempts under way seem to hang. They must not block all new ones.
+    /// Begins a new attempt, even without a free place, if the attempts under way seem to hang. They must not block all
+    /// new ones.
     ///
-    /// If several attempts are under way, the new one replaces the youngest. The oldest attempt is never ended, because it will succeed
-    /// if the server is only slow.
+    /// If several attempts are under way, the new one replaces the youngest. The oldest attempt is never ended, because
+    /// it will succeed if the server is only slow.
     fn restart_youngest_attempt_if_due(&mut self, now: Moment) {
         let Some(restart_at) = self.restart_at() else { return };
         if now < restart_at {
             return;
         }
+
         if self.attempts.len() > 1 {
             let youngest = self.attempts.remove(self.attempts.len() - 1);
             self.actions.push_back(Action::Close(youngest.id));
@@ -678,19 +696,18 @@ impl State {
         let youngest = self.attempts.last()?;
         let first = self.first_waiter()?;
 
-        // A restart replaces the youngest of several attempts, but it adds to a single attempt. So that case needs room for one more.
+        // A restart replaces the youngest of several attempts, but it adds to a single attempt. So that case needs room
+        // for one more.
         let is_only_attempt = self.attempts.len() == 1;
         if is_only_attempt && self.is_at_connection_limit() {
             return None;
         }
 
-        // `attempts_for` leaves out the attempts that already seemed to hang when the waiter came. A renewal must not wait for those, so
-        // its restart is due at once.
+        // A renewal must not wait for attempts that already seemed to hang when it came.
         let all_seemed_to_hang = self.attempts_for(first).count() == 0;
         let is_urgent = first.ticket.is_renewal() && all_seemed_to_hang;
         let due = if is_urgent { first.since } else { youngest.since + RESTART_AFTER };
 
-        // The pause after a failed attempt also holds for a restart.
         Some(due.max(self.paused_until))
     }
 
@@ -701,29 +718,31 @@ impl State {
         if is_paused || !has_free_place {
             return false;
         }
+
         if self.is_at_connection_limit() {
-            // At the limit, `begin_attempt` has to close an idle connection first, so there must be one. All idle ones are doubtful here,
-            // because a waiter would have taken a good one. But the waiters need the doubtful connections if the attempts hang. So the
-            // pool closes one only if no other attempt is under way.
+            // At the limit, `begin_attempt` has to close an idle connection first, so there must be one. All idle ones
+            // are doubtful here, because a waiter would have taken a good one. But the waiters need the doubtful
+            // connections if the attempts hang. So the pool closes one only if no other attempt is under way.
             return self.attempts.is_empty() && !self.idle.is_empty();
         }
         true
     }
 
-    /// Begins an attempt. If the pool has too many connections for that, it closes an idle one, which the waiters have passed over as
-    /// doubtful.
+    /// Begins an attempt. If the pool has too many connections for that, it closes an idle one, which the waiters have
+    /// passed over as doubtful.
     fn begin_attempt(&mut self, now: Moment) {
         if self.is_at_connection_limit() {
             let doubtful = self.idle.remove(0);
             self.actions.push_back(Action::Close(doubtful.id));
         }
+
         let id = ConnectionId(self.next_number());
         self.attempts.push(Attempt { id, since: now });
         self.actions.push_back(Action::Connect(id));
     }
 
-    /// After one connection has broken, the others have probably met the same fate, also those whose statements have not failed yet.
-    /// So the idle ones close, and the busy ones take no further statement.
+    /// After one connection has broken, the others have probably met the same fate, also those whose statements have
+    /// not failed yet. So the idle ones close, and the busy ones take no further statement.
     fn close_idle_and_stop_sharing(&mut self) {
         self.close_all_idle();
         for busy in &mut self.busy {
@@ -761,8 +780,9 @@ impl State {
         self.last_number
     }
 
-    /// The waiters that may be served next, with the lower ticket first. There are at most two: the first waiter that must be alone, and
-    /// the first that may share. The one that must be alone is left out while no place is left for it, unless it is a renewal.
+    /// The waiters that may be served next, with the lower ticket first. There are at most two: the first waiter that
+    /// must be alone, and the first that may share. The one that must be alone is left out while no place is left for
+    /// it, unless it is a renewal.
     fn candidates_in_order(&self) -> impl Iterator<Item = Waiter> + use<> {
         let has_room = |waiter: &Waiter| waiter.ticket.is_renewal() || self.places_left_for_alone() > 0;
         let first_alone = Waiter::first_of(&self.queue.alone).filter(has_room);
@@ -783,26 +803,30 @@ impl State {
         self.attempts.iter().filter(move |attempt| waiter.since < attempt.suspect_at())
     }
 
-    /// Whether the only connection will do. Two statements that meet now and then are no reason for another server process.
+    /// Whether the only connection will do. Two statements that meet now and then are no reason for another server
+    /// process.
     fn is_rarely_busy(&self) -> bool {
         let is_replying = |busy: &Busy| matches!(busy.phase, Phase::Shared | Phase::Exclusive | Phase::Lent);
         let has_one_working_connection = self.connection_count() == 1 && self.busy.iter().any(is_replying);
         has_one_working_connection && self.collisions.count <= RARE_COLLISIONS
     }
 
-    /// For how long a statement on a silent connection may go on after its caller has gone. After that time, the pool cancels it.
+    /// For how long a statement on a silent connection may go on after its caller has gone. After that time, the pool
+    /// cancels it.
     fn cancel_after(&self) -> Duration {
         if !self.keeps_idle {
             // No client uses the store, so nobody needs the connection afterwards.
             return Duration::ZERO;
         }
+
         let open_connections = self.idle.len() + self.busy.len();
         if open_connections >= self.limits.connection_limit() {
-            // No new connection can open until one has closed. So the statement gets only the usual time, even on a slow server.
+            // No new connection can open until one has closed. So the statement gets only the usual time, even on a
+            // slow server.
             return CANCEL_AFTER;
         }
-        // Cancelling closes the connection, which is hard to replace on a slow server. So the statement gets one and a half times as long
-        // as the slowest recent answer took.
+
+        // Cancelling closes the connection, which is hard to replace on a slow server.
         let time_to_answer = self.slowest_answer * 3 / 2;
         time_to_answer.clamp(CANCEL_AFTER, LONGEST_ANSWER)
     }
@@ -827,7 +851,6 @@ impl State {
         (self.limits.size - 1).max(1)
     }
 
-    /// How many connections have a place.
     fn places_taken(&self) -> usize {
         self.busy.iter().filter(|busy| busy.has_place()).count()
     }
@@ -865,10 +888,10 @@ impl Busy {
         let silent_at = self.quiet_since + SUSPECT_AFTER;
         match self.phase {
             Phase::Shared | Phase::Exclusive => Some(silent_at),
-            // If a statement may be retried, the retry will need another connection, and that one needs a place. So this connection
-            // gives up its place at once: the deadline `silent_at` has already passed.
+            // A retry will need a place for another connection, so this one gives up its place at once.
             Phase::Silent if self.statements.iter().any(Statement::may_be_retried) => Some(silent_at),
-            // The statement may only be waiting for a row, so the connection keeps its place for as long as that wait can last.
+            // The statement may only be waiting for a row, so the connection keeps its place for as long as that wait
+            // can last.
             Phase::Silent => Some(silent_at + ROW_WAIT),
             Phase::WrittenOff => {
                 // Nothing is cancelled while a caller waits for it.
@@ -932,6 +955,7 @@ impl Queue {
                 overdue.push(ticket);
             }
         }
+
         for &ticket in &overdue {
             self.remove(ticket);
         }
@@ -949,7 +973,8 @@ impl Waiter {
         waiters.first_key_value().map(|(ticket, since)| Self { ticket: *ticket, since: *since })
     }
 
-    /// Until this time, the waiter waits for a pool's only connection that is [rarely busy](State::is_rarely_busy), and opens no second one.
+    /// Until this time, the waiter waits for a pool's only connection that is [rarely busy](State::is_rarely_busy), and
+    /// opens no second one.
     fn patience_ends_at(self) -> Moment {
         self.since + SUSPECT_AFTER
     }

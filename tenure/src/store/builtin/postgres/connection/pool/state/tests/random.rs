@@ -369,7 +369,8 @@ impl World {
         }
     }
 
-    /// After the faults and their callers are gone, one renewal finds the dead connections, and the next statements all work.
+    /// After the faults and their callers are gone, one renewal finds the dead connections, and the next statements all
+    /// work.
     fn check_recovery(&mut self) {
         self.server = Server::Accepts;
         self.round_trip = Duration::from_millis(20);
