@@ -35,8 +35,8 @@ pub(in crate::store::builtin) const DRIVER: Driver = Driver {
         max_passes: Some(999),
         verifies_transactions: false,
         instead_of_commits: CHECK_THE_FENCE,
-        // Each operation takes several requests, and much of the thread's time.
-        // After a conflict, an operation takes three times the usual round trips. It must still end within the default `op_timeout`.
+        // Each operation takes several requests, and much of the thread's time. After a conflict, an operation takes
+        // three times the usual round trips. It must still end within the default `op_timeout`.
         load: Load { operations: 64, reads: 32, renewals: 128, answer_within: Duration::from_secs(1), ..Load::USUAL },
         waiting: Waiting::USUAL,
         executor: Executor::OwnThread,

@@ -40,18 +40,18 @@ pub(super) fn timeout_error(who: &str, limit: Duration) -> Error {
         .with_cause(Cause::Silent)
 }
 
-/// Turns an error of etcd into one of tenure, with a kind, a cause and advice. `server` and the keys' `prefix` go into the message.
+/// Turns an error of etcd into one of tenure, with a kind, a cause and advice. `server` and the keys' `prefix` go into
+/// the message.
 ///
 /// After some errors, nobody knows whether etcd has carried out the request. These get the kind `kind_if_unsure`.
 pub(super) fn explain(server: &str, prefix: &str, error: etcd_client::Error, kind_if_unsure: ErrorKind) -> Error {
     let etcd_client::Error::GRpcStatus(status) = &error else {
-        // The error comes from the client library or the network, so it has no status to look at.
         return Error::with_source(kind_if_unsure, format!("{server}: {error}"), error);
     };
+
     let grant_rights = format!(
         "Grant this user's role the keys: etcdctl role grant-permission ROLE --prefix=true readwrite {prefix}/"
     );
-    // One code stands for many causes. So the first arms ignore the code, and look for messages that we know.
     let (kind, advice) = match status.code() {
         _ if needs_login(&error) => (ErrorKind::Unavailable, "Try again, which logs in again"),
         _ if says(&error, "user name is empty") => {
@@ -80,15 +80,15 @@ pub(super) fn explain(server: &str, prefix: &str, error: etcd_client::Error, kin
         }
         _ => (kind_if_unsure, "Check that it is up, and that the URL has etcds:// if it uses TLS"),
     };
-    // The kind and the advice are for the user. The cause tells tenure's own code whether another attempt may help.
+
     let cause = match status.code() {
-        // An expired login has the same cause as a closed connection, `HungUp`. The client then logs in again, and sends the request
-        // once more.
+        // After `HungUp`, the client logs in again, and sends the request once more.
         _ if needs_login(&error) => Cause::HungUp,
         _ if says(&error, "authentication failed") => Cause::WrongLogin,
         _ if says(&error, "request timed out") => Cause::Silent,
         Code::PermissionDenied => Cause::NoRight,
         _ => Cause::Other,
     };
+
     Error::with_source(kind, format!("{server}: {}. {advice}", status.message()), error).with_cause(cause)
 }

@@ -25,8 +25,9 @@ pub struct EtcdHealth {
 impl EtcdHealth {
     /// Connects to the cluster as a client does, and lists its alarms.
     ///
-    /// With `waits_for_all`, it waits up to the `connect_timeout` for each further address of the URL, so that it notices those that
-    /// fail or belong to another cluster. Otherwise it stops as soon as it has found a cluster that may grant locks.
+    /// With `waits_for_all`, it waits up to the `connect_timeout` for each further address of the URL, so that it
+    /// notices those that fail or belong to another cluster. Otherwise it stops as soon as it has found a cluster that
+    /// may grant locks.
     ///
     /// # Errors
     ///
@@ -37,13 +38,12 @@ impl EtcdHealth {
     /// It changes no key.
     pub async fn of(url: &str, waits_for_all: bool) -> Result<Self> {
         let config = url::parse(url)?;
-        // Once a usable cluster has answered, `dial::connect` waits this long for each answer from the remaining addresses.
         let further_answer_timeout = if waits_for_all { config.connect_timeout } else { Duration::ZERO };
-        // This is a first connection, so there is no earlier cluster to recognise.
         let cluster_before = None;
         let dial::Chosen { member, failures, .. } =
             dial::connect(&config, cluster_before, further_answer_timeout).await?;
         let name = member.name;
+
         let mut client = member.client.maintenance_client();
         // In a request, etcd's alarm type `None` stands for all types.
         let all_types = AlarmType::None;
@@ -57,7 +57,7 @@ impl EtcdHealth {
             Some(Err(error)) => return Err(explain(&name, &config.prefix, error, ErrorKind::Unavailable)),
             None => return Err(timeout_error(&name, config.connect_timeout)),
         };
-        // Only the first alarm is reported.
+
         let message = listed.alarms().iter().find_map(|alarm| match alarm.alarm() {
             AlarmType::None => None,
             AlarmType::Nospace => Some(format!("{name} has the alarm NOSPACE. {MAKE_ROOM}")),

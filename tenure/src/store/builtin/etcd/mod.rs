@@ -7,9 +7,6 @@
 //!   tenure/note/<name>                   a note
 //! ```
 //!
-//! A *clock* is a key that has the time of a lock's last change. An *inbox* is the folder of keys in which a client receives its
-//! notifications, and the *hub* passes them on to the tasks of this process.
-//!
 //! etcd alone decides what has expired: a request holds the lock, or waits for it, for as long as its key exists.
 //! `locks/` carries out the operations over `connection/`. An operation takes several round trips, so all of it runs
 //! on tenure's own thread.
@@ -68,8 +65,8 @@ mod url;
 ///
 /// # Expiry
 ///
-/// etcd counts whole seconds, two at least. So after a crash of the holder, a lock is free up to three seconds after its ttl. But a
-/// new leader of etcd, also after a restart, begins the ttl of each lock again.
+/// etcd counts whole seconds, two at least. So after a crash of the holder, a lock is free up to three seconds after
+/// its ttl. But a new leader of etcd, also after a restart, begins the ttl of each lock again.
 ///
 /// # Fences
 ///
@@ -93,10 +90,12 @@ struct Inner {
 const LOCKS_PER_READ: usize = 64;
 /// How long a notification of [`Store::notify`] stays in its inbox.
 const NOTIFICATION_TTL: Micros = 10_000_000;
-/// A lock may outlast its ttl by three seconds. Up to two of them come from rounding, because a lease lasts whole seconds, and two
-/// at least. The third one covers the time until etcd looks for expired leases, which it does twice a second.
+/// A lock may outlast its ttl by three seconds. Up to two of them come from rounding, because a lease lasts whole
+/// seconds, and two at least. The third one covers the time until etcd looks for expired leases, which it does twice a
+/// second.
 const EXPIRY_DELAY: Micros = 3_000_000;
-/// The value of [`Capabilities::kept_since`] for a store that cannot tell when it last lost data, for example by a restore.
+/// The value of [`Capabilities::kept_since`] for a store that cannot tell when it last lost data, for example by a
+/// restore.
 const LAST_DATA_LOSS_UNKNOWN: Micros = Micros::MAX;
 
 impl Etcd {
@@ -104,8 +103,9 @@ impl Etcd {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] for an invalid URL, and for one that names separate clusters. [`ErrorKind::Denied`] for a wrong login or
-    /// missing rights. [`ErrorKind::Unavailable`] if no server answers whose cluster has more than half of the URL's members.
+    /// [`ErrorKind::Invalid`] for an invalid URL, and for one that names separate clusters. [`ErrorKind::Denied`] for a
+    /// wrong login or missing rights. [`ErrorKind::Unavailable`] if no server answers whose cluster has more than half
+    /// of the URL's members.
     ///
     /// # Cancel safety
     ///
@@ -119,16 +119,15 @@ impl Etcd {
         EtcdBuilder(url::parse(url))
     }
 
-    /// A store over the client that the program has. All keys begin with `prefix`, which is `tenure` for a URL without one. That
-    /// client chooses the members, and ends with the runtime in which it was made.
+    /// A store over the client that the program has. All keys begin with `prefix`, which is `tenure` for a URL without
+    /// one. That client chooses the members, and ends with the runtime in which it was made.
     ///
-    /// **Locks over your client are only renewed and released while its runtime runs.** If the program blocks that runtime for a
-    /// ttl, it loses them. A store with a URL uses tenure's own thread instead.
+    /// **Locks over your client are only renewed and released while its runtime runs.** If the program blocks that
+    /// runtime for a ttl, it loses them. A store with a URL uses tenure's own thread instead.
     pub fn over(client: Client, prefix: impl Into<String>) -> Self {
         Self::new(Connection::over(client, "etcd".to_owned(), prefix.into()))
     }
 
-    /// Creates the store with a random name for its inbox, and starts the task that delivers its notifications.
     fn new(connection: Connection) -> Self {
         let store = Self(Arc::new(Inner {
             connection: Arc::new(connection),
@@ -146,8 +145,9 @@ impl Etcd {
         &self.0.connection
     }
 
-    /// Starts the task that watches our inbox and passes its notifications to the hub, unless that task is running already.
-    /// An earlier task may be gone: `flush` may have stopped it, or it ran in a runtime of the user that has ended since.
+    /// Starts the task that watches our inbox and passes its notifications to the hub, unless that task is running
+    /// already. An earlier task may be gone: `flush` may have stopped it, or it ran in a runtime of the user that has
+    /// ended since.
     fn ensure_delivery_task(&self) {
         let Inner { connection, inbox, hub, delivery } = &*self.0;
         let mut delivery = delivery.lock();
@@ -155,9 +155,9 @@ impl Etcd {
         if is_running {
             return;
         }
+
         let inbox_folder = format!("{}/inbox/{inbox}/", connection.prefix);
         let connection_of_task = connection.clone();
-        // `keep_listening` calls this again each time that the watch ends.
         let listen = move |listener| connection_of_task.clone().listen(inbox_folder.clone(), listener);
         *delivery = connection.executor.spawn(keep_listening(Env::system(), hub.clone(), listen));
     }
@@ -183,13 +183,12 @@ impl fmt::Debug for Etcd {
 #[async_trait]
 impl Store for Etcd {
     async fn apply(&self, key: &Key, op: &Op) -> Result<Reply> {
-        // This fails in the child of a fork, which must not use its parent's connection.
         self.0.connection.process.check_not_forked()?;
+
         let connection = self.connection().clone();
         let inbox = self.0.inbox.clone();
         let key = key.clone();
         let op = op.clone();
-        // An operation takes several round trips, so all of it runs on the connection's executor.
         let work = async move {
             let operation = Operation::new(&connection, &inbox, &key).await?;
             operation.apply(&op).boxed().await
@@ -201,7 +200,6 @@ impl Store for Etcd {
         self.read_many(std::slice::from_ref(key)).await.swap_remove(0)
     }
 
-    /// Reads the locks in chunks, with one transaction for each chunk.
     async fn read_many(&self, keys: &[Key]) -> Vec<Result<Snapshot>> {
         let connection = self.connection();
         let mut snapshots = Vec::with_capacity(keys.len());
@@ -210,14 +208,13 @@ impl Store for Etcd {
             let reply = match connection.read(reads).await {
                 Ok(reply) => reply,
                 Err(error) => {
-                    // All locks that are still unread get this error.
                     snapshots.resize(keys.len(), Err(error));
                     break;
                 }
             };
+
             let mut replies = results_of_reads(&reply);
             for _key in chunk {
-                // `read_whole` has made two reads for each lock: one for its clock, and one for the keys of its requests.
                 let clock = replies.next();
                 let requests = replies.next();
                 let replies_of_lock = [clock, requests].into_iter().flatten();
@@ -236,7 +233,8 @@ impl Store for Etcd {
         self.connection().ping().await.map(drop)
     }
 
-    /// Stops the notifications and closes the connection, but only if all clients of this store are closed and hold nothing.
+    /// Stops the notifications and closes the connection, but only if all clients of this store are closed and hold
+    /// nothing.
     async fn flush(&self) {
         if self.0.hub.are_all_clients_done() {
             if let Some(task) = self.0.delivery.lock().take() {

@@ -16,7 +16,6 @@ impl NoteStore for Etcd {
         note_in(&reply)
     }
 
-    /// Stores the note, unless the stored one has the same or a later version. Returns the note that is stored afterwards.
     async fn raise(&self, key: &Key, note: &Note) -> Result<Note> {
         // Reading first also protects a value that is not a note: `get` then fails, so we never overwrite that value.
         if let Some(stored) = self.get(key).await?
@@ -24,19 +23,22 @@ impl NoteStore for Etcd {
         {
             return Ok(stored);
         }
+
         let path = path(self, key);
         let version = format!("{:032x}", note.version);
         let value = [version.as_bytes(), b" ", &note.value].concat();
-        // Another client may have written since our read, so etcd checks the version again. It compares the whole stored value with
-        // our version, as text. A value with the same version is longer than the version alone, so it counts as greater too.
-        // If the key is missing, the condition is false.
+
+        // Another client may have written since our read, so etcd checks the version again. It compares the whole
+        // stored value with our version, as text. A value with the same version is longer than the version alone, so it
+        // counts as greater too. If the key is missing, the condition is false.
         let has_same_or_later_version = Compare::value(&*path, CompareOp::Greater, &*version);
         let raise = Txn::new()
             .when([has_same_or_later_version])
             .and_then([TxnOp::get(&*path, None)])
             .or_else([TxnOp::put(&*path, value, None)]);
         let reply = self.connection().write(raise).await?;
-        // A transaction *succeeds* if its condition is true. Ours has then read the stored note, and has written nothing.
+
+        // `succeeded` means that the condition was true, so the transaction has written nothing.
         if reply.succeeded()
             && let Some(stored) = note_in(&reply)?
         {

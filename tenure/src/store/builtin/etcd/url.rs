@@ -41,6 +41,7 @@ pub(crate) fn parse(text: &str) -> Result<Config> {
             "invalid etcd URL: expected etcd://user:password@host:port,host:port?prefix=tenure, or etcds:// for TLS",
         ));
     }
+
     let addresses = url.addresses(DEFAULT_PORT)?;
     let user = url.user()?;
     let password_in_url = match url.password()? {
@@ -48,6 +49,7 @@ pub(crate) fn parse(text: &str) -> Result<Config> {
         Some(password) if password.is_empty() && user.is_none() => None,
         password => password,
     };
+
     let options = &mut url.options;
     let expected_prefix = "a word such as tenure";
     let prefix = options.take_parsed("prefix", expected_prefix, parse_prefix)?;
@@ -55,12 +57,13 @@ pub(crate) fn parse(text: &str) -> Result<Config> {
     let password = Password::of_url(password_in_url, options)?;
     let tls = Tls::of_url(TLS_CONVENTIONS, options)?;
     options.refuse_unknown()?;
+
     let default_tls = Tls::new(TLS_CONVENTIONS);
     let has_tls_options = tls != default_tls;
     if has_tls_options && !url.scheme.is_tls {
         return Err(invalid("the options ca, cert, key and server_name need TLS: use etcds://"));
     }
-    // A URL that ends with `#insecure` accepts any certificate.
+
     let verify = if url.is_insecure { Verify::Nothing } else { Verify::Full };
     Ok(Config {
         addresses,
@@ -72,7 +75,6 @@ pub(crate) fn parse(text: &str) -> Result<Config> {
     })
 }
 
-/// `None` if the text is not a valid prefix.
 fn parse_prefix(text: &str) -> Option<String> {
     if text.is_empty() { None } else { Some(text.to_owned()) }
 }

@@ -71,20 +71,21 @@ pub(super) fn name_of(address: &Address) -> String {
 }
 
 impl Member {
-    /// Connects to the member at `address`, and greets it. After an error that may soon pass, it greets again while there is time.
+    /// Connects to the member at `address`, and greets it. After an error that may soon pass, it greets again while
+    /// there is time.
     pub(super) async fn connect(config: &Config, address: &Address, credentials: Option<Credentials>) -> Result<Self> {
         let env = Env::system();
         let name = name_of(address);
         let deadline = env.now() + config.connect_timeout;
         let channel = open_channel(config, address).await?;
-        // A success returns from the function. The loop only ends with the error at which we give up.
+
         let last_error = loop {
             let error = match greet(channel.clone(), credentials.clone(), config).await {
                 Ok((client, identity)) => return Ok(Self { client, name, address: address.clone(), identity }),
                 Err(error) => error,
             };
-            // We only greet again if that can end before the deadline. Otherwise the caller would get a timeout, which says less than
-            // the server's error.
+
+            // Beyond the deadline, the caller would get a timeout, which says less than the server's error.
             let has_time = env.now() + (PAUSE_BEFORE_GREETING + TIME_FOR_GREETING) <= deadline;
             // A missing leader is elected in about a second. An expired login is replaced by the next greeting.
             let may_pass_soon = says(&error, "leader") || needs_login(&error);
@@ -94,9 +95,11 @@ impl Member {
                 break error;
             }
         };
+
         let may_have_lost_connection = needs_new_connection(&last_error);
-        // A server that refuses our certificate closes the connection after the TLS handshake, and HTTP/2 does not pass the reason on.
-        // So we open a stream without HTTP/2. If the certificate is the reason, the first read on that stream says so.
+        // A server that refuses our certificate closes the connection after the TLS handshake, and HTTP/2 does not pass
+        // the reason on. So we open a stream without HTTP/2. If the certificate is the reason, the first read on that
+        // stream says so.
         if let Some(tls) = &config.tls
             && may_have_lost_connection
         {
@@ -108,37 +111,39 @@ impl Member {
                 return Err(refusal);
             }
         }
-        // `explain` chooses the kind of most errors itself. It takes this kind if it cannot tell whether etcd has got the request.
+
         let kind_if_unsure = ErrorKind::Unavailable;
         Err(explain(&name, &config.prefix, last_error, kind_if_unsure))
     }
 }
 
-/// Opens a gRPC channel that never connects again by itself. When its stream ends, our own code has to connect again, so that it
-/// can choose a member and read the password again.
+/// Opens a gRPC channel that never connects again by itself. When its stream ends, our own code has to connect again,
+/// so that it can choose a member and read the password again.
 async fn open_channel(config: &Config, address: &Address) -> Result<Channel> {
     let scheme = if config.tls.is_some() { "https" } else { "http" };
     let wrong_host = |_| invalid("a host of the etcd URL is invalid: expected host:port,host:port");
     let origin: Uri = format!("{scheme}://{address}").parse().map_err(wrong_host)?;
+
     let mut only_stream = Some(TokioIo::new(open_stream(config, address).await?));
-    // tonic calls the connector each time that it wants a connection. The first call takes our stream, and all later ones fail.
+    // tonic calls the connector each time that it wants a connection.
     let connector = tower::service_fn(move |_: Uri| {
         let stream = only_stream.take();
         std::future::ready(stream.ok_or_else(|| io::Error::other("the connection was closed")))
     });
-    // This URI is a placeholder, because the connector has its stream already. It must not say `https`, or tonic might add a second
-    // layer of TLS. The requests name the real server, which is `origin`.
+
+    // This URI is a placeholder, because the connector has its stream already. It must not say `https`, or tonic might
+    // add a second layer of TLS. The requests name the real server, which is `origin`.
     let endpoint = Endpoint::from_static("http://etcd")
         .origin(origin)
         .http2_keep_alive_interval(Duration::from_secs(6))
-        // A ping that is unanswered for so long ends all requests, so this has to outlast a slow member. The operating system
-        // notices a dead machine sooner.
+        // A ping that is unanswered for so long ends all requests, so this has to outlast a slow member. The operating
+        // system notices a dead machine sooner.
         .keep_alive_timeout(Duration::from_secs(20));
     Ok(endpoint.connect_with_connector_lazy(connector))
 }
 
-/// Logs in, and reads a key. The reply says which member of which cluster this is. If the URL has several addresses, this also
-/// asks for the cluster's list of members.
+/// Logs in, and reads a key. The reply says which member of which cluster this is. If the URL has several addresses,
+/// this also asks for the cluster's list of members.
 async fn greet(
     channel: Channel,
     credentials: Option<Credentials>,
@@ -147,13 +152,16 @@ async fn greet(
     // With these options, a member without a leader refuses requests, and the client does not log in again by itself.
     let options = ConnectOptions::new().with_require_leader(true).with_auto_token_refresh(false);
     let mut client = Client::from_channel(etcd_client::Channel::Tonic(channel), Some(options)).await?;
+
     // `update_user` logs in.
     match client.update_user(credentials).await {
         Ok(()) => {}
-        // The server wants no login. Like etcdctl, we go on, so that an operator can give clients passwords before switching logins on.
+        // The server wants no login. Like etcdctl, we go on, so that an operator can give clients passwords before
+        // switching logins on.
         Err(error) if says(&error, "authentication is not enabled") => {}
         Err(error) => return Err(error),
     }
+
     // The key does not exist. We only need the header of the reply.
     let reply = client.get(format!("{}/", config.prefix), None).await?;
     let mut identity = Identity {
@@ -162,10 +170,11 @@ async fn greet(
         member_ids: None,
         advertised: 0,
     };
-    // If the URL has several addresses, `dial.rs` checks that they belong to one cluster. The list of members helps with that check.
+
+    // The list of members helps `dial.rs` to check that several addresses belong to one cluster.
     if config.addresses.len() > 1 {
         let listed = client.member_list().await;
-        // A failure to get the list is no error. The check then relies on the members that answer at those addresses.
+        // Without the list, that check relies on the members that answer.
         if let Ok(list) = listed {
             identity.member_ids = Some(list.members().iter().map(etcd_client::Member::id).collect());
             identity.advertised =
@@ -187,10 +196,11 @@ async fn open_stream(config: &Config, address: &Address) -> Result<Box<dyn Strea
         let message = format!("{} cannot be reached: {error}. {advice}", name_of(address));
         Error::with_source(ErrorKind::Unavailable, message, error)
     };
+
     let connected = tcp(&Env::system(), &address.host, address.port).await;
     let stream = connected.map_err(|error| unreachable(error, "Start it, or correct the host and port"))?;
-    // TCP keep-alive lets the operating system notice that the other machine is gone.
     system::keep_alive(&stream, config.connect_timeout);
+
     let Some(tls) = &config.tls else { return Ok(Box::new(stream)) };
     let connector = TlsConnector::from(Arc::new(tls.load_config().await?));
     match connector.connect(tls.server_name_for(&address.host)?, stream).await {

@@ -1,10 +1,9 @@
 //! The connection to one member, which is replaced when it fails or falls silent. Only reads are ever sent twice.
-//! `session.rs` is one such connection, and `target.rs` replaces it. `dial.rs` chooses the member, and `member.rs` logs in there.
-//! `raft_terms.rs` remembers under which leader each lease was granted.
+//! `session.rs` is one such connection, and `target.rs` replaces it. `dial.rs` chooses the member, and `member.rs` logs
+//! in there. `raft_terms.rs` remembers under which leader each lease was granted.
 //!
-//! A *session* is one connection to one member. It is *silent* while that member has owed a reply for too long, and *abandoned*
-//! after an error that a new connection may mend. The *program's client* is an `etcd_client::Client` that the user of this library
-//! has handed to us. We never replace it. etcd begins a new raft *term* with each election of its leader.
+//! The *program's client* is an `etcd_client::Client` that the user of this library has handed to us. We never replace
+//! it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -60,14 +59,13 @@ impl Connection {
     pub(super) async fn open(config: Config) -> Result<Self> {
         let executor = Executor::OwnThread;
         let connect = async move {
-            // This is the first connection, so there is no earlier cluster to recognise.
             let cluster_before = None;
             let chosen = dial::connect(&config, cluster_before, dial::WAIT_FOR_OTHER_MEMBERS).await?;
             Ok((chosen, config))
         };
         let (Chosen { member, cluster, .. }, config) = executor.run(connect.boxed()).await?;
+
         let connection = Self::over(member.client, member.name, config.prefix.clone());
-        // Unlike a connection over the program's client, this one has our executor and can connect again.
         Ok(Self { executor, target: Some(Arc::new(Target::new(config, cluster))), ..connection })
     }
 
@@ -86,13 +84,12 @@ impl Connection {
 
     /// The session for the next request. If the current one has failed or is silent, this begins to connect again.
     fn session(&self) -> Connecting {
-        // The child of a fork must not use its parent's connection.
         if let Err(fork_error) = self.process.check_not_forked() {
             return std::future::ready(Err(fork_error)).boxed().shared();
         }
+
         let mut current = self.current.lock();
         let Some(target) = &self.target else {
-            // The program's client connects again by itself.
             return current.clone();
         };
         let Some(connected) = current.clone().now_or_never() else {
@@ -104,29 +101,28 @@ impl Connection {
             if session.is_usable() {
                 return current.clone();
             }
-            // We hand the old session to `target`. If its member was only silent, and answers before a new connection is open,
-            // `target.connect()` returns the old session again.
+            // If its member was only silent, and answers before a new connection is open, this session is used again.
             *target.last_session.lock() = Some(session);
         }
-        // The session is not usable, or there is none: the last attempt to connect has failed, or the connection was closed.
+
         *current = self.connect_again(target.clone());
         current.clone()
     }
 
-    /// Starts a task that connects, and returns a future for its result. It needs a task, because connecting may take longer than
-    /// any one caller waits.
+    /// Starts a task that connects, and returns a future for its result. It needs a task, because connecting may take
+    /// longer than any one caller waits.
     fn connect_again(&self, target: Arc<Target>) -> Connecting {
         let (mut sender, receiver) = oneshot::channel();
         self.executor.spawn(async move {
             tokio::select! {
-                // The channel closes when all callers have dropped the future that we return, as may happen after `disconnect`. The
-                // attempt then ends.
+                // All callers have dropped the future, as may happen after `disconnect`.
                 () = sender.closed() => {}
                 connected = target.connect() => {
                     let _ = sender.send(connected);
                 }
             }
         });
+
         let connecting = receiver.map(|received| match received {
             Ok(connected) => connected,
             Err(_) => {
@@ -151,8 +147,8 @@ impl Connection {
         dial::end_overdue_attempts(&target.config);
     }
 
-    /// Awaits a request, and records in the session whether its member answers. After some errors, this also prepares for the next
-    /// request: it abandons our own session, or logs the program's client in again.
+    /// Awaits a request, and records in the session whether its member answers. After some errors, this also prepares
+    /// for the next request: it abandons our own session, or logs the program's client in again.
     ///
     /// After some errors, nobody knows whether etcd has carried out the request. These get the kind `kind_if_unsure`.
     async fn ask<T>(
@@ -171,6 +167,7 @@ impl Connection {
             }
             Err(error) => error,
         };
+
         let is_our_client = self.target.is_some();
         if is_our_client {
             // etcd gives this error if its logins were switched on after we connected. A new session logs in.
@@ -179,9 +176,11 @@ impl Connection {
                 session.abandon();
             }
         } else if needs_login(&error) {
-            // We cannot replace the program's client, so it logs in again. If that fails, the next request gets here and tries again.
+            // We cannot replace the program's client, so it logs in again. If that fails, the next request gets here
+            // and tries again.
             let _ = session.client.refresh_token().await;
         }
+
         Err(explain(&session.name, &self.prefix, error, kind_if_unsure))
     }
 
@@ -198,9 +197,11 @@ impl Connection {
         self.transact(&session, transaction, ErrorKind::NoReply).await
     }
 
-    /// Sends the reads in one transaction. If that fails and the session is no longer usable, this reads once more over a new one.
+    /// Sends the reads in one transaction. If that fails and the session is no longer usable, this reads once more over
+    /// a new one.
     ///
-    /// After an idle time, each operation on a lock begins with a read. So none fails because the connection has ended meanwhile.
+    /// After an idle time, each operation on a lock begins with a read. So none fails because the connection has ended
+    /// meanwhile.
     pub(super) async fn read(&self, requests: Vec<TxnOp>) -> Result<TxnResponse> {
         let session = self.session().await?;
         let transaction = Txn::new().and_then(requests);
@@ -208,6 +209,7 @@ impl Connection {
         if reply.is_ok() || session.is_usable() {
             return reply;
         }
+
         let new_session = self.session().await?;
         self.transact(&new_session, transaction, ErrorKind::Unavailable).await
     }
@@ -217,29 +219,31 @@ impl Connection {
         self.read(vec![TxnOp::get(format!("{}/", self.prefix), None)]).await
     }
 
-    /// Lists the keys that begin with `<prefix>/<folder>/`, page by page. `name_in` gets the rest of each key and returns the name in
-    /// it, or `None` to skip the key. The names come back sorted, and each of them once.
+    /// Lists the keys that begin with `<prefix>/<folder>/`, page by page. `name_in` gets the rest of each key and
+    /// returns the name in it, or `None` to skip the key. The names come back sorted, and each of them once.
     pub(super) async fn list<T: Ord>(&self, folder: &str, name_in: fn(&str) -> Option<T>) -> Result<Vec<T>> {
         let start = format!("{}/{folder}/", self.prefix);
         // `0` is the character after `/`, so this is the first key behind the folder.
         let end = format!("{}/{folder}0", self.prefix);
+
         let mut page_start = start.clone().into_bytes();
         let mut names = Vec::new();
         loop {
             let page = GetOptions::new().with_range(&*end).with_keys_only().with_limit(PAGE_SIZE);
             let reply = self.read(vec![TxnOp::get(page_start, Some(page))]).await?;
-            // The transaction has only one read.
             let keys = results_of_reads(&reply).next().unwrap_or_default().keys;
             let rests_of_keys = keys.iter().filter_map(|key| key.key_str().ok()?.strip_prefix(&start));
             names.extend(rests_of_keys.filter_map(name_in));
+
             let is_last_page = keys.len() < PAGE_SIZE as usize;
             if is_last_page {
                 break;
             }
             let last_key = &keys[PAGE_SIZE as usize - 1];
-            // The next page begins with the first possible key after `last_key`, which is `last_key` with a zero byte added.
+            // This is the first possible key after `last_key`.
             page_start = [last_key.key(), b"\0"].concat();
         }
+
         names.sort();
         names.dedup();
         Ok(names)
@@ -251,7 +255,9 @@ impl Connection {
     pub(super) async fn new_lease(&self, ttl: Micros) -> Result<i64> {
         let session = self.session().await?;
         let mut client = session.client.lease_client();
-        // We note the term before the grant. The term in the reply could hide an election between the grant and that reply.
+
+        // We note the term before the grant. The term in the reply could hide an election between the grant and that
+        // reply.
         let term_before = self.raft_terms.lock().last_seen;
         let grant = client.grant(lease_seconds(ttl) as i64, None).boxed();
         let lease = self.ask(&session, grant, ErrorKind::Unavailable).await?.id();
@@ -259,45 +265,52 @@ impl Connection {
         Ok(lease)
     }
 
-    /// Lets a lease last for its `ttl` again, and returns whether a hold may rely on that. This writes nothing, so it also works
-    /// while etcd is full.
+    /// Lets a lease last for its `ttl` again, and returns whether a hold may rely on that. This writes nothing, so it
+    /// also works while etcd is full.
     ///
-    /// Only the present leader learns that the lease was kept alive. A former leader that has stalled still has its own timer for the
-    /// lease, and may revoke the lease when it wakes up (etcd issue 15247). So this returns `false` if there was an election since the
-    /// lease was granted, or if this client does not know the term of the grant.
+    /// Only the present leader learns that the lease was kept alive. A former leader that has stalled still has its own
+    /// timer for the lease, and may revoke the lease when it wakes up (etcd issue 15247). So this returns `false` if
+    /// there was an election since the lease was granted, or if this client does not know the term of the grant.
     pub(super) async fn keep_alive(&self, lease: i64, ttl: Micros) -> Result<bool> {
         let Some(term_of_grant) = self.raft_terms.lock().of(lease) else { return Ok(false) };
+
         let session = self.session().await?;
         let mut client = session.client.lease_client();
         self.ask(&session, client.keep_alive(lease).boxed(), ErrorKind::NoReply).await?;
-        // We ignore the term in the reply to `keep_alive`. It may be stale, because the member fills it in before it asks the leader. The
-        // reply to a later read has the true term.
+
+        // We ignore the term in the reply to `keep_alive`. It may be stale, because the member fills it in before it
+        // asks the leader. The reply to a later read has the true term.
         let later_read = self.ping().await?;
         if raft_term(&later_read) != term_of_grant {
             return Ok(false);
         }
+
         self.raft_terms.lock().remember(lease, term_of_grant, Duration::from_secs(lease_seconds(ttl)));
         Ok(true)
     }
 
-    /// Asks etcd how much of a lease is left. `None` if the lease has ended, or if a new leader has not started its timers yet.
+    /// Asks etcd how much of a lease is left. `None` if the lease has ended, or if a new leader has not started its
+    /// timers yet.
     pub(super) async fn lease_time(&self, lease: i64) -> Result<Option<LeaseTime>> {
         let session = self.session().await?;
         let mut client = session.client.lease_client();
         let time = self.ask(&session, client.time_to_live(lease, None).boxed(), ErrorKind::Unavailable).await?;
+
         let has_ended = time.granted_ttl() <= 0;
         // A leader that has not started its timers says that centuries are left.
         let has_no_timer = time.ttl() >= i64::from(i32::MAX);
         if has_ended || has_no_timer {
             return Ok(None);
         }
+
         let micros = |seconds: i64| seconds.max(0) as Micros * 1_000_000;
         // A new leader adds its election timeout to each lease, so etcd may report more time than it has granted.
         let seconds_left = time.ttl().min(time.granted_ttl());
         Ok(Some(LeaseTime { left: micros(seconds_left), full_length: micros(time.granted_ttl()) }))
     }
 
-    /// Ends a lease that nothing needs any more, in the background. By itself, etcd removes at most a thousand expired leases a second.
+    /// Ends a lease that nothing needs any more, in the background. By itself, etcd removes at most a thousand expired
+    /// leases a second.
     pub(super) fn revoke(&self, lease: i64) {
         self.raft_terms.lock().forget(lease);
         let session = self.session();
@@ -308,8 +321,8 @@ impl Connection {
         });
     }
 
-    /// Watches the keys that begin with `inbox`, and hands their values to the listener as notifications. It returns when the watch
-    /// ends or the session is no longer usable.
+    /// Watches the keys that begin with `inbox`, and hands their values to the listener as notifications. It returns
+    /// when the watch ends or the session is no longer usable.
     pub(super) async fn listen(self: Arc<Self>, inbox: String, listener: Listener) -> Result<()> {
         let session = self.session().await?;
         let mut client = session.client.watch_client();
@@ -320,8 +333,7 @@ impl Connection {
                 if message.canceled() {
                     break;
                 }
-                // The first message confirms that etcd has created the watch. The listener then wakes all waiters, because they may
-                // have missed a notification before it.
+                // Waiters may have missed a notification before the watch was created.
                 if message.created() {
                     listener.confirm_and_wake_waiters();
                 }
@@ -331,9 +343,10 @@ impl Connection {
             }
             Ok(())
         };
+
         tokio::select! {
             biased;
-            // The session is silent or abandoned. The caller then listens again, over the next session.
+            // The caller then listens again, over the next session.
             () = session.until_unusable() => Ok(()),
             ended = deliver => ended,
         }

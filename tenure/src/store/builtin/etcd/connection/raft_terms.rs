@@ -22,13 +22,15 @@ struct Granted {
 }
 
 impl RaftTerms {
-    /// Remembers a lease that lasts for `ttl` from now on. From time to time, this also forgets the leases that have expired.
+    /// Remembers a lease that lasts for `ttl` from now on. From time to time, this also forgets the leases that have
+    /// expired.
     pub(super) fn remember(&mut self, lease: i64, raft_term: u64, ttl: Duration) {
         let now = Env::system().now();
         if self.next_sweep <= now {
             self.leases.retain(|_, granted| granted.expires > now);
             self.next_sweep = now + SWEEP_INTERVAL;
         }
+
         self.leases.insert(lease, Granted { raft_term, expires: now + ttl });
     }
 

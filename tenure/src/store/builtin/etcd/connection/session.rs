@@ -11,8 +11,8 @@ use crate::base::sync::Mutex;
 use crate::store::builtin::etcd::locks::crowd::Crowds;
 use crate::store::builtin::etcd::locks::recent::Recent;
 
-/// A member that has answered no request for so long gets no new requests. Those that it has already go on. If it answers
-/// one of them before another connection is open, it was only slow, and is used again.
+/// A member that has answered no request for so long gets no new requests. Those that it has already go on. If it
+/// answers one of them before another connection is open, it was only slow, and is used again.
 const SILENCE: Duration = Duration::from_secs(1);
 
 pub(super) struct Session {
@@ -22,9 +22,7 @@ pub(super) struct Session {
     /// When the first request since the last reply was sent.
     unanswered_since: Mutex<Option<Moment>>,
     state: watch::Sender<State>,
-    /// For each lock, the state that the operations on it share.
     pub(super) crowds: Crowds,
-    /// The free locks that this session has just taken.
     pub(super) recent: Arc<Recent>,
 }
 
@@ -34,7 +32,7 @@ enum State {
     Usable,
     /// The member owes a reply. It is used again if it answers.
     Silent,
-    /// The session is never used again.
+    /// The session is never used again: it was replaced, or had an error that a new connection may fix.
     Abandoned,
 }
 

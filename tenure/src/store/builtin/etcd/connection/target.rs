@@ -1,5 +1,4 @@
 //! Connects again to the cluster of a URL, after a session has failed or has fallen silent.
-//! A *session* is one connection to one member of the cluster. It is *silent* while that member has owed a reply for too long.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +10,8 @@ use crate::base::error::Result;
 use crate::base::sync::Mutex;
 use crate::store::builtin::etcd::url::Config;
 
-/// An attempt to connect may hang for long. So after this time, a further attempt begins beside it, with this time as its limit.
+/// An attempt to connect may hang for long. So after this time, a further attempt begins beside it, with this time as
+/// its limit.
 const CONNECT_AGAIN: Duration = Duration::from_secs(5);
 
 /// Where to connect again.
@@ -28,25 +28,24 @@ impl Target {
         Self { config, cluster: Mutex::new(cluster), last_session: Mutex::default() }
     }
 
-    /// Opens a new session and abandons the last one. But if the last session was only silent, and its member answers before the
-    /// new one is open, this returns the last session.
+    /// Opens a new session and abandons the last one. But if the last session was only silent, and its member answers
+    /// before the new one is open, this returns the last session.
     pub(super) async fn connect(&self) -> Result<Arc<Session>> {
         let cluster_before = self.cluster.lock().clone();
         let last_session = self.last_session.lock().clone();
-        // This future returns `None` at once if there is no last session. `select!` then goes on with its other arms.
         let last_session_recovers = async {
             let session = last_session.as_ref()?;
             session.until_usable().await;
             Some(session.clone())
         };
+
         let Chosen { member, cluster, .. } = tokio::select! {
             biased;
             Some(session) = last_session_recovers => return Ok(session),
-            // If this first attempt fails, the whole call fails.
             chosen = dial::connect(&self.config, Some(&cluster_before), WAIT_FOR_OTHER_MEMBERS) => chosen?,
-            // Further attempts begin only if the first one takes long. Their errors are ignored.
             chosen = self.make_further_attempts(&cluster_before) => chosen,
         };
+
         if let Some(replaced) = self.last_session.lock().take() {
             replaced.abandon();
         }
@@ -54,9 +53,9 @@ impl Target {
         Ok(Session::new(member.client, member.name))
     }
 
-    /// Tries to connect once in each [`CONNECT_AGAIN`], until an attempt succeeds. It begins with a pause, because the caller makes the
-    /// first attempt itself. That first attempt goes on meanwhile, so it can still succeed if the cluster is too slow for the time limit
-    /// here.
+    /// Tries to connect once in each [`CONNECT_AGAIN`], until an attempt succeeds. It begins with a pause, because the
+    /// caller makes the first attempt itself. That first attempt goes on meanwhile, so it can still succeed if the
+    /// cluster is too slow for the time limit here.
     async fn make_further_attempts(&self, cluster_before: &Cluster) -> Chosen {
         let env = Env::system();
         let mut next_at = env.now() + CONNECT_AGAIN;

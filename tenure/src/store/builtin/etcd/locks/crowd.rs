@@ -1,5 +1,4 @@
 //! A read of a whole lock costs as much as the lock has requests. So the operations on one lock share the costly steps.
-//! The state that they share for this is the lock's *crowd*.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -11,7 +10,8 @@ use crate::base::env::{Env, Moment};
 use crate::base::error::Result;
 use crate::base::key::Key;
 
-/// The crowds of one connection, by lock. Each connection has its own, so that an operation on a dead one delays no others.
+/// The crowds of one connection, by lock. Each connection has its own, so that an operation on a dead one delays no
+/// others.
 #[derive(Default)]
 pub(crate) struct Crowds(crate::base::sync::Mutex<HashMap<Key, Weak<Crowd>>>);
 
@@ -36,8 +36,8 @@ impl Crowds {
         if let Some(crowd) = crowds.get(key).and_then(Weak::upgrade) {
             return crowd;
         }
+
         let crowd = Arc::default();
-        // Forget the crowds that no operation uses any more.
         crowds.retain(|_, other| other.strong_count() > 0);
         crowds.insert(key.clone(), Arc::downgrade(&crowd));
         crowd
@@ -45,29 +45,31 @@ impl Crowds {
 }
 
 impl Crowd {
-    /// Returns the lock with all its requests. Only one operation reads the lock at a time, so the caller may have to wait.
+    /// Returns the lock with all its requests. Only one operation reads the lock at a time, so the caller may have to
+    /// wait.
     ///
-    /// If another operation begins a read during that wait, the caller gets the result of that read. Otherwise the caller's own `read`
-    /// runs, and its result is kept for the operations that wait meanwhile.
+    /// If another operation begins a read during that wait, the caller gets the result of that read. Otherwise the
+    /// caller's own `read` runs, and its result is kept for the operations that wait meanwhile.
     ///
     /// A read that began before this call is never used, because it could lack a write that the caller knows of.
     pub(crate) async fn share_read(&self, read: impl Future<Output = Result<Lock>>) -> Result<Arc<Lock>> {
         let env = Env::system();
         let called_at = env.now();
-        // This waits for the reads of the operations that came earlier.
         let mut latest = self.latest.lock().await;
         if let Some(other_read) = &*latest
             && other_read.begun > called_at
         {
             return Ok(other_read.lock.clone());
         }
+
         let begun = env.now();
         let lock = Arc::new(read.await?);
         *latest = Some(WholeRead { begun, lock: lock.clone() });
         Ok(lock)
     }
 
-    /// Returns the right to write grants, or `None` while another operation has it. A second write of them would only conflict.
+    /// Returns the right to write grants, or `None` while another operation has it. A second write of them would only
+    /// conflict.
     pub(super) fn try_take_right_to_grant(&self) -> Option<MutexGuard<'_, ()>> {
         self.granting.try_lock().ok()
     }

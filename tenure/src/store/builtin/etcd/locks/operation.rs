@@ -1,28 +1,18 @@
 //! One operation on a lock, from the first read to the reply.
 //!
-//! Each request has a key of its own in etcd, on a lease of its own. The *rule* is `Record::apply`, which decides who holds the lock
-//! and who waits. A *plan* is the rule's result on the lock as it was read, with the changes that have to be written.
+//! An operation reads the lock, makes a [`Plan`], and writes it if nobody has changed the holders meanwhile. Otherwise
+//! it has a *conflict*. A slow client would lose that race for ever. So after one conflict it writes only its own key,
+//! which others do not race for: it renews, leaves, or joins the queue. The winner of the next race grants the lock to
+//! the waiters in their order, and so works for the slow client too.
 //!
-//! An operation reads the lock, makes a plan, and writes it if nobody has changed the holders meanwhile. Otherwise it has a *conflict*.
-//! A slow client would lose that race for ever. So after one conflict it writes only its own key, which others do not race for: it
-//! renews, leaves, or joins the queue. The winner of the next race grants the lock to the waiters in their order, and so works for
-//! the slow client too.
-//!
-//! Each write has a [`Basis`]: the condition under which etcd accepts it.
-//!
-//! * `ClockUnchanged`: nobody has written the lock's *clock*, a key that each change of the holders writes.
-//! * `KeysUnchanged`: nobody has written the key of any request of the lock.
-//! * `LockIsFree`: the lock has no requests.
-//! * `BehindWaiter`: a certain waiter is still queued. Such a write grants nothing.
-//! * `OwnKeyOnly`: the request's own key is unchanged. Such a write grants nothing, but may write the clock and a notification.
-//!
-//! Of a lock with many requests, most operations read only a *sample*: a few of the requests, and their own. If it shows a waiter
-//! ahead, that waiter writes the grants. A renewal never reads more than a sample.
+//! Of a lock with many requests, most operations read only a *sample*: a few of the requests, and their own. If it
+//! shows a waiter ahead, that waiter writes the grants. A renewal never reads more than a sample.
 //!
 //! A client that has just used a free lock *guesses* what it would read. The conditions of its write check that guess.
 //!
-//! A proxy may send a transaction twice. So after a refusal, another copy may have been written, or may still be. For that reason
-//! each lease goes into one transaction only, and a refusal reads the request's key: see [`Operation::conclude_write`].
+//! A proxy may send a transaction twice. So after a refusal, another copy may have been written, or may still be. For
+//! that reason each lease goes into one transaction only, and a refusal reads the request's key: see
+//! [`Operation::conclude_write`].
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -48,10 +38,11 @@ use crate::store::builtin::etcd::errors::is_full;
 const QUEUE_TTL_OF_TRY: Duration = Duration::from_secs(2);
 /// How long a reply waits for grants to others. The process may end as soon as it has the reply.
 const GRANTS_WAIT: Duration = Duration::from_millis(100);
-/// How long the read for these grants may take. No caller limits it, and other operations wait behind it if its member hangs.
+/// How long the read for these grants may take. No caller limits it, and other operations wait behind it if its member
+/// hangs.
 const GRANTS_READ_LIMIT: Duration = Duration::from_secs(2);
-/// After this time without the reply to a guess, the operation reads. If etcd's leader has died, a read ends with the election,
-/// but a write only after 7 s.
+/// After this time without the reply to a guess, the operation reads. If etcd's leader has died, a read ends with the
+/// election, but a write only after 7 s.
 const GUESS_WAIT: Duration = Duration::from_millis(500);
 /// After so many conflicts, an operation stops writing grants to others.
 const MAX_GRANT_CONFLICTS: u32 = 2;
@@ -64,9 +55,7 @@ pub(crate) struct Operation<'a> {
     inbox: &'a Inbox,
     key: &'a Key,
     keys: Keys,
-    /// What the operations of this session on this lock share.
     shared: Arc<Crowd>,
-    /// The free locks that this connection has just taken.
     recent: Arc<Recent>,
     /// This operation has put its request into the queue, after a conflict.
     has_joined: bool,
@@ -105,15 +94,16 @@ impl<'a> Operation<'a> {
 
     /// Carries out the operation, and returns its reply.
     ///
-    /// It begins with a guess if there is a reason for one. If there is none, or if the guess is wrong, it reads the lock and then
-    /// writes. It does the same if the guess fails or is slow. But etcd may still write such a guess, so the reply then needs a check.
+    /// It begins with a guess if there is a reason for one. If there is none, or if the guess is wrong, it reads the
+    /// lock and then writes. It does the same if the guess fails or is slow. But etcd may still write such a guess, so
+    /// the reply then needs a check.
     pub(crate) async fn apply(mut self, op: &Op) -> Result<Reply> {
-        // The future of a slow guess stays alive while `read_and_write` borrows `self` mutably. So the guess runs on a copy.
+        // The future of a slow guess stays alive while `read_and_write` borrows `self` mutably. So the guess runs on a
+        // copy.
         let guesser = self.clone();
         let wants_all_permits = matches!(op, Op::Acquire(acquire) if acquire.permits == Permits::EXCLUSIVE);
         let expects_free = wants_all_permits && self.recent.expects_free();
-        // If several operations of this process guessed at once that the lock is free, all but one would conflict. So only the one that
-        // gets the *right to grant* makes that guess. This right is a mutex that the operations on this lock share.
+        // If several operations of this process guessed at once that the lock is free, all but one would conflict.
         let right_to_grant = if expects_free { guesser.shared.try_take_right_to_grant() } else { None };
         let may_guess_free = right_to_grant.is_some();
         let mut guess = pin!(guesser.guess(op, may_guess_free));
@@ -125,16 +115,16 @@ impl<'a> Operation<'a> {
             Some(Ok(Guess::Wrong(sample))) => return self.read_and_write(op, Some(sample)).await,
             Some(Ok(Guess::NotMade)) => return self.read_and_write(op, None).await,
             Some(Err(error)) => Some(error),
-            // The guess is still under way.
             None => None,
         };
 
-        // The guess has failed or is slow, so it may have been written, or may still be. The next reply could then be false: for example,
-        // a release would not find the hold that its own guess has ended.
+        // The guess has failed or is slow, so it may have been written, or may still be. The next reply could then be
+        // false: for example, a release would not find the hold that its own guess has ended.
         let reply = self.read_and_write(op, None).await;
         if is_true_despite_guess(&reply) {
             return reply;
         }
+
         // Only the result of the guess can tell whether `reply` is true.
         let result_of_guess = match error_of_guess {
             Some(error) => Err(error),
@@ -143,8 +133,8 @@ impl<'a> Operation<'a> {
         let is_acquire = matches!(op, Op::Acquire(_));
         match result_of_guess {
             Ok(Guess::Right(reply_to_guess)) => Ok(reply_to_guess),
-            // An etcd that has reached its quota may write the guessed grant and still report an error. But it never writes the grant
-            // after that error, so a read shows whether the grant exists.
+            // An etcd that has reached its quota may write the guessed grant and still report an error. But it never
+            // writes the grant after that error, so a read shows whether the grant exists.
             Err(error) if is_acquire && is_full(&error) => {
                 let sample = self.read_sample(op).await;
                 let nothing_was_written = sample.is_ok_and(|lock| lock.entry(op.id()).is_none());
@@ -160,17 +150,14 @@ impl<'a> Operation<'a> {
     /// Takes a lock that is probably free, or releases one that probably nobody else wants, without reading it first.
     async fn guess(&self, op: &Op, may_guess_free: bool) -> Result<Guess> {
         let env = Env::system();
-        // If this request has just taken the lock while it was free, we still know the state that its grant left behind.
         let remembered = self.recent.take(op.id(), self.key);
         match (op, remembered) {
-            // We guess that no other request has come since the grant. We only do so for a release without a tombstone, because a
-            // tombstone would need a new lease. (A tombstone blocks the request's id for a while.)
+            // We guess that no other request has come since the grant. A tombstone would need a new lease.
             (Op::Release(release), Some(held_lock)) if release.tombstone.is_zero() => {
                 let held_lock = held_lock.at_later_time(env.wall());
                 let new_lease = None;
                 self.write_guess(op, &held_lock, Basis::KeysUnchanged, new_lease).await
             }
-            // We guess that the lock has no requests at all.
             (Op::Acquire(acquire), None) if may_guess_free => {
                 let new_lease = self.connection.new_lease(micros(acquire.ttl)).await?;
                 let no_keys = std::iter::empty();
@@ -181,17 +168,19 @@ impl<'a> Operation<'a> {
         }
     }
 
-    /// Writes the operation if the lock is as `guessed`. Otherwise the same transaction reads a sample. The result also decides
-    /// whether the next operations guess.
+    /// Writes the operation if the lock is as `guessed`. Otherwise the same transaction reads a sample. The result also
+    /// decides whether the next operations guess.
     async fn write_guess(&self, op: &Op, guessed: &Lock, basis: Basis, new_lease: Option<i64>) -> Result<Guess> {
         let plan = self.plan(guessed, op, basis);
         let Some(transaction) = plan.transaction(&self.connection.prefix, &self.keys, new_lease) else {
             // The plan has nothing to write, so etcd would not check the guess.
             return Ok(Guess::NotMade);
         };
+
         let reply = self.connection.write(transaction.or_else(self.keys.read_sample(op))).await;
         let was_right = reply.as_ref().is_ok_and(TxnResponse::succeeded);
         self.recent.record_guess(was_right, self.begun);
+
         let reply = reply?;
         match self.conclude_write(&plan, new_lease, &reply) {
             Write::Done => Ok(Guess::Right(plan.reply)),
@@ -212,10 +201,10 @@ impl<'a> Operation<'a> {
         if let Attempt::Done(reply) = self.first_attempt(op, sample).await? {
             return Ok(reply);
         }
+
         let env = Env::system();
         let mut backoff = Backoff::default();
         loop {
-            // Each failed attempt in this loop takes one delay from `backoff`, which counts them.
             let failed_attempts = backoff.failures();
             match self.attempt_after_conflict(op, failed_attempts).await {
                 Ok(Attempt::Done(reply)) => return Ok(busy_if_granted_late(reply, op, env.now() - self.begun)),
@@ -223,7 +212,8 @@ impl<'a> Operation<'a> {
                     let pause = backoff.next_jittered_delay(&env) / BACKOFF_DIVISOR;
                     env.sleep(pause).await;
                 }
-                // We have put the request into the queue, and it may still be there. The kind `NoReply` makes the client release it.
+                // We have put the request into the queue, and it may still be there. The kind `NoReply` makes the
+                // client release it.
                 Err(error) if self.has_joined => {
                     return Err(Error::with_source(ErrorKind::NoReply, error.to_string(), error));
                 }
@@ -246,11 +236,12 @@ impl<'a> Operation<'a> {
                 Basis::ClockUnchanged
             }
         };
+
         check_request_limit(self.key, &lock, op)?;
         let mut plan = self.plan(&lock, op, basis);
 
-        // If several operations of this process wrote their grants at once, all but one would conflict. So only the one that gets the
-        // right to grant tries, and keeps that right until this function returns. The others go on as after a conflict.
+        // If several operations of this process wrote their grants at once, all but one would conflict. The right to
+        // grant is kept until this function returns.
         let is_new_request = lock.entry(op.id()).is_none();
         let is_grant = is_new_request && matches!(plan.reply.outcome, Outcome::Held { .. });
         let right_to_grant = if is_grant { self.shared.try_take_right_to_grant() } else { None };
@@ -262,14 +253,15 @@ impl<'a> Operation<'a> {
         if written == Write::Conflict {
             return Ok(Attempt::TryAgain);
         }
-        // The number of grants in one transaction is limited. If ours has reached that limit, further waiters may be due a grant.
+
         if plan.may_leave_out_grants() {
             self.grant_waiters().await;
         }
         Ok(Attempt::Done(with_estimated_waiters(plan.reply, &lock)))
     }
 
-    /// Reads the lock again after a conflict, and takes the next step. `failed_attempts` counts the earlier calls of this function.
+    /// Reads the lock again after a conflict, and takes the next step. `failed_attempts` counts the earlier calls of
+    /// this function.
     async fn attempt_after_conflict(&mut self, op: &Op, failed_attempts: u32) -> Result<Attempt> {
         let lock = match op {
             Op::Renew(_) => self.read_sample(op).await?,
@@ -279,18 +271,16 @@ impl<'a> Operation<'a> {
             // A renewal or a release only has to write its own key.
             return self.write_then_grant(&lock, op, Basis::OwnKeyOnly).await;
         };
+
         check_request_limit(self.key, &lock, op)?;
-        // We find out what the rule would reply if this operation were allowed to write grants. This plan is not written.
+        // This plan is not written. It shows what the rule would reply if this operation could write grants.
         let reply_of_rule = self.plan(&lock, op, Basis::ClockUnchanged).reply;
         match next_step(&lock, acquire, reply_of_rule.outcome, self.has_joined) {
             NextStep::Apply(basis) => self.write_then_grant(&lock, op, basis).await,
             NextStep::GrantToWaiters => {
                 let Some(_right_to_grant) = self.shared.try_take_right_to_grant() else {
-                    // Another operation of this process is writing the grants.
                     return Ok(Attempt::TryAgain);
                 };
-                // Grants can be written under `Basis::ClockUnchanged` or `Basis::KeysUnchanged`, and either condition may keep failing.
-                // So `basis_of_grants` alternates between the two from attempt to attempt, where that is safe.
                 let basis = basis_of_grants(&lock, failed_attempts);
                 self.write_then_grant(&lock, op, basis).await
             }
@@ -300,8 +290,8 @@ impl<'a> Operation<'a> {
         }
     }
 
-    /// Puts the request into the queue, even if the lock has room for it. Unless the rule refuses the request, this returns `TryAgain`,
-    /// and the next attempt finds out whether the request is granted.
+    /// Puts the request into the queue, even if the lock has room for it. Unless the rule refuses the request, this
+    /// returns `TryAgain`, and the next attempt finds out whether the request is granted.
     async fn join_queue(&mut self, lock: &Lock, acquire: &Acquire) -> Result<Attempt> {
         // A request that does not want to wait joins too, but only for a short time.
         let only_tries = acquire.queue_ttl.is_zero();
@@ -311,6 +301,7 @@ impl<'a> Operation<'a> {
         if let Outcome::Refused(_) = plan.reply.outcome {
             return Ok(Attempt::Done(plan.reply));
         }
+
         let written = self.write(&mut plan).await?;
         if written == Write::Done {
             self.has_joined = true;
@@ -335,29 +326,33 @@ impl<'a> Operation<'a> {
         if written == Write::Conflict {
             return Ok(Attempt::TryAgain);
         }
+
         let was_in_lock = lock.entry(op.id()).is_some();
         // A release leaves the lock, even if its key stays as a tombstone.
         let is_release = matches!(op, Op::Release(_));
-        // `plan.ttl` is how long the request's key has to stay. It is zero, for example, if a request that only tries gives up.
+        // For example, a request that only tries has given up.
         let needs_no_key = plan.ttl == 0;
         let has_left = was_in_lock && (is_release || needs_no_key);
-        // Waiters may be due a grant if this request has left the lock, or if our transaction has reached its limit of grants. In all
-        // other cases we do not call `grant_waiters`: if the operations of all waiters tried to write grants, they would only conflict.
+
+        // Only in these cases may a grant be due. If the operations of all waiters tried to write grants, they would
+        // only conflict.
         if has_left || plan.may_leave_out_grants() {
             self.grant_waiters().await;
         }
         Ok(Attempt::Done(with_estimated_waiters(plan.reply, lock)))
     }
 
-    /// Renews or releases while etcd has reached its quota. etcd then refuses new leases and values, but still keeps leases alive and
-    /// deletes keys.
+    /// Renews or releases while etcd has reached its quota. etcd then refuses new leases and values, but still keeps
+    /// leases alive and deletes keys.
     ///
     /// `None` if that is not enough for the operation, or if it fails.
     async fn apply_while_full(&self, op: &Op) -> Option<Reply> {
         let lock = self.read_sample(op).await.ok()?;
         let own = lock.requests.get(&op.id())?;
         let plan = self.plan(&lock, op, Basis::OwnKeyOnly);
-        // A keep-alive restarts a lease with the length that the lease was created with. So it only serves a renewal for that length.
+
+        // A keep-alive restarts a lease with the length that the lease was created with. So it only serves a renewal
+        // for that length.
         let lease_has_right_length = lease_seconds(plan.ttl) == lease_seconds(own.ttl);
         match op {
             Op::Renew(_) if lease_has_right_length => {
@@ -366,7 +361,8 @@ impl<'a> Operation<'a> {
                     return None;
                 }
             }
-            // A release without a tombstone only has to delete the key. To other clients, this looks like the end of the lease.
+            // A release without a tombstone only has to delete the key. To other clients, this looks like the end of
+            // the lease.
             Op::Release(release) if release.tombstone.is_zero() => {
                 let key = self.keys.request(release.id);
                 let unchanged = Compare::mod_revision(&*key, CompareOp::Equal, own.mod_revision);
@@ -379,11 +375,12 @@ impl<'a> Operation<'a> {
             }
             _ => return None,
         }
+
         Some(with_estimated_waiters(plan.reply, &lock))
     }
 
-    /// Starts a task that grants the lock to all waiters that fit, and waits a short time for it. The task may outlast this operation.
-    /// Its errors are ignored, because each waiter also asks for the lock itself.
+    /// Starts a task that grants the lock to all waiters that fit, and waits a short time for it. The task may outlast
+    /// this operation. Its errors are ignored, because each waiter also asks for the lock itself.
     async fn grant_waiters(&self) {
         let connection = self.connection.clone();
         let inbox = self.inbox.clone();
@@ -393,6 +390,7 @@ impl<'a> Operation<'a> {
                 operation.write_grants().await;
             }
         };
+
         if let Some(task) = self.connection.executor.spawn(grants) {
             Env::system().timeout(GRANTS_WAIT, task).await;
         }
@@ -407,13 +405,13 @@ impl<'a> Operation<'a> {
             if lock.record.queue.is_empty() {
                 return;
             }
-            // With each operation, the rule also grants the lock to the waiters that fit. So we release a request that does not exist,
-            // which changes nothing else.
+
+            // With each operation, the rule also grants the lock to the waiters that fit. So we release a request that
+            // does not exist, which changes nothing else.
             let only_grant = Op::Release(Release::new(NO_REQUEST));
             let mut plan = self.plan(&lock, &only_grant, basis_of_grants(&lock, conflicts));
             match self.write(&mut plan).await {
                 Ok(Write::Conflict) => conflicts += 1,
-                // The transaction had as many grants as it can take, so more waiters may fit.
                 Ok(Write::Done) if plan.may_leave_out_grants() => continue,
                 Ok(Write::Done) | Err(_) => return,
             }
@@ -437,7 +435,7 @@ impl<'a> Operation<'a> {
     /// Applies the rule to the lock as it was read. This writes nothing.
     fn plan<'l>(&self, lock: &'l Lock, op: &Op, basis: Basis) -> Plan<'l> {
         let mut plan = Plan::new(lock, op, basis, self.inbox);
-        // `plan.wanted` tells the holder that somebody wants its lock. A waiter that only asks again has told it so before.
+        // A waiter that only asks again has notified the holder before.
         let has_asked_before = lock.requests.contains_key(&op.id()) && !self.has_joined;
         if has_asked_before {
             plan.wanted = None;
@@ -445,8 +443,8 @@ impl<'a> Operation<'a> {
         plan
     }
 
-    /// Sends the plan's transaction. Before that, it gets a new lease if the plan needs one. Afterwards, it revokes the lease that the
-    /// request does not need.
+    /// Sends the plan's transaction. Before that, it gets a new lease if the plan needs one. Afterwards, it revokes the
+    /// lease that the request does not need.
     async fn write(&self, plan: &mut Plan<'_>) -> Result<Write> {
         // The request's present lease may last long enough, but only etcd knows how much of it is left.
         if let Some(lease) = plan.lease_that_may_last() {
@@ -456,20 +454,19 @@ impl<'a> Operation<'a> {
             };
             plan.keep_or_replace_lease(time);
         }
+
         let new_lease = if plan.needs_new_lease() { Some(self.connection.new_lease(plan.ttl).await?) } else { None };
         let Some(transaction) = plan.transaction(&self.connection.prefix, &self.keys, new_lease) else {
-            // The plan changes nothing.
             return Ok(Write::Done);
         };
-        // If etcd refuses the write, it reads the request's key instead.
         let reply = self.connection.write(transaction.or_else([self.keys.read_own(plan.id)])).await?;
 
         let key_was_already_deleted = !reply.succeeded() && plan.deletes_key() && own_key(&reply).is_none();
         if key_was_already_deleted {
-            // The plan wanted to delete the key, and the key is gone. It still existed at our read, so the plan's reply is true.
+            // The key still existed at our read, so the plan's reply is true.
             //
-            // We do not revoke the key's lease. If a client of tenure 0.1.4 has deleted the key, that client now uses the lease for
-            // another lock.
+            // We do not revoke the key's lease. If a client of tenure 0.1.4 has deleted the key, that client now uses
+            // the lease for another lock.
             return Ok(Write::Done);
         }
         Ok(self.conclude_write(plan, new_lease, &reply))
@@ -477,16 +474,17 @@ impl<'a> Operation<'a> {
 
     /// Finds out from etcd's reply whether the plan was written, and cleans up.
     ///
-    /// If it was written, this revokes the request's old lease, and remembers a free lock that the plan has taken. If not, this revokes
-    /// the `new_lease`, unless a late copy of the transaction could still put a hold on that lease.
+    /// If it was written, this revokes the request's old lease, and remembers a free lock that the plan has taken. If
+    /// not, this revokes the `new_lease`, unless a late copy of the transaction could still put a hold on that lease.
     fn conclude_write(&self, plan: &Plan<'_>, new_lease: Option<i64>, reply: &TxnResponse) -> Write {
         if reply.succeeded() {
             self.remember_free_lock(plan, new_lease, reply);
             self.revoke_old_lease(plan);
             return Write::Done;
         }
-        // etcd has refused this transaction. But a proxy may have sent a second copy of it, and etcd may have written that copy. We can
-        // only recognise such a copy by its new lease. So without a new lease, we report a conflict.
+
+        // A proxy may have sent a second copy of the refused transaction, and etcd may have written that copy. We can
+        // only recognise such a copy by its new lease.
         let Some(new_lease) = new_lease else { return Write::Conflict };
         let own = own_key(reply);
         // Only a copy of this transaction can have put the key on the new lease.
@@ -495,12 +493,14 @@ impl<'a> Operation<'a> {
             self.revoke_old_lease(plan);
             return Write::Done;
         }
+
         if plan.late_copy_may_move_hold(own.as_ref()) {
-            // The request holds the lock, or may be granted it later. A late copy could still move the request's key to the new lease.
-            // Revoking that lease would then delete the key and end a valid hold. So we let the lease expire.
+            // Revoking the lease could then delete the key and end a valid hold, so we let the lease expire.
             return Write::Conflict;
         }
-        // No valid hold can come to depend on the new lease. Revoking it stops a late copy, or removes what that copy has written.
+
+        // No valid hold can come to depend on the new lease. Revoking it stops a late copy, or removes what that copy
+        // has written.
         self.connection.revoke(new_lease);
         Write::Conflict
     }
@@ -534,8 +534,8 @@ fn is_true_despite_guess(reply: &Result<Reply>) -> bool {
 
 /// Turns a grant into `Busy` if the operation `took` more than a third of the ttl, and if the request will ask again.
 ///
-/// The client counts a hold's ttl from the beginning of the operation, so such a hold could end before its first renewal. After
-/// `Busy`, the waiter asks again at once, finds its grant, and counts the ttl from that later request.
+/// The client counts a hold's ttl from the beginning of the operation, so such a hold could end before its first
+/// renewal. After `Busy`, the waiter asks again at once, finds its grant, and counts the ttl from that later request.
 fn busy_if_granted_late(reply: Reply, op: &Op, took: Duration) -> Reply {
     let Op::Acquire(acquire) = op else { return reply };
     let is_granted = matches!(reply.outcome, Outcome::Held { .. });
@@ -549,7 +549,6 @@ fn busy_if_granted_late(reply: Reply, op: &Op, took: Duration) -> Reply {
 
 /// The reply with its number of waiters scaled from the sample to the whole lock.
 fn with_estimated_waiters(mut reply: Reply, lock: &Lock) -> Reply {
-    // `lock.count` is the number of all requests in etcd. The `max` avoids a division by zero.
     let requests_read = lock.requests.len().max(1);
     let scale = |waiters: u32| (waiters as usize * lock.count / requests_read) as u32;
     match &mut reply.outcome {

@@ -1,5 +1,6 @@
-//! The free locks that a connection has taken in the last second. With them, an operation can *guess* the state of a lock and write
-//! without reading first. etcd refuses the write if the guess is wrong. `docs/design/etcd.md` has the details.
+//! The free locks that a connection has taken in the last second. With them, an operation can guess the state of a lock
+//! and write without reading first. etcd refuses the write if the guess is wrong. `docs/design/etcd.md` has the
+//! details.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -10,7 +11,8 @@ use crate::base::key::Key;
 use crate::base::sync::Mutex;
 use crate::record::RequestId;
 
-/// For so long after an operation began, others may base guesses on it. So nobody guesses on a slow store, or over an idle connection.
+/// For so long after an operation began, others may base guesses on it. So nobody guesses on a slow store, or over an
+/// idle connection.
 const FRESH: Duration = Duration::from_millis(900);
 /// How many holds are remembered.
 const MAX_HOLDS: usize = 256;
@@ -39,7 +41,8 @@ impl Recent {
         Env::system().now() < self.0.lock().expects_free_until
     }
 
-    /// After a right guess, the next requests expect free locks. A wrong one ends that. The guessing operation began at `begun`.
+    /// After a right guess, the next requests expect free locks. A wrong one ends that. The guessing operation began at
+    /// `begun`.
     pub(super) fn record_guess(&self, was_right: bool, begun: Moment) {
         let long_ago = Moment(0);
         self.0.lock().expects_free_until = if was_right { begun + FRESH } else { long_ago };
@@ -50,10 +53,10 @@ impl Recent {
         let mut state = self.0.lock();
         let now = Env::system().now();
         let is_stale = |hold: &Hold| hold.fresh_until < now;
-        // Drop the oldest holds, to make room and for as long as they are stale.
         while state.holds.len() >= MAX_HOLDS || state.holds.front().is_some_and(is_stale) {
             state.holds.pop_front();
         }
+
         state.holds.push_back(Hold { id, key, fresh_until: begun + FRESH, lock });
     }
 

@@ -8,10 +8,11 @@ use crate::record::{Acquire, Op, Record};
 /// How many holders a lock can have. Each of them takes three writes for a renewal, and a grant reads them all.
 const MAX_HOLDERS: usize = 1_000;
 
-/// Refuses a new request that could become one holder too many. Waiters count, because all of them may be granted at once.
+/// Refuses a new request that could become one holder too many. Waiters count, because all of them may be granted at
+/// once.
 ///
-/// A mutex or a small semaphore can never have [`MAX_HOLDERS`] holders. Its requests have only the limit [`Record::MAX_REQUESTS`],
-/// which `Record::apply` checks.
+/// A mutex or a small semaphore can never have [`MAX_HOLDERS`] holders. Its requests have only the limit
+/// [`Record::MAX_REQUESTS`], which `Record::apply` checks.
 pub(super) fn check_request_limit(key: &Key, lock: &Lock, op: &Op) -> Result<()> {
     let Op::Acquire(acquire) = op else { return Ok(()) };
     let is_new = !lock.requests.contains_key(&acquire.id);

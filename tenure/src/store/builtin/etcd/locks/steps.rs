@@ -1,14 +1,6 @@
 //! Chooses the next step of an operation from the lock that it has read. These functions send nothing.
 //!
-//! The *rule* is `Record::apply`, which decides who holds a lock and who waits. Each request has a key of its own in etcd. A *sample*
-//! is a read of only some of these keys. The lock's *clock* is one more key, which each change of the holders writes. Several locks
-//! share one clock. Requests with the same *owner* do not exclude each other. A request *fits* if the rule would grant it the lock now.
-//!
-//! Each write has a [`Basis`]: the condition under which etcd accepts it. If the condition fails, that is a *conflict*.
-//!
-//! * `ClockUnchanged` and `KeysUnchanged`: the write may grant the lock, but another client can cause a conflict.
-//! * `BehindWaiter` and `OwnKeyOnly`: the write grants nothing. It changes the request's own key, and may write the lock's clock and
-//!   a notification.
+//! A request *fits* if the rule would grant it the lock now.
 
 use super::plan::{Basis, only_reads};
 use super::room::max_requests;
@@ -38,57 +30,60 @@ pub(super) enum NextStep {
     LeaveOverOwnerLimit,
 }
 
-/// Chooses what an operation does after its first read. If that read is only a sample, it avoids reading the whole lock where it can.
+/// Chooses what an operation does after its first read. If that read is only a sample, it avoids reading the whole lock
+/// where it can.
 pub(super) fn first_step(lock: &Lock, op: &Op) -> FirstStep {
     // An operation that only asks whether its hold still exists needs no other key than its own.
     if only_reads(op) {
         return FirstStep::Apply(Basis::OwnKeyOnly);
     }
-    // The read has all requests, so the operation knows enough to grant the lock.
     if lock.is_whole {
         return FirstStep::Apply(Basis::ClockUnchanged);
     }
-    // From here on, `lock` is only a sample. That is always enough for a renewal.
+    // A sample is always enough for a renewal.
     if matches!(op, Op::Renew(_)) {
         return FirstStep::Apply(Basis::OwnKeyOnly);
     }
-    // A reader is a holder that takes only some of the lock's permits.
+
     let takes_only_some = lock.entry(op.id()).is_some_and(|own| own.permits < lock.record.limit);
     let is_reader = lock.is_held_by(op.id()) && takes_only_some;
-    // An `Acquire` of a reader that holds the lock only confirms a grant that it got while it waited. Many readers confirm at once.
-    // Their writes would conflict with each other if they relied on more than their own keys.
+    // An `Acquire` of a reader that holds the lock only confirms a grant that it got while it waited. Many readers
+    // confirm at once. Their writes would conflict with each other if they relied on more than their own keys.
     if is_reader && matches!(op, Op::Acquire(_)) {
         return FirstStep::Apply(Basis::OwnKeyOnly);
     }
-    // If another waiter is ahead of this request, that waiter writes any grants that are due. So this operation need not.
+
+    // The waiter ahead writes any grants that are due.
     if may_rely_on_waiter(lock, op)
         && let Some(waiter) = waiter_ahead(lock, op.id())
     {
         return FirstStep::Apply(Basis::BehindWaiter(waiter));
     }
-    // Many readers may release at once, and the sample may have missed a waiter. So each reader first deletes its own key. Afterwards,
-    // the readers share one read of the whole lock, in which they look for waiters.
+
+    // Many readers may release at once, and the sample may have missed a waiter. So each reader first deletes its own
+    // key. Afterwards, the readers share one read of the whole lock, in which they look for waiters.
     let is_release_of_reader = is_reader && matches!(op, Op::Release(_));
     let sample_has_no_waiter = lock.record.queue.is_empty();
     if is_release_of_reader && sample_has_no_waiter {
         return FirstStep::LeaveThenGrant;
     }
+
     FirstStep::ReadWholeLock
 }
 
-/// Whether the operation can do without reading the whole lock, provided that the sample shows a waiter ahead of its request.
+/// Whether the operation can do without reading the whole lock, provided that the sample shows a waiter ahead of its
+/// request.
 fn may_rely_on_waiter(sample: &Lock, op: &Op) -> bool {
     let is_holder = sample.is_held_by(op.id());
     match op {
         // The holder only confirms its grant.
         Op::Acquire(_) if is_holder => true,
         Op::Acquire(acquire) => {
-            // The request must have no owner. An owner might already hold the lock with another request, which the sample has missed.
+            // An owner might already hold the lock with another request, which the sample has missed.
             let has_no_owner = acquire.owner.is_none();
-            // It must be willing to queue. Otherwise its first answer is final, and a final answer needs the whole lock.
+            // If the request does not queue, its first answer is final, and a final answer needs the whole lock.
             let will_queue = !acquire.queue_ttl.is_zero();
-            // The lock must not be full, because a refusal needs the whole lock too. `count` is the number of all the lock's requests in
-            // etcd, also those outside of the sample.
+            // A refusal needs the whole lock too.
             has_no_owner && will_queue && sample.count < max_requests(acquire)
         }
         Op::Renew(_) => true,
@@ -105,10 +100,11 @@ fn waiter_ahead(sample: &Lock, id: RequestId) -> Option<RequestId> {
 
 /// Chooses what a request for the lock does after a conflict, once it has read the whole lock.
 ///
-/// `by_rule` is what the rule answers to the request on that lock. `has_joined` says whether this operation has put the request
-/// into the queue.
+/// `by_rule` is what the rule answers to the request on that lock. `has_joined` says whether this operation has put the
+/// request into the queue.
 pub(super) fn next_step(lock: &Lock, acquire: &Acquire, by_rule: Outcome, has_joined: bool) -> NextStep {
-    // Several requests of one owner may have joined at the same time, unaware of each other. Those beyond the owner's limit leave.
+    // Several requests of one owner may have joined at the same time, unaware of each other. Those beyond the owner's
+    // limit leave.
     if has_joined && is_over_owner_limit(lock, acquire) {
         return NextStep::LeaveOverOwnerLimit;
     }
@@ -116,32 +112,34 @@ pub(super) fn next_step(lock: &Lock, acquire: &Acquire, by_rule: Outcome, has_jo
     if lock.is_held_by(acquire.id) {
         return NextStep::Apply(Basis::OwnKeyOnly);
     }
+
     // A waiter has zero as its fence.
     let is_holder = |entry: &Entry| entry.fence > 0;
     let owner_holds_lock = entries_of_owner(lock, acquire).any(is_holder);
-    // If this request joined the queue, its owner would both hold the lock and wait for it. If two owners do that, the rule sees a
-    // deadlock and refuses one of them. So the request tries again to write its own grant, despite the risk of another conflict.
+    // If this request joined the queue, its owner would both hold the lock and wait for it. If two owners do that, the
+    // rule sees a deadlock and refuses one of them. So the request tries again to write its own grant, despite the risk
+    // of another conflict.
     if owner_holds_lock {
         return NextStep::Apply(Basis::ClockUnchanged);
     }
+
     let is_queued = lock.entry(acquire.id).is_some();
     let only_tries = acquire.queue_ttl.is_zero();
     if is_queued {
         match by_rule {
             // The request fits now, but nobody has written its grant yet.
             Outcome::Held { .. } => NextStep::GrantToWaiters,
-            // The request wants to wait, and this operation has just written its entry behind another waiter.
             Outcome::Busy { ahead, .. } if ahead > 0 && has_joined && !only_tries => NextStep::KeepWaiting,
-            // The request does not get the lock now. The write refreshes its entry, or removes it if the request only tries.
+            // The write refreshes the request's entry, or removes it if the request only tries.
             _ => NextStep::Apply(Basis::OwnKeyOnly),
         }
     } else {
         match by_rule {
-            // In the next two arms, the rule's answer is final, so the request does not join the queue. It gets no grant either, so
-            // `OwnKeyOnly` is enough.
+            // These two answers are final, and grant nothing.
             Outcome::Refused(_) => NextStep::Apply(Basis::OwnKeyOnly),
             Outcome::Busy { .. } if only_tries => NextStep::Apply(Basis::OwnKeyOnly),
-            // Even a request that fits joins the queue. Writing its grant could conflict again, but other clients cannot make a join fail.
+            // Even a request that fits joins the queue. Writing its grant could conflict again, but other clients
+            // cannot make a join fail.
             _ => NextStep::JoinQueue,
         }
     }
@@ -161,11 +159,12 @@ fn entries_of_owner<'a>(lock: &'a Lock, acquire: &'a Acquire) -> impl Iterator<I
 
 /// The basis for the grants to waiters, after so many failed attempts.
 ///
-/// `ClockUnchanged` keeps failing if another lock with the same clock is busy. `KeysUnchanged` keeps failing if many waiters of this
-/// lock refresh their keys. So the attempts alternate between them.
+/// `ClockUnchanged` keeps failing if another lock with the same clock is busy. `KeysUnchanged` keeps failing if many
+/// waiters of this lock refresh their keys. So the attempts alternate between them.
 pub(super) fn basis_of_grants(lock: &Lock, failed_attempts: u32) -> Basis {
     let is_odd_attempt = failed_attempts % 2 == 1;
-    // A holder's owner can overtake the waiters with a further request. `Basis::KeysUnchanged` would miss one that came and went.
+    // A holder's owner can overtake the waiters with a further request. `Basis::KeysUnchanged` would miss one that came
+    // and went.
     let nobody_can_overtake = lock.record.holders.iter().all(|holder| holder.owner.is_none());
     if is_odd_attempt && nobody_can_overtake { Basis::KeysUnchanged } else { Basis::ClockUnchanged }
 }

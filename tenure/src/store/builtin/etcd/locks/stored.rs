@@ -1,8 +1,7 @@
-//! A lock as etcd has it. Each request has a key, whose value is a record with only that request. Together they make the lock's record.
-//! Another key, the *clock*, has the time of the last change. Several locks share each clock.
+//! A lock as etcd has it. Each request has a key, whose value is a record with only that request. Together they make
+//! the lock's record. Another key, the *clock*, has the time of the last change. Several locks share each clock.
 //!
-//! The keys of a lock's requests begin with the same text, its *folder*. A *sample* is a read of only some of them. The *rule* is
-//! `Record::apply`, which decides who holds the lock and who waits. Requests with the same *owner* do not exclude each other.
+//! The keys of a lock's requests begin with the same text, its *folder*.
 
 use std::collections::HashMap;
 
@@ -45,7 +44,8 @@ impl Keys {
         vec![TxnOp::get(&*self.clock, None), TxnOp::get(&*self.folder, Some(GetOptions::new().with_prefix()))]
     }
 
-    /// Reads the clock, the requests with the lowest ids, and that of the operation. Ids are random, so this is a random sample.
+    /// Reads the clock, the requests with the lowest ids, and that of the operation. Ids are random, so this is a
+    /// random sample.
     pub(super) fn read_sample(&self, op: &Op) -> Vec<TxnOp> {
         let size = if let Op::Renew(_) = op { RENEWAL_SAMPLE } else { SAMPLE };
         let sample = GetOptions::new().with_prefix().with_limit(size);
@@ -58,7 +58,8 @@ impl Keys {
     }
 }
 
-/// The name of the lock in the key of a request. `key` is `<name>/<request id>`, with the name escaped as in [`Keys::new`].
+/// The name of the lock in the key of a request. `key` is `<name>/<request id>`, with the name escaped as in
+/// [`Keys::new`].
 pub(crate) fn lock_name(key: &str) -> Option<Key> {
     let (escaped, _request_id) = key.split_once('/')?;
     Key::new(escaped.replace("%2F", "/").replace("%25", "%")).ok()
@@ -142,23 +143,27 @@ pub(crate) fn lease_seconds(ttl: Micros) -> u64 {
     ttl.div_ceil(1_000_000)
 }
 
-/// An entry that should have expired, but whose key still exists, counts as valid for so much longer. Then the waiters ask again.
+/// An entry that should have expired, but whose key still exists, counts as valid for so much longer. Then the waiters
+/// ask again.
 const OVERDUE_GRACE: Micros = 500_000;
-/// The least time between two changes of a lock. It is a millisecond, because clients compare the times of notifications and replies
-/// in milliseconds. It also leaves room for the fences that a process gives out by itself: it passes a hold on 999 times at most.
+/// The least time between two changes of a lock. It is a millisecond, because clients compare the times of
+/// notifications and replies in milliseconds. It also leaves room for the fences that a process gives out by itself: it
+/// passes a hold on 999 times at most.
 pub(super) const MIN_TIME_STEP: Micros = 1_000;
 /// A clock with this time or a later one is damaged.
 const END_OF_TIME: Micros = 1 << 53;
 
 impl Lock {
-    /// Builds the lock from the replies to [`Keys::read_whole`] or [`Keys::read_sample`]. These are the clock, the folder, and for a
-    /// sample also the operation's own key. Without any replies, it builds a free lock. `wall` is the time on this machine.
+    /// Builds the lock from the replies to [`Keys::read_whole`] or [`Keys::read_sample`]. These are the clock, the
+    /// folder, and for a sample also the operation's own key. Without any replies, it builds a free lock. `wall` is the
+    /// time on this machine.
     pub(crate) fn new(mut replies: impl Iterator<Item = Found>, wall: Micros) -> Result<Self> {
         let clock = replies.next().and_then(Found::into_key);
         let last_change = match &clock {
             Some(clock) => time_of(clock)?,
             None => 0,
         };
+
         let folder = replies.next().unwrap_or_default();
         let mut lock = Self {
             record: Record::default(),
@@ -172,7 +177,6 @@ impl Lock {
         };
 
         let mut keys = folder.keys;
-        // Only a sample has a third reply. It has the key of the operation's own request.
         if let Some(own) = replies.next() {
             keys.extend(own.keys);
         }
@@ -180,6 +184,7 @@ impl Lock {
         keys.sort_by(|one, other| (one.create_revision(), one.key()).cmp(&(other.create_revision(), other.key())));
         // The operation's own key may also be in the sample.
         keys.dedup_by(|one, other| one.key() == other.key());
+
         for key in keys {
             lock.add_request(&key)?;
         }
@@ -188,7 +193,7 @@ impl Lock {
         Ok(lock)
     }
 
-    /// Adds the holder, waiter or tombstone of one key. A *tombstone* stands for a released request, which must not be granted again.
+    /// Adds the holder, waiter or tombstone of one key.
     fn add_request(&mut self, key: &KeyValue) -> Result<()> {
         let id = request_id(key).ok_or_else(|| unreadable(ErrorKind::Foreign, key))?;
         let record_of_request = Record::from_bytes(key.value()).ok_or_else(|| unreadable(ErrorKind::Corrupt, key))?;
@@ -200,6 +205,7 @@ impl Lock {
             ttl: record_of_request.expires,
             limit: record_of_request.limit,
         };
+
         self.requests.insert(id, request);
         self.record.fence = self.record.fence.max(record_of_request.fence);
         self.record.holders.extend(record_of_request.holders);
@@ -208,22 +214,21 @@ impl Lock {
         Ok(())
     }
 
-    /// Sorts the holders and waiters as the rule expects them, and sets the lock's limit, which is its number of permits. This also
-    /// removes the waiters that have asked for another limit.
+    /// Sorts the holders and waiters as the rule expects them, and sets the lock's limit. This also removes the waiters
+    /// that have asked for another limit.
     fn put_in_order(&mut self) {
         let Self { record, requests, .. } = self;
         // Fences rise, so this is the order of the grants.
         record.holders.sort_by_key(|holder| holder.fence);
 
-        // Each key stores a limit. The lock takes the limit of its first holder. If it has no holder, it takes that of its first waiter.
         let limit_of = |entry: &Entry| requests.get(&entry.id).map_or(0, |request| request.limit);
         let first_entry = record.holders.first().or(record.queue.first());
         record.limit = first_entry.map_or(0, limit_of);
-        // A waiter can have another limit if the lock's limit changed just before it joined. We leave such a waiter out of the queue.
-        // When it asks again, the rule refuses it because of its limit.
+        // A waiter can have another limit if the lock's limit changed just before it joined. The rule refuses it when
+        // it asks again.
         record.queue.retain(|waiter| limit_of(waiter) == record.limit);
 
-        // A waiter whose owner holds the lock goes ahead of all other waiters. The sort is stable, and `false` comes first.
+        // A waiter whose owner holds the lock goes ahead of all other waiters. The sort must be stable.
         let holding_owners: Vec<_> = record.holders.iter().filter_map(|holder| holder.owner.clone()).collect();
         let waits_at_back = |waiter: &Entry| match &waiter.owner {
             Some(owner) => !holding_owners.contains(owner),
@@ -232,29 +237,30 @@ impl Lock {
         record.queue.sort_by_key(waits_at_back);
     }
 
-    /// Moves each expiry into the future, so that the rule removes nothing. Only etcd decides what has expired: an entry is valid for
-    /// as long as its key exists, whatever the clients' clocks say.
+    /// Moves each expiry into the future, so that the rule removes nothing. Only etcd decides what has expired: an
+    /// entry is valid for as long as its key exists, whatever the clients' clocks say.
     fn prevent_expiry(&mut self) {
         let Self { record, requests, now, .. } = self;
-        // The stored expiry comes from a client's clock, which may be wrong. So it is also cut to at most one ttl from now.
+        // The stored expiry comes from a client's clock, which may be wrong. So it is also cut to at most one ttl from
+        // now.
         let corrected = |id: RequestId, until: Micros| {
             let ttl = requests.get(&id).map_or(0, |request| request.ttl);
             let earliest = *now + OVERDUE_GRACE;
             let latest = *now + ttl.max(OVERDUE_GRACE);
             until.clamp(earliest, latest)
         };
+
         for entry in record.holders.iter_mut().chain(&mut record.queue) {
             entry.until = corrected(entry.id, entry.until);
         }
         for tombstone in &mut record.tombstones {
             tombstone.until = corrected(tombstone.id, tombstone.until);
         }
-        // The record as a whole must not expire either.
         record.expires = Micros::MAX;
     }
 
-    /// Builds the lock that a read would find after a write at `revision` has granted a free lock. `record` has that one holder,
-    /// whose key is on `lease`.
+    /// Builds the lock that a read would find after a write at `revision` has granted a free lock. `record` has that
+    /// one holder, whose key is on `lease`.
     pub(super) fn with_only_holder(record: Record, now: Micros, revision: i64, lease: i64, ttl: Micros) -> Self {
         let mut requests = HashMap::new();
         for holder in &record.holders {
@@ -302,7 +308,8 @@ fn request_id(key: &KeyValue) -> Option<RequestId> {
     RequestId::parse(last_part)
 }
 
-/// The value of a request's key: the record with only that request, and with the ttl of its lease in the field `expires`.
+/// The value of a request's key: the record with only that request, and with the ttl of its lease in the field
+/// `expires`.
 ///
 /// `None` if the request is no holder, waiter or tombstone, and so needs no key.
 pub(super) fn value_of_key(record: &Record, id: RequestId, ttl: Micros) -> Option<Vec<u8>> {
