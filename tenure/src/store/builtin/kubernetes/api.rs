@@ -1,7 +1,8 @@
 //! The Leases of one namespace: reading them, and changing them on the condition that nobody else did.
 //!
-//! A *conflict* is a write that the server refuses because the Lease has changed since it was read. To avoid conflicts within this
-//! process, its changes of one Lease wait for each other. A change has its *turn* while it keeps the others waiting.
+//! A *conflict* is a write that the server refuses because the Lease has changed since it was read. To avoid conflicts
+//! within this process, its changes of one Lease wait for each other. A change has its *turn* while it keeps the others
+//! waiting.
 
 use std::collections::HashMap;
 use std::pin::pin;
@@ -29,7 +30,8 @@ const PAGE_SIZE: usize = 200;
 const LONGEST_TURN: Duration = Duration::from_secs(1);
 /// The longest pause after a conflict.
 const LONGEST_PAUSE: Duration = Duration::from_millis(200);
-/// An operation fails after so many conflicts on a Lease that has not changed. A quota's counter can cause a few such conflicts.
+/// An operation fails after so many conflicts on a Lease that has not changed. A quota's counter can cause a few such
+/// conflicts.
 const MAX_CONFLICTS: u32 = 5;
 /// The HTTP status of a conflict.
 const CONFLICT: u16 = 409;
@@ -144,6 +146,7 @@ impl Api {
         if answer.code != 200 {
             return Err(self.explain_answer(&answer, "get"));
         }
+
         let lease = self.parse_and_remember(answer.body.take(), answer.server_time()?);
         lease.ok_or_else(|| self.explain_answer(&answer, "get"))
     }
@@ -155,9 +158,10 @@ impl Api {
         let mut lease = Lease::parse(json, now)?;
         // A namespace that has a Lease exists.
         self.trust_namespace();
-        // A program that does not use tenure may hold this Lease. Such a hold expires some time after the Lease's last write, so we need
-        // the time of that write. The server usually records it, but not for a Lease that was created empty. If the Lease has no such
-        // times, we use the time at which we first saw its present version, as client-go does.
+
+        // A foreign hold expires some time after the Lease's last write. The server usually records that time, but not
+        // for a Lease that was created empty. We then use the time at which we first saw its present version, as
+        // client-go does.
         let has_no_times = lease.write_times().all(Value::is_null);
         if has_no_times {
             let mut versions = self.versions.lock();
@@ -188,12 +192,14 @@ impl Api {
             let Some(Value::Array(items)) = items else {
                 return Err(self.explain_answer(&answer, "list"));
             };
+
             let now = answer.server_time()?;
             for item in items {
                 if let Some(lease) = self.parse_and_remember(item, now) {
                     leases.push(lease);
                 }
             }
+
             let next_token = answer.body["metadata"]["continue"].as_str().unwrap_or_default();
             let is_last_page = next_token.is_empty();
             if is_last_page || has_enough(&leases) {
@@ -203,18 +209,20 @@ impl Api {
         }
     }
 
-    /// Fails if the server says that the namespace does not exist. A read of Leases does not show that, because the server answers it
-    /// as for an empty namespace. This sends nothing while we still trust an earlier answer.
+    /// Fails if the server says that the namespace does not exist. A read of Leases does not show that, because the
+    /// server answers it as for an empty namespace. This sends nothing while we still trust an earlier answer.
     pub(super) async fn check_namespace(&self) -> Result<()> {
         if Env::system().now() < Moment(self.trusted_until.load(Relaxed)) {
             return Ok(());
         }
+
         let path = format!("/api/v1/namespaces/{}", self.namespace);
         match self.connection.send_once(request(Method::GET, &path, None)).await {
             Ok(answer) if answer.code == 404 && answer.body["details"]["kind"] == "namespaces" => {
                 return Err(self.explain_answer(&answer, NO_RIGHTS_NEEDED));
             }
-            // Our account has no right to read the namespace. We never ask again, because each refusal is a line in the audit log.
+            // Our account has no right to read the namespace. We never ask again, because each refusal is a line in the
+            // audit log.
             Ok(answer) if answer.code == 403 => self.trust_namespace_forever(),
             // The namespace exists, or the server has not said.
             _ => self.trust_namespace(),
@@ -234,7 +242,8 @@ impl Api {
 
     /// Reads a Lease, lets `decide` change it, and writes it. After a conflict it starts again.
     ///
-    /// A proxy may send a write twice, and the second copy then conflicts with the first. So `decide` may find its own change.
+    /// A proxy may send a write twice, and the second copy then conflicts with the first. So `decide` may find its own
+    /// change.
     ///
     /// The change first waits for its turn, and keeps that turn for [`LONGEST_TURN`] at most.
     pub(super) async fn change<T>(
@@ -243,26 +252,28 @@ impl Api {
         priority: Priority,
         decide: impl FnMut(&mut Lease) -> Result<Decision<T>>,
     ) -> Result<T> {
-        // This future only begins when it is awaited below, once we have our turn.
         let mut attempts = pin!(self.attempt_until_done(name, decide));
+
         let turns = self.turns(name);
-        // A renewal skips the first of the two mutexes, and so overtakes the usual changes that wait there.
         let turn_among_usual = match priority {
             Priority::Renewal => None,
             Priority::Usual => Some(turns.usual_changes.lock().await),
         };
         let turn = turns.all_changes.lock().await;
+
         let done_in_time = Env::system().timeout(LONGEST_TURN, &mut attempts).await;
         if let Some(result) = done_in_time {
             return result;
         }
-        // This change takes long. It goes on, but gives up its turn, so that the next one can begin.
+
+        // A slow change goes on, but must not hold up the next one.
         drop(turn);
         drop(turn_among_usual);
         attempts.await
     }
 
-    /// Reads, decides and writes, until a write has no conflict or `decide` wants none. It fails after too many conflicts on one version.
+    /// Reads, decides and writes, until a write has no conflict or `decide` wants none. It fails after too many
+    /// conflicts on one version.
     async fn attempt_until_done<T>(
         &self,
         name: &str,
@@ -272,30 +283,29 @@ impl Api {
         let mut conflicts = Conflicts::default();
         loop {
             let begun = env.now();
-            // The loop only repeats after a write that got a conflict.
             let has_sent_write = conflicts.count > 0;
             let mut lease = match self.get(name).await {
                 Ok(lease) => lease,
-                // Our earlier write may have been carried out despite its conflict, if a proxy sent it twice. So the error has to say
-                // that the outcome is unknown.
+                // Our earlier write may have been carried out despite its conflict, if a proxy sent it twice.
                 Err(error) if has_sent_write => return Err(with_unknown_outcome(error)),
                 Err(error) => return Err(error),
             };
+
             let result = match decide(&mut lease)? {
                 Decision::Write(result) => result,
                 Decision::Keep(result) => return Ok(result),
             };
-            // `try_put` counts each conflict, and fails after too many. That error ends the loop.
             let written = self.try_put(&lease, &mut conflicts).await.map_err(with_unknown_outcome_unless_refused)?;
             if written == Write::Done {
                 return Ok(result);
             }
-            // The first conflict on a version probably means that another client was faster. A repeated conflict on the same version has
-            // another cause.
+
+            // The first conflict on a version probably means that another client was faster. A repeated conflict on the
+            // same version has another cause.
             let is_race = conflicts.count == 1;
             let pause = if is_race {
-                // The pause only depends on how long the attempt took. It does not grow with each lost race, because a renewal that
-                // keeps losing gets more and more urgent.
+                // The pause only depends on how long the attempt took. It does not grow with each lost race, because a
+                // renewal that keeps losing gets more and more urgent.
                 let attempt_took = env.now() - begun;
                 (2 * attempt_took).min(LONGEST_PAUSE)
             } else {
@@ -313,15 +323,18 @@ impl Api {
         by_name.entry(name.to_owned()).or_default().clone()
     }
 
-    /// Writes or creates the Lease. A conflict is counted in `conflicts`, and is an error once there have been too many.
+    /// Writes or creates the Lease. A conflict is counted in `conflicts`, and is an error once there have been too
+    /// many.
     ///
-    /// The server only accepts the write if the Lease still has the `resourceVersion` and the `uid` that we send. Without the `uid`, a
-    /// late write would bring back a deleted Lease. We also create with PUT, because a Role with `resourceNames` allows no POST.
+    /// The server only accepts the write if the Lease still has the `resourceVersion` and the `uid` that we send.
+    /// Without the `uid`, a late write would bring back a deleted Lease. We also create with PUT, because a Role with
+    /// `resourceNames` allows no POST.
     async fn try_put(&self, lease: &Lease, conflicts: &mut Conflicts) -> Result<Write> {
         let mut answer = self.send(Method::PUT, &format!("/{}", lease.name()), Some(&lease.json)).await?;
         if matches!(answer.code, 200 | 201) && answer.body["kind"] == "Lease" {
             return Ok(Write::Done);
         }
+
         // If another client has created the Lease since our read, the server reports that conflict as 422.
         let blames_version = answer.body["details"]["causes"][0]["field"] == "metadata.resourceVersion";
         if answer.code == 422 && blames_version && !lease.exists() {
@@ -333,6 +346,7 @@ impl Api {
                 return Ok(Write::Conflict);
             }
         }
+
         let needed_rights = if lease.exists() { "update" } else { "create, update" };
         Err(self.explain_answer(&answer, needed_rights))
     }
@@ -342,13 +356,11 @@ impl Api {
         let mut conflicts = Conflicts::default();
         loop {
             let lease = self.get(name).await?;
-            // tenure writes the name of what a Lease stores into an annotation, and `key` reads that name. It finds none if the Lease
-            // is missing, or if only another library has written it.
             let is_ours = lease.key(kind).is_some();
             if !is_ours {
                 return Ok(());
             }
-            // After a conflict, the loop reads the Lease again. `try_delete` counts each conflict, and fails after too many.
+
             let deleted = self.try_delete(&lease, &mut conflicts).await.map_err(with_unknown_outcome_unless_refused)?;
             if deleted == Write::Done {
                 return Ok(());
@@ -356,12 +368,13 @@ impl Api {
         }
     }
 
-    /// Sends one request that deletes the Lease, unless the Lease has changed since it was read. Such a conflict is counted in
-    /// `conflicts`, and is an error once there have been too many.
+    /// Sends one request that deletes the Lease, unless the Lease has changed since it was read. Such a conflict is
+    /// counted in `conflicts`, and is an error once there have been too many.
     pub(super) async fn try_delete(&self, lease: &Lease, conflicts: &mut Conflicts) -> Result<Write> {
         let uid = &lease.json["metadata"]["uid"];
         let options = json!({ "preconditions": { "uid": uid, "resourceVersion": lease.version() } });
         let answer = self.send(Method::DELETE, &format!("/{}", lease.name()), Some(&options)).await?;
+
         if matches!(answer.code, 200 | 202) || is_absent(&answer) {
             return Ok(Write::Done);
         }
@@ -386,7 +399,8 @@ impl Api {
     }
 }
 
-/// Whether the API server says that the Lease does not exist. The 404 of a proxy does not count, because the lock may be held.
+/// Whether the API server says that the Lease does not exist. The 404 of a proxy does not count, because the lock may
+/// be held.
 fn is_absent(answer: &Answer) -> bool {
     answer.code == 404 && answer.body["details"]["kind"] == "leases"
 }

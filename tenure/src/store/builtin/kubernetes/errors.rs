@@ -9,21 +9,20 @@ pub(super) const NO_RIGHTS_NEEDED: &str = "";
 /// How many characters of the server's message an error shows.
 const MAX_SHOWN: usize = 500;
 
-/// Turns a refusal of the API server into an error with advice. `code` is the HTTP status, and `status` is the JSON body of the reply.
-/// `verbs` lists the rights on Leases that the request needed.
+/// Turns a refusal of the API server into an error with advice. `code` is the HTTP status, and `status` is the JSON
+/// body of the reply. `verbs` lists the rights on Leases that the request needed.
 pub(super) fn explain(code: u16, status: &Value, namespace: &str, verbs: &str) -> Error {
     let message = status["message"].as_str().unwrap_or("no reason given");
-    // The server's message is shown to the user, so it is shortened and loses its control characters.
     let shown_message: String = message.chars().filter(|character| !character.is_control()).take(MAX_SHOWN).collect();
     let advice_to_add_rule = format!(
         "Add this rule to the account's Role in the namespace {namespace}: \
          {{apiGroups: [coordination.k8s.io], resources: [leases], verbs: [{verbs}]}}. If the Role has it, check its RoleBinding"
     );
+
     let is_from_policy =
         shown_message.starts_with("admission webhook") || shown_message.contains("ValidatingAdmissionPolicy '");
     let is_timeout_or_overload = matches!(code, 408 | 429);
-    // The user reads each advice after the words "the Kubernetes API server answered", with the code and the server's message.
-    // So an advice can call the API server "it".
+    // In the advice, "it" is the API server.
     let (kind, advice) = match code {
         // An admission policy can refuse with any code that it likes, so this case comes first.
         400..500 if is_from_policy && !is_timeout_or_overload => (ErrorKind::Denied, "Let that policy admit Leases"),
@@ -38,8 +37,7 @@ pub(super) fn explain(code: u16, status: &Value, namespace: &str, verbs: &str) -
         404 if status["details"]["kind"] == "namespaces" => {
             (ErrorKind::Invalid, "Create the namespace, or name another")
         }
-        // 409 is a conflict, which normally means that somebody else has changed the Lease. The callers then read it and try again.
-        // They only give up, and call this function, after several conflicts on the same version of the Lease.
+        // A conflict only gets here if it has happened several times on the same version of the Lease.
         409 => (ErrorKind::Unavailable, "Nobody changes the Lease, so look for a caching proxy or a webhook"),
         408 | 429 | 500.. => (ErrorKind::Unavailable, "Check that it and its etcd are up and not overloaded"),
         // A body of the kind `Status` shows that an API server has refused the request, and not some other server.
@@ -48,6 +46,7 @@ pub(super) fn explain(code: u16, status: &Value, namespace: &str, verbs: &str) -
         }
         _ => (ErrorKind::Unsupported, "Check that the address is that of an API server, with https:// if it has TLS"),
     };
+
     let reason = shown_message.trim_end_matches([' ', ':', '.']);
     Error::new(kind, format!("the Kubernetes API server answered {code}: {reason}. {advice}"))
 }
@@ -67,8 +66,8 @@ pub(super) fn with_unknown_outcome_unless_refused(error: Error) -> Error {
     }
 }
 
-/// Gives an error the kind which says that a write may have been carried out. Each error of a request that follows such a write
-/// needs this, because even a refusal says nothing about the write before it.
+/// Gives an error the kind which says that a write may have been carried out. Each error of a request that follows such
+/// a write needs this, because even a refusal says nothing about the write before it.
 pub(super) fn with_unknown_outcome(error: Error) -> Error {
     Error::with_source(ErrorKind::NoReply, error.to_string(), error)
 }

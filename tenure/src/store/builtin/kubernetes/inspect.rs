@@ -18,7 +18,8 @@ use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::store::wrappers::Lazy;
 
-/// On how many new connections the servers are asked for their clocks. Behind a load balancer, each may reach another server.
+/// On how many new connections the servers are asked for their clocks. Behind a load balancer, each may reach another
+/// server.
 const CONNECTIONS: usize = 12;
 
 /// A `kubernetes://` URL.
@@ -51,7 +52,8 @@ impl KubernetesUrl {
 
     /// As [`Kubernetes::over`], with the URL's `skew`, and its namespace if it has one. It sends nothing.
     ///
-    /// `send` and its futures run on tenure's thread, and must not block. If they build a client, its tasks also run on that thread.
+    /// `send` and its futures run on tenure's thread, and must not block. If they build a client, its tasks also run on
+    /// that thread.
     ///
     /// # Errors
     ///
@@ -106,7 +108,6 @@ impl KubernetesHealth {
     ///
     /// It changes nothing.
     pub async fn of(store: &Kubernetes) -> Result<Self> {
-        // `skew` is how far the user allows the servers' clocks to be apart.
         let skew = store.skew;
         let health = store.run_in_task(|inner| async move {
             let api = &inner.api;
@@ -141,8 +142,9 @@ async fn missing_rights(api: &Api) -> Result<Vec<&'static str>> {
             json!({ "namespace": api.namespace, "group": "coordination.k8s.io", "resource": "leases", "verb": verb });
         let review = json!({ "spec": { "resourceAttributes": right } });
         let answer = api.connection.send(request(Method::POST, path, Some(&review))).await?;
+
         let Some(is_allowed) = answer.body["status"]["allowed"].as_bool() else {
-            // The server has refused to answer. Asking needs only a login, so the error must not advise the user to add rights on Leases.
+            // Asking needs only a login, so the error must not advise the user to add rights on Leases.
             return Err(api.explain_answer(&answer, NO_RIGHTS_NEEDED));
         };
         if !is_allowed {
@@ -154,12 +156,14 @@ async fn missing_rights(api: &Api) -> Result<Vec<&'static str>> {
 
 /// How far the clocks of the API servers are apart at least.
 ///
-/// This asks for the time on several new connections, each of which may reach another server. Each answer gives a range for the
-/// offset of that server's clock from ours. If two ranges do not overlap, the clocks differ by at least the gap between them.
+/// This asks for the time on several new connections, each of which may reach another server. Each answer gives a range
+/// for the offset of that server's clock from ours. If two ranges do not overlap, the clocks differ by at least the gap
+/// between them.
 async fn clocks_apart(api: &Api) -> Result<Duration> {
     const SECOND: i64 = 1_000_000;
     let our_clock = || Env::system().now().0 as i64;
-    // Each answer gives a range of offsets, in microseconds. The widest gap between two ranges lies between these two ends.
+
+    // In microseconds. The widest gap between two ranges lies between these two ends.
     let mut highest_lower_end = i64::MIN;
     let mut lowest_upper_end = i64::MAX;
     for _ in 0..CONNECTIONS {
@@ -169,13 +173,17 @@ async fn clocks_apart(api: &Api) -> Result<Duration> {
         probe.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         let server_time = api.connection.send(probe).await?.server_time()? as i64;
         let received = our_clock();
-        // The offset is the server's time minus ours. It is lowest if the server has read its clock as late as `received`.
+
+        // The offset is the server's time minus ours. It is lowest if the server has read its clock as late as
+        // `received`.
         let lower_end = server_time - received;
-        // It is highest if the server has read its clock as early as `sent`. We add a second, because `server_time` is rounded down.
+        // It is highest if the server has read its clock as early as `sent`. We add a second, because `server_time` is
+        // rounded down.
         let upper_end = server_time + SECOND - sent;
         highest_lower_end = highest_lower_end.max(lower_end);
         lowest_upper_end = lowest_upper_end.min(upper_end);
     }
+
     // The difference is negative if all ranges overlap.
     let apart = (highest_lower_end - lowest_upper_end).max(0);
     Ok(Duration::from_micros(apart as u64))

@@ -38,8 +38,8 @@ impl Kind {
 
     /// The name of the Lease for the lock or note `key`. All versions of tenure must agree on it.
     ///
-    /// A lock's Lease has the lock's own name if Kubernetes allows that name, so that other libraries find it. Any other Lease gets a
-    /// generated name: `tenure-`, the kind, a readable part of the key, and the key's hash.
+    /// A lock's Lease has the lock's own name if Kubernetes allows that name, so that other libraries find it. Any
+    /// other Lease gets a generated name: `tenure-`, the kind, a readable part of the key, and the key's hash.
     pub(super) fn lease_name(self, key: &Key) -> String {
         let key = key.as_str();
         let is_valid_name = key.len() <= MAX_NAME && key.split('.').all(is_label);
@@ -48,6 +48,7 @@ impl Kind {
         if self == Self::Lock && is_valid_name && !looks_generated {
             return key.to_owned();
         }
+
         let to_allowed =
             |character: char| if character.is_ascii_alphanumeric() { character.to_ascii_lowercase() } else { '-' };
         let slug: String = key.chars().take(READABLE_PART).map(to_allowed).collect();
@@ -76,7 +77,8 @@ pub(super) struct Lease {
 }
 
 impl Lease {
-    /// Wraps the JSON that the server has sent at the time `now`. `None` if it is no Lease. The other methods rely on this check.
+    /// Wraps the JSON that the server has sent at the time `now`. `None` if it is no Lease. The other methods rely on
+    /// this check.
     pub(super) fn parse(json: Value, now: Micros) -> Option<Self> {
         let metadata = &json["metadata"];
         let maps = [&json["spec"], &metadata["labels"], &metadata["annotations"]];
@@ -117,7 +119,8 @@ impl Lease {
         Key::new(self.annotation(NAME_ANNOTATION)?).ok().filter(|key| kind.lease_name(key) == self.name())
     }
 
-    /// As [`key`](Self::key). But a Lease of another library lacks our annotation, and then counts as the lock with the Lease's name.
+    /// As [`key`](Self::key). But a Lease of another library lacks our annotation, and then counts as the lock with the
+    /// Lease's name.
     pub(super) fn own_or_foreign_key(&self, kind: Kind) -> Option<Key> {
         self.key(kind).or_else(|| Key::new(self.name()).ok().filter(|key| kind.lease_name(key) == self.name()))
     }
@@ -126,8 +129,8 @@ impl Lease {
         self.annotation(CREATED_ANNOTATION).is_some()
     }
 
-    /// The record or the note in the Lease's annotation, as `decode` reads it. `None` if the Lease has no such annotation, and an error
-    /// if the annotation cannot be decoded.
+    /// The record or the note in the Lease's annotation, as `decode` reads it. `None` if the Lease has no such
+    /// annotation, and an error if the annotation cannot be decoded.
     pub(super) fn data<T>(&self, decode: impl FnOnce(&[u8]) -> Option<T>) -> Result<Option<T>> {
         let Some(text) = self.annotation(DATA_ANNOTATION) else { return Ok(None) };
         let decoded = STANDARD.decode(text).ok().and_then(|bytes| decode(&bytes));

@@ -1,11 +1,8 @@
-//! Records in the Leases of Kubernetes, one Lease for each lock and each note. A *note* is a value that outlasts the holds of its lock.
+//! Records in the Leases of Kubernetes, one Lease for each lock and each note.
 //!
-//! An operation reads the Lease (`lease.rs`), applies the rule at the time of the reply's `Date` header (`locks/`), and writes the
-//! Lease if nobody has changed it meanwhile (`api.rs`, over `connection/`). `docs/design/kubernetes.md` gives the reasons.
-//!
-//! The *rule* is `Record::apply`, which decides who holds a lock and who waits. A *conflict* is a write that the server refuses because
-//! the Lease has changed since the read. The operation then makes another *attempt*. The *skew* is how far the clocks of the API
-//! servers may be apart.
+//! An operation reads the Lease (`lease.rs`), applies the rule at the time of the reply's `Date` header (`locks/`), and
+//! writes the Lease if nobody has changed it meanwhile (`api.rs`, over `connection/`). `docs/design/kubernetes.md`
+//! gives the reasons.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -60,12 +57,13 @@ mod url;
 /// | `?token_file=FILE` | the token, which is read again as it changes |
 /// | `?ca=FILE`, `?cert=FILE&key=FILE`, `?server_name=NAME` | the authorities to trust, the client's certificate, and the name in the server's |
 ///
-/// The account needs the rights `get`, `create` and `update` on `leases`. Listings need `list`, and cleaning up also needs `delete`.
+/// The account needs the rights `get`, `create` and `update` on `leases`. Listings need `list`, and cleaning up also
+/// needs `delete`.
 ///
 /// # Expiry
 ///
-/// Locks expire by the `Date` header of the API servers. **Their clocks must differ and jump by less than `skew`**, or a lock can
-/// have two holders. After a crash of the holder, a lock is free up to `skew` and two seconds after its ttl.
+/// Locks expire by the `Date` header of the API servers. **Their clocks must differ and jump by less than `skew`**, or
+/// a lock can have two holders. After a crash of the holder, a lock is free up to `skew` and two seconds after its ttl.
 ///
 /// # Limits
 ///
@@ -95,8 +93,8 @@ impl Kubernetes {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] for an invalid URL, and outside a pod for one without `server`. [`ErrorKind::Denied`] for a wrong
-    /// token. [`ErrorKind::Unavailable`] if the server does not answer within five seconds.
+    /// [`ErrorKind::Invalid`] for an invalid URL, and outside a pod for one without `server`. [`ErrorKind::Denied`] for
+    /// a wrong token. [`ErrorKind::Unavailable`] if the server does not answer within five seconds.
     ///
     /// # Cancel safety
     ///
@@ -104,8 +102,9 @@ impl Kubernetes {
     pub async fn connect(url: &str) -> Result<Self> {
         let config = url::parse(url)?;
         let skew = config.skew;
-        // The pod fills in what the URL leaves out. That reads files, which may block.
+        // This reads the pod's files, which may block.
         let (namespace, endpoint) = run_blocking_work(move || config.complete(url::Pod::here)).await?;
+
         let server = endpoint.address.to_string();
         let store = Self::new(direct::to(endpoint), namespace, skew, Executor::OwnThread);
         store.run_in_task(|inner| inner.first_ping(server)).await?;
@@ -114,11 +113,12 @@ impl Kubernetes {
 
     /// A store over the client that the program has, such as a `kube::Client` of any version.
     ///
-    /// `send` gets a request with a path, adds the server and the login, and returns the response with all its headers, whatever
-    /// its status is. With kube, that is `client.send(request.map(Into::into)).await`. It may repeat a request, but must not cache.
+    /// `send` gets a request with a path, adds the server and the login, and returns the response with all its headers,
+    /// whatever its status is. With kube, that is `client.send(request.map(Into::into)).await`. It may repeat a
+    /// request, but must not cache.
     ///
-    /// **Locks over your client are only renewed and released while its runtime runs.** If the program blocks that runtime for a
-    /// ttl, it loses them. A store with a URL uses tenure's own thread instead.
+    /// **Locks over your client are only renewed and released while its runtime runs.** If the program blocks that
+    /// runtime for a ttl, it loses them. A store with a URL uses tenure's own thread instead.
     ///
     /// # Errors
     ///
@@ -160,16 +160,15 @@ impl Kubernetes {
 
     /// Runs `work` in a task of its own, and returns a future for its result. Dropping that future ends the task.
     ///
-    /// Changes of one Lease wait for each other. Without the task, a caller that stops polling its future would keep the others waiting.
+    /// Changes of one Lease wait for each other. Without the task, a caller that stops polling its future would keep
+    /// the others waiting.
     fn run_in_task<T: Send + 'static, F>(&self, work: impl FnOnce(Arc<Inner>) -> F) -> BoxFuture<'_, Result<T>>
     where
         F: Future<Output = Result<T>> + Send + 'static,
     {
         let work: BoxFuture<'static, _> = Box::pin(work(self.inner.clone()));
-        // `task` does the work, but only begins when it is spawned below. `result` is a future for the work's output.
         let (task, result) = split_into_task_and_result(work);
         Box::pin(async move {
-            // This fails in the child of a fork, which must not use its parent's connections.
             self.inner.process.check_not_forked()?;
             self.inner.executor.spawn(task);
             result.await
@@ -194,16 +193,16 @@ impl Kubernetes {
             Kind::Lock => format!("{KIND_LABEL}!=note"),
             Kind::Note => format!("{KIND_LABEL}=note"),
         };
+
         let leases = self.run_in_task(|inner| async move { inner.api.list_all(&selector).await }).await?;
         // The server also gives an empty list if the whole namespace is missing, which has to be an error.
         if leases.is_empty() {
             self.check_namespace().await?;
         }
+
         let mut by_key = HashMap::new();
         for lease in leases {
-            // The key is the name of the lock or note. Our own Leases have it in an annotation. For a Lease of another library, it is
-            // the Lease's name. A Lease is left out if we would store its key under another name. For example, somebody may have copied
-            // one of our Leases under a generated name.
+            // This leaves out a Lease whose key we would store under another name, such as a copy of one of ours.
             if let Some(key) = lease.own_or_foreign_key(kind) {
                 by_key.insert(key, lease);
             }
@@ -237,22 +236,24 @@ impl Inner {
         }
     }
 
-    /// Carries out an operation on the Lease of a lock, with as many attempts as it takes. `padding` is added to each stored duration.
-    /// If the operation tries to create the Lease, this may also start a task that deletes abandoned Leases.
+    /// Carries out an operation on the Lease of a lock, with as many attempts as it takes. `padding` is added to each
+    /// stored duration. If the operation tries to create the Lease, this may also start a task that deletes abandoned
+    /// Leases.
     async fn apply(self: Arc<Self>, key: Key, op: Op, padding: Duration) -> Result<Reply> {
         let is_release = matches!(op, Op::Release(_));
         // For a release: whether the request was a holder or a waiter, in the last attempt that still found it.
         let mut released_role = Role::None;
         // If the latest attempt has tried to create the Lease: the server's time at that attempt.
         let mut tried_to_create_at = None;
-        // `change` calls this once for each attempt, with the Lease that it has read. It also updates the two variables above.
+
         let decide = |lease: &mut Lease| {
             let mut decision = locks::apply(lease, &key, &op, padding)?;
             let creates_lease = !lease.exists() && matches!(decision, Decision::Write(_));
             tried_to_create_at = creates_lease.then_some(lease.now);
-            // A proxy may have sent the write of an earlier attempt twice. The first copy has removed the request, and we only saw the
-            // conflict of the second copy. This attempt then finds nothing to release, which would look like a lost lock. So the reply
-            // gets the role that the earlier attempt has found.
+
+            // A proxy may have sent the write of an earlier attempt twice. The first copy has removed the request, and
+            // we only saw the conflict of the second copy. This attempt then finds nothing to release, which would look
+            // like a lost lock.
             if is_release {
                 let reply = decision.result_mut();
                 released_role = role_before_release(reply.outcome, released_role);
@@ -262,24 +263,28 @@ impl Inner {
             }
             Ok(decision)
         };
+
         let priority = if matches!(op, Op::Renew(_)) { Priority::Renewal } else { Priority::Usual };
         let reply = self.api.change(&Kind::Lock.lease_name(&key), priority, decide).await;
-        // We clean up even if the server has refused to create the Lease, because our old Leases may have used up the namespace's quota.
+
+        // We clean up even if the server has refused to create the Lease, because our old Leases may have used up the
+        // namespace's quota.
         if let Some(server_time) = tried_to_create_at {
             self.executor.spawn(async move { self.upkeep.after_creation(&self.api, server_time).await });
         }
-        // If a holder's release ends with an error, it may still have been written: a proxy may have repeated the write, and passed on
-        // only the second answer. So that error has to say that the outcome is unknown.
+
+        // If a holder's release ends with an error, it may still have been written: a proxy may have repeated the
+        // write, and passed on only the second answer. So that error has to say that the outcome is unknown.
         if released_role == Role::Holder { reply.map_err(errors::with_unknown_outcome) } else { reply }
     }
 }
 
-/// The role that a request had until its release. `outcome` is from the latest attempt, and `earlier_role` from the attempts before it.
+/// The role that a request had until its release. `outcome` is from the latest attempt, and `earlier_role` from the
+/// attempts before it.
 fn role_before_release(outcome: Outcome, earlier_role: Role) -> Role {
     match outcome {
         Outcome::NotHeld { was } if was != Role::None => was,
-        // The latest attempt has not found the request. A proxy may have sent the write of an earlier attempt twice: the first copy has
-        // removed the request, and the second copy has got a conflict. So the earlier role counts, and the lock was not lost.
+        // An earlier attempt may have removed the request despite its conflict.
         _ => earlier_role,
     }
 }
@@ -303,7 +308,8 @@ impl Store for Kubernetes {
         locks::read(&self.lease(Kind::Lock, key).await?, self.padding())
     }
 
-    /// Reads a few locks one by one. For more, it first lists all Leases, and then reads only those that the list lacks.
+    /// Reads a few locks one by one. For more, it first lists all Leases, and then reads only those that the list
+    /// lacks.
     async fn read_many(&self, keys: &[Key]) -> Vec<Result<Snapshot>> {
         let mut listed = HashMap::new();
         if keys.len() > MAX_SINGLE_READS {
@@ -314,7 +320,7 @@ impl Store for Kubernetes {
                 Err(error) => return vec![Err(error); keys.len()],
             }
         }
-        // Each `async move` block below takes a copy of this reference, and not the map.
+
         let listed = &listed;
         let read = |key| async move {
             match listed.get(key) {
@@ -322,6 +328,7 @@ impl Store for Kubernetes {
                 None => self.read(key).await,
             }
         };
+
         let reads_at_once = driver::DRIVER.properties.load.reads;
         let mut snapshots = Vec::with_capacity(keys.len());
         for chunk in keys.chunks(reads_at_once) {
@@ -331,7 +338,7 @@ impl Store for Kubernetes {
     }
 
     async fn scan(&self) -> Result<Vec<Key>> {
-        // A Lease stays for a while after its record has expired. Such a lock is not listed.
+        // A Lease stays for a while after its record has expired.
         let is_listed = |lease: &Lease| match locks::read(lease, self.padding()) {
             Ok(snapshot) => snapshot.record.expires > snapshot.now,
             // A damaged record is listed, because nobody knows whether it has expired.
@@ -369,8 +376,8 @@ impl Store for Kubernetes {
     fn capabilities(&self) -> Capabilities {
         Capabilities {
             notifications: false,
-            // A hold may outlast its ttl for two reasons. We add the padding to its ttl. And the server's `Date` is rounded down, so
-            // a reader sees the expiry up to a second late.
+            // Beyond the padding, a reader sees the expiry up to a second late, because the server's `Date` is rounded
+            // down.
             expiry_delay: micros(self.padding() + DATE_RESOLUTION),
             durable: true,
             // `MAX` stands for "unknown": we cannot tell when the store last lost data.

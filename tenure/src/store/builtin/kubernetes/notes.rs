@@ -1,4 +1,5 @@
-//! Notes. Each is a Lease without a holder, because a ConfigMap would need the right to change the program's configuration.
+//! Notes. Each is a Lease without a holder, because a ConfigMap would need the right to change the program's
+//! configuration.
 
 use async_trait::async_trait;
 
@@ -15,12 +16,10 @@ impl NoteStore for Kubernetes {
         self.lease(Kind::Note, key).await?.data(decode)
     }
 
-    /// Stores the note, unless the stored one has the same or a later version. Returns the note that is stored afterwards.
     async fn raise(&self, key: &Key, note: &Note) -> Result<Note> {
         let name = Kind::Note.lease_name(key);
         let key = key.clone();
         let note = note.clone();
-        // `change` calls this with the Lease that it has read, and calls it again after each conflict.
         let raise = move |lease: &mut Lease| {
             if let Some(stored) = lease.data(decode)?
                 && stored.version >= note.version
@@ -30,6 +29,7 @@ impl NoteStore for Kubernetes {
             lease.set_data(Kind::Note, &key, &encode(&note));
             Ok(Decision::Write(note.clone()))
         };
+
         self.run_in_task(|inner| async move { inner.api.change(&name, Priority::Usual, raise).await }).await
     }
 

@@ -44,19 +44,18 @@ impl Upkeep {
     }
 }
 
-/// Deletes some abandoned Leases. An error ends this silently, because our Kubernetes account may lack the right to list or delete them.
+/// Deletes some abandoned Leases. An error ends this silently, because our Kubernetes account may lack the right to
+/// list or delete them.
 async fn clean_up(api: &Api, now: Micros) {
     let this_hour = now / HOUR;
     let last_hour = this_hour.saturating_sub(1);
-    // Each of our Leases has a label with the hour of its last write. With this selector, the server leaves out those that were written
-    // recently, so the Leases in use do not slow the listing down.
+    // The server leaves out the Leases that were written recently, so those in use do not slow the listing down.
     let selector = format!("{KIND_LABEL}=lock,{HOUR_LABEL} notin ({this_hour},{last_hour})");
-    // The listing comes in pages. It stops as soon as it has enough abandoned Leases for one cleaning.
     let Ok(mut leases) = api.list_until(&selector, has_enough_abandoned).await else { return };
     leases.retain(is_abandoned);
     leases.truncate(MAX_DELETIONS);
-    // If somebody has changed a Lease since our listing, its deletion conflicts, and the Lease stays. `try_delete` counts conflicts for
-    // callers that try again. We do not try again, so we ignore the count.
+
+    // A Lease that somebody has changed since our listing stays.
     let delete_once = |lease| async move {
         let mut ignored_conflicts = Conflicts::default();
         api.try_delete(lease, &mut ignored_conflicts).await

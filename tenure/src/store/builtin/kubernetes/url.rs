@@ -19,13 +19,15 @@ const TLS_CONVENTIONS: &Conventions = &Conventions {
 };
 
 pub(super) const DEFAULT_SKEW: Duration = Duration::from_secs(5);
-/// The least and the most that `skew` may be. It stays far below the hour after which an unused Lease is deleted with its last fence.
+/// The least and the most that `skew` may be. It stays far below the hour after which an unused Lease is deleted with
+/// its last fence.
 pub(super) const SKEW_RANGE: (Duration, Duration) = (Duration::ZERO, Duration::from_secs(600));
 
 /// A parsed and checked URL.
 #[derive(Clone, Debug)]
 pub(super) struct Config {
     pub(super) namespace: Option<String>,
+    /// How far the clocks of the API servers may be apart.
     pub(super) skew: Duration,
     server: Option<Server>,
     tls: Tls,
@@ -72,19 +74,19 @@ pub(super) fn parse(text: &str) -> Result<Config> {
             "invalid Kubernetes URL: expected kubernetes://, or kubernetes://namespace?server=https://host:port&token_file=FILE",
         ));
     }
-    // The namespace stands where other URLs have their host.
     let namespace = match url.hosts {
         None | Some("") => None,
         Some(name) => Some(checked_namespace(name)?),
     };
+
     let options = &mut url.options;
     let server =
         options.take_parsed("server", "https://host:port, or http://host:port for `kubectl proxy`", parse_server)?;
     let token_file = options.take_parsed("token_file", "the path of a file", |path| std::path::absolute(path).ok())?;
-    // The skew is how far the clocks of the API servers may be apart.
     let skew = options.take_duration("skew", SKEW_RANGE)?.unwrap_or(DEFAULT_SKEW);
     let tls = Tls::of_url(TLS_CONVENTIONS, options)?;
     options.refuse_unknown()?;
+
     let default_tls = Tls::new(TLS_CONVENTIONS);
     let has_tls_options = tls != default_tls;
     let is_plain_http = server.as_ref().is_some_and(|server| !server.is_tls);
@@ -94,6 +96,7 @@ pub(super) fn parse(text: &str) -> Result<Config> {
     if server.is_some() && namespace.is_none() {
         return Err(invalid("the option server needs a namespace: use kubernetes://namespace?server=…"));
     }
+
     Ok(Config { namespace, skew, server, tls, token_file })
 }
 
@@ -111,7 +114,6 @@ fn parse_server(text: &str) -> Option<Server> {
     Some(Server { address: Address::parse(host_and_port, default_port)?, is_tls: scheme == "https" })
 }
 
-/// Checks the name of a namespace.
 pub(super) fn checked_namespace(name: &str) -> Result<String> {
     if name.len() > 63 || !is_label(name) {
         return Err(invalid(
@@ -128,15 +130,15 @@ impl Config {
         self.server.is_some() || self.token_file.is_some() || self.tls != Tls::new(TLS_CONVENTIONS)
     }
 
-    /// Returns the namespace, and the server with its login. If the URL names no server, the `pod` in which we run fills in what the
-    /// URL leaves out. The pod's token never goes to a server that the URL names.
+    /// Returns the namespace, and the server with its login. If the URL names no server, the `pod` in which we run
+    /// fills in what the URL leaves out. The pod's token never goes to a server that the URL names.
     pub(super) fn complete(self, pod: impl FnOnce() -> Option<Pod>) -> Result<(String, Endpoint)> {
-        // The error for a missing pod ends with this advice. We choose it now, because `self` is taken apart next.
         let advice_without_pod = if self.has_connection_options() {
             "Its options for a token or for TLS need a server: add server=https://host:port, or remove them"
         } else {
             "Run `kubectl proxy`, and use kubernetes://namespace?server=http://127.0.0.1:8001"
         };
+
         let Self { namespace, server, mut tls, token_file, .. } = self;
         // `parse` has made sure that a URL with a server has a namespace too.
         if let Some(Server { address, is_tls }) = server
@@ -144,12 +146,13 @@ impl Config {
         {
             return Ok((namespace.clone(), Endpoint { address, tls: is_tls.then_some(tls), token_file }));
         }
+
         let Some(Pod { address, account }) = pod() else {
             return Err(invalid(format!(
                 "kubernetes:// finds no API server, because this is no pod (KUBERNETES_SERVICE_HOST is not set). {advice_without_pod}"
             )));
         };
-        // The pod's files stand in for what the URL leaves out.
+
         let namespace = match namespace {
             Some(namespace) => namespace,
             None => own_namespace(&account.join("namespace"))?,

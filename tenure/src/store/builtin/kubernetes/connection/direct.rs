@@ -1,5 +1,5 @@
 //! Our own connections to an API server: HTTP/1.1, with the token from a file.
-//! A connection carries one request at a time. Between requests it is *idle*, and waits in a list to be used again.
+//! A connection carries one request at a time.
 
 use std::path::Path;
 use std::pin::pin;
@@ -62,17 +62,19 @@ pub(in super::super) fn to(endpoint: Endpoint) -> Connection {
 }
 
 impl Direct {
-    /// Adds the host and the token, and sends the request. If the server refuses the token and the file has a new one, it sends the
-    /// request once more.
+    /// Adds the host and the token, and sends the request. If the server refuses the token and the file has a new one,
+    /// it sends the request once more.
     async fn send(self: Arc<Self>, mut request: Request<Full<Bytes>>) -> Result<Response<Bytes>> {
         let host = HeaderValue::try_from(self.endpoint.address.to_string()).map_err(unanswered)?;
         request.headers_mut().insert(HOST, host);
         let Some(file) = &self.endpoint.token_file else { return self.send_on_any(request).await };
+
         let token = self.token(file, TOKEN_MAX_AGE).await?;
         request.headers_mut().insert(AUTHORIZATION, token.clone());
         let response = self.send_on_any(request.clone()).await?;
+
         if response.status() == StatusCode::UNAUTHORIZED {
-            // The file may have a new token. An age of zero makes `token` read it again.
+            // The file may have a new token.
             let max_age = Duration::ZERO;
             let present_token = self.token(file, max_age).await?;
             if present_token != token {
@@ -92,8 +94,8 @@ impl Direct {
         {
             return Ok(known.header.clone());
         }
-        // The file may be on a disk that hangs, which must not block tenure's thread. So we run the read in the same way as a callback
-        // of the user: on a thread of its own.
+
+        // The file may be on a disk that hangs, which must not block tenure's thread.
         let file = file.to_owned();
         let read = run_user_callback(async move { read_token(&file) }).await;
         let header = match (read, known) {
@@ -102,32 +104,38 @@ impl Direct {
             (Err(_), Some(known)) => known.header,
             (Err(error), None) => return Err(error),
         };
+
         *self.token.lock() = Some(Token { header: header.clone(), read_at: now });
         Ok(header)
     }
 
-    /// Sends the request on an idle connection. If there is none, or if the request fails on it, this sends the request on a new one.
+    /// Sends the request on an idle connection. If there is none, or if the request fails on it, this sends the request
+    /// on a new one.
     async fn send_on_any(&self, request: Request<Full<Bytes>>) -> Result<Response<Bytes>> {
-        // A request that wants a connection of its own has the header `Connection: close`. We never give that header another value.
+        // We never give this header another value than `close`.
         let wants_new_connection = request.headers().contains_key(CONNECTION);
         let idle = if wants_new_connection { None } else { self.take_ready().await };
         let Some(sender) = idle else { return self.send_on_new(request).await };
+
         let first_error = match self.send_on(sender, request.clone()).await {
             Ok(response) => return Ok(response),
             Err(error) => error,
         };
+
         let only_reads = request.method().is_safe();
         let repeated = self.send_on_new(request).await;
         if only_reads {
             return repeated;
         }
-        // The request writes, and its first copy may have been carried out. That does no harm if the second copy succeeds. It also does
-        // no harm if the second copy gets a conflict (409), because the caller then reads the Lease again.
+
+        // The request writes, and its first copy may have been carried out. That does no harm if the second copy
+        // succeeds. It also does no harm if the second copy gets a conflict (409), because the caller then reads the
+        // Lease again.
         let is_settled = repeated.as_ref().is_ok_and(|response| matches!(response.status().as_u16(), 200..300 | 409));
         if is_settled {
             return repeated;
         }
-        // Any other result of the second copy says nothing about the first copy. So we report the failure of the first.
+        // Any other result of the second copy says nothing about the first copy.
         Err(with_unknown_outcome(first_error))
     }
 
@@ -156,25 +164,24 @@ impl Direct {
 
     /// Sends the request, and then keeps the connection for the next one.
     async fn send_on(&self, mut sender: Sender, request: Request<Full<Bytes>>) -> Result<Response<Bytes>> {
-        // If this function fails or is cancelled, dropping this guard closes all idle connections.
         let mut guard = CloseIdleOnDrop { direct: self, is_armed: true };
         sender.ready().await.map_err(|error| self.explain_failure(error))?;
+
         let mut sent = pin!(sender.send_request(request));
         let answered = match Env::system().timeout(SUSPECT_AFTER, &mut sent).await {
             Some(answered) => answered,
             None => {
-                // The reply is slow, so the server may be dead, and the idle connections may lead to the same server. So we close
-                // them. We only keep those that have had a reply while we were waiting.
+                // The server may be dead, and the idle connections may lead to the same server.
                 let has_replied_meanwhile = |idle: &Idle| Env::system().now() - idle.since < SUSPECT_AFTER;
                 self.idle.lock().retain(has_replied_meanwhile);
-                // Our own request may still get its reply.
                 sent.await
             }
         };
         let response = collect(answered.map_err(|error| self.explain_failure(error))?).await?;
+
         self.idle.lock().push(Idle { sender, since: Env::system().now() });
-        // After a refusal, the guard stays armed. It then closes all idle connections, also the one that we have just added. The next
-        // request needs a new connection, which a load balancer may pass to a server that does not refuse.
+        // After a refusal, the guard closes all idle connections, also this one. A load balancer may pass a new
+        // connection to a server that does not refuse.
         let is_refused = matches!(response.status().as_u16(), 401 | 429 | 500..);
         if !is_refused {
             guard.disarm();
@@ -187,6 +194,7 @@ impl Direct {
         let stream = dial::tcp(&Env::system(), &address.host, address.port)
             .await
             .map_err(|error| self.explain_failure(error))?;
+
         let Some(tls) = tls else { return start_http(stream).await };
         let connector = TlsConnector::from(Arc::new(tls.load_config().await?));
         let encrypted = connector
@@ -204,13 +212,14 @@ impl Direct {
         {
             return explained;
         }
+
         let message = format!("{server} cannot be reached: {error}. Check its address, and any NetworkPolicy");
         Error::with_source(ErrorKind::Unavailable, message, error)
     }
 }
 
-/// Closes the idle connections if a request fails or is dropped. They may lead to the same dead server, and each would cost a
-/// renewal its whole time limit.
+/// Closes the idle connections if a request fails or is dropped. They may lead to the same dead server, and each would
+/// cost a renewal its whole time limit.
 struct CloseIdleOnDrop<'a> {
     direct: &'a Direct,
     is_armed: bool,
@@ -247,6 +256,7 @@ fn read_token(file: &Path) -> Result<HeaderValue> {
         ))
         .with_cause(Cause::BadFile)
     };
+
     let bytes = read_file(file, MAX_TOKEN_FILE).map_err(|error| wrong(&error.to_string()))?;
     let token = bytes.trim_ascii();
     let mut header = match HeaderValue::from_bytes(&[b"Bearer ", token].concat()) {

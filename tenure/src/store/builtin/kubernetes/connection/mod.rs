@@ -1,5 +1,6 @@
-//! How requests reach the API server. A *transport* sends them: either a function that the program, which uses this library, has
-//! given us, or our own client in `direct.rs`. This file adds the time limit, and the pauses that an overloaded server asks for.
+//! How requests reach the API server. A *transport* sends them: either a function that the program, which uses this
+//! library, has given us, or our own client in `direct.rs`. This file adds the time limit, and the pauses that an
+//! overloaded server asks for.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -85,32 +86,35 @@ impl Connection {
         }))
     }
 
-    /// Sends a request, and once more if the server answers 429 (too many requests). Repeating a write is safe, because each write has
-    /// a condition. A 403 (forbidden) from a server that is still starting becomes a transient error.
+    /// Sends a request, and once more if the server answers 429 (too many requests). Repeating a write is safe, because
+    /// each write has a condition. A 403 (forbidden) from a server that is still starting becomes a transient error.
     pub(super) async fn send(&self, request: Request<Vec<u8>>) -> Result<Answer> {
         let mut answer = self.send_once(request.clone()).await?;
         if answer.code == 429 {
             // `send_once` first waits for the pause that the server has asked for.
             answer = self.send_once(request).await?;
         }
+
         if answer.code == 403 && self.is_starting().await {
             let said = answer.body["message"].as_str().unwrap_or_default();
             let message = format!("the Kubernetes API server is not ready, and answered 403: {said:.500}. Try again");
             return Err(Error::new(ErrorKind::Unavailable, message));
         }
+
         if answer.code == 200 {
             self.has_succeeded.store(true, Relaxed);
         }
         Ok(answer)
     }
 
-    /// Asks the server whether it is still starting. Such a server refuses everything with 403 until it has read the Roles.
+    /// Asks the server whether it is still starting. Such a server refuses everything with 403 until it has read the
+    /// Roles.
     async fn is_starting(&self) -> bool {
         let Ok(ready) = self.send_once(request(Method::GET, "/readyz", None)).await else { return false };
         match ready.code {
             500.. => true,
-            // A starting server may refuse even this question. But so does one at which we are not logged in. So the refusal only
-            // counts if our login has worked before.
+            // A starting server may refuse even this question. But so does one at which we are not logged in. So the
+            // refusal only counts if our login has worked before.
             403 => self.has_succeeded.load(Relaxed),
             _ => false,
         }
@@ -118,7 +122,8 @@ impl Connection {
 
     /// Sends a request, and returns the answer whatever its status is.
     ///
-    /// If the answer asks for a pause, this records that for all later requests. It first waits for the end of an earlier pause.
+    /// If the answer asks for a pause, this records that for all later requests. It first waits for the end of an
+    /// earlier pause.
     pub(super) async fn send_once(&self, request: Request<Vec<u8>>) -> Result<Answer> {
         self.wait_for_end_of_pause().await?;
         let response = match Env::system().timeout(TIMEOUT, (self.transport)(request)).await {
@@ -128,20 +133,24 @@ impl Connection {
                 return Err(error.with_cause(Cause::Silent));
             }
         };
+
         let code = response.status().as_u16();
         let header = |name| response.headers().get(name).and_then(|value| value.to_str().ok());
         let date = header(DATE).and_then(parse_date);
         let retry_after = header(RETRY_AFTER).and_then(|text| parse_retry_after(text, date));
+
         let wants_pause = code == 429 || (code >= 500 && retry_after.is_some());
         if wants_pause {
             let pause = retry_after.unwrap_or(SHORT_PAUSE).min(LONGEST_PAUSE);
             let until = Env::system().now() + pause;
             self.paused_until.fetch_max(until.0, Relaxed);
         }
+
         Ok(Answer { code, date, body: serde_json::from_slice(response.body()).unwrap_or_default() })
     }
 
-    /// An earlier answer may have asked for a pause. This waits for its end, but fails at once if more than [`SHORT_PAUSE`] is left.
+    /// An earlier answer may have asked for a pause. This waits for its end, but fails at once if more than
+    /// [`SHORT_PAUSE`] is left.
     async fn wait_for_end_of_pause(&self) -> Result<()> {
         let env = Env::system();
         // The difference is zero if the pause is over.
@@ -152,6 +161,7 @@ impl Connection {
                 format!("the Kubernetes API server is overloaded (Retry-After). Try again in {time_left:.0?}");
             return Err(Error::new(ErrorKind::Unavailable, message));
         }
+
         env.sleep(time_left).await;
         Ok(())
     }
@@ -165,7 +175,8 @@ fn explain_error_of_program(error: BoxError) -> Error {
     }
 }
 
-/// Builds a request. The transport later adds the host and the login. The caller must check or encode each part of `path`.
+/// Builds a request. The transport later adds the host and the login. The caller must check or encode each part of
+/// `path`.
 pub(super) fn request(method: Method, path: &str, body: Option<&Value>) -> Request<Vec<u8>> {
     let json = HeaderValue::from_static("application/json");
     Request::builder()

@@ -1,8 +1,8 @@
-//! Applies the rule of locks to a Lease. These functions send nothing. The *rule* is `Record::apply`, which decides who holds a lock
-//! and who waits. Our record is in an annotation of the Lease. Other libraries, the *foreign* ones, only use its `spec`.
+//! Applies the rule of locks to a Lease. These functions send nothing. Our record is in an annotation of the Lease.
+//! Other libraries only use its `spec`.
 //!
-//! The time is the `Date` of the read. It is rounded down to a second, and API servers differ. So each duration is stored with
-//! a *padding*, and each expiry is reported without it.
+//! The time is the `Date` of the read. It is rounded down to a second, and API servers differ. So each duration is
+//! stored with a *padding*, and each expiry is reported without it.
 
 use std::time::Duration;
 
@@ -19,10 +19,10 @@ mod spec;
 const MAX_REQUESTS: usize = 100;
 /// The largest record that takes a new request. Annotations may have 256 KiB, and base64 adds a third.
 const MAX_BYTES: usize = 180 * 1024;
-/// A Lease stays for so long after its record has expired. By then each server's clock has passed the lock's last fence.
+/// A Lease stays for so long after its record has expired. By then each server's clock has passed the lock's last
+/// fence.
 const RETENTION: Micros = HOUR;
 
-/// Who decides about a Lease.
 enum State {
     /// No other library holds it, so our record counts.
     Ours(Record),
@@ -30,7 +30,8 @@ enum State {
     Foreign(Entry),
 }
 
-/// Carries out an operation on our copy of the Lease. The decision has the reply, and says whether the Lease has to be written.
+/// Carries out an operation on our copy of the Lease. The decision has the reply, and says whether the Lease has to be
+/// written.
 pub(super) fn apply(lease: &mut Lease, key: &Key, op: &Op, padding: Duration) -> Result<Decision<Reply>> {
     let now = lease.now;
     let before = match load(lease, padding)? {
@@ -40,18 +41,21 @@ pub(super) fn apply(lease: &mut Lease, key: &Key, op: &Op, padding: Duration) ->
             return Ok(Decision::Keep(Reply { outcome, now }));
         }
     };
+
     let mut record = before.clone();
-    // This store sends no notifications, so it needs no inbox for them.
     let (mut reply, _notifications) = record.apply(&padded(op, padding), now, &Inbox::default());
     if let Outcome::Held { until, .. } = &mut reply.outcome {
         // The holder must not count on the padding.
         *until = until.saturating_sub(micros(padding)).max(now);
     }
-    // Only a successful write proves that the Lease was still as we read it. So a reply that says `Held` always needs a write.
+
+    // Only a successful write proves that the Lease was still as we read it. So a reply that says `Held` always needs a
+    // write.
     let is_held = matches!(reply.outcome, Outcome::Held { .. });
     if !is_held && !is_worth_writing(&before, &record, op) {
         return Ok(Decision::Keep(reply));
     }
+
     let bytes = record.to_bytes();
     let has_new_request = count_requests(&record) > count_requests(&before);
     let is_too_large = count_requests(&record) > MAX_REQUESTS || bytes.len() > MAX_BYTES;
@@ -59,20 +63,21 @@ pub(super) fn apply(lease: &mut Lease, key: &Key, op: &Op, padding: Duration) ->
     if has_new_request && is_too_large {
         return Err(full(key));
     }
+
     lease.set_data(Kind::Lock, key, &bytes);
     spec::write_holders(lease, &record);
     Ok(Decision::Write(reply))
 }
 
-/// Prepares a record for the rule, so that its next fence is later than all earlier ones. Fences are times, and the clock of this
-/// server may be behind the clock of the server that gave the last fence.
+/// Prepares a record for the rule, so that its next fence is later than all earlier ones. Fences are times, and the
+/// clock of this server may be behind the clock of the server that gave the last fence.
 fn with_last_fence_protected(mut record: Record, now: Micros, padding: Duration) -> Record {
-    // The rule forgets the last fence of an expired record, and then takes the next fence from the clock. So the record must not count
-    // as expired.
+    // The rule forgets the last fence of an expired record, and then takes the next fence from the clock. So the record
+    // must not count as expired.
     record.expires = record.expires.max(now + 1);
     if record.fence == 0 {
-        // The record has no fence yet. But somebody may just have deleted an earlier Lease of this lock, and our fences must be later
-        // than the last fence of that Lease. No server's clock is ahead of `now` by more than the padding, so we begin there.
+        // Somebody may just have deleted an earlier Lease of this lock, and our fences must be later than its last one.
+        // No server's clock is ahead of `now` by more than the padding.
         record.fence = now + micros(padding);
     }
     record
@@ -99,6 +104,7 @@ pub(super) fn read(lease: &Lease, padding: Duration) -> Result<Snapshot> {
             Record { limit: Permits::ALL, expires: holder.until, holders: vec![holder], ..Record::default() }
         }
     };
+
     for entry in record.holders.iter_mut().chain(&mut record.queue) {
         entry.until = entry.until.saturating_sub(micros(padding));
     }
@@ -115,27 +121,32 @@ pub(super) fn is_abandoned(lease: &Lease) -> bool {
     is_ours && record.expires.saturating_add(RETENTION) < lease.now
 }
 
-/// Reads our record from the Lease, and compares it with the `spec` to learn whether another library has taken the Lease.
+/// Reads our record from the Lease, and compares it with the `spec` to learn whether another library has taken the
+/// Lease.
 fn load(lease: &Lease, padding: Duration) -> Result<State> {
     let mut record = lease.data(Record::from_bytes)?.unwrap_or_default();
     let spec_names_our_holder = spec::names_first_holder(lease, &record);
-    // The `spec` may name no holder of ours although we hold the lock: applying a manifest again can overwrite or remove the name. So our
-    // holders keep the lock, unless the `spec` shows that another library has really taken over.
+    // The `spec` may name no holder of ours although we hold the lock: applying a manifest again can overwrite or
+    // remove the name. So our holders keep the lock, unless the `spec` shows that another library has really taken
+    // over.
     let has_unexpired_holder = record.holders.iter().any(|holder| holder.until > lease.now);
     let is_still_held_by_us = has_unexpired_holder && !spec::was_taken_over(lease, &record);
     if spec_names_our_holder || is_still_held_by_us {
         return Ok(State::Ours(record));
     }
+
     if let Some(holder) = spec::foreign_holder(lease, padding) {
         return Ok(State::Foreign(holder));
     }
-    // Nobody holds the lock. Our record may still list holders, but they have expired, or another library has had the Lease since.
-    // Such a library leaves our annotations as they are.
+
+    // Nobody holds the lock. Our record may still list holders, but they have expired, or another library has had the
+    // Lease since. Such a library leaves our annotations as they are.
     record.holders.clear();
     Ok(State::Ours(record))
 }
 
-/// The answer while another library holds the Lease. We write nothing then, because any write would disturb that library's renewals.
+/// The answer while another library holds the Lease. We write nothing then, because any write would disturb that
+/// library's renewals.
 fn outcome_beside_foreign(holder: &Entry, lease: &Lease, op: &Op) -> Result<Outcome> {
     match op {
         Op::Acquire(_) => Ok(Outcome::Busy { ahead: 0, retry_in: Duration::from_micros(holder.until - lease.now) }),
@@ -147,7 +158,6 @@ fn outcome_beside_foreign(holder: &Entry, lease: &Lease, op: &Op) -> Result<Outc
             );
             Err(Error::new(ErrorKind::Foreign, message))
         }
-        // None of our requests holds the lock, so there is nothing to renew or release.
         _ => Ok(Outcome::NotHeld { was: Role::None }),
     }
 }
@@ -170,8 +180,9 @@ fn padded(op: &Op, padding: Duration) -> Op {
     op
 }
 
-/// Whether the change from `before` to `after` has to be written. Each change has to, except a waiter's later expiry: that is only
-/// written once half of the waiter's `queue_ttl` has passed, because each write can make the holder's renewal conflict.
+/// Whether the change from `before` to `after` has to be written. Each change has to, except a waiter's later expiry:
+/// that is only written once half of the waiter's `queue_ttl` has passed, because each write can make the holder's
+/// renewal conflict.
 fn is_worth_writing(before: &Record, after: &Record, op: &Op) -> bool {
     let has_changed = before.fence != after.fence
         || before.holders != after.holders
@@ -180,15 +191,13 @@ fn is_worth_writing(before: &Record, after: &Record, op: &Op) -> bool {
     if has_changed {
         return true;
     }
+
     let half_queue_ttl = match op {
         Op::Acquire(acquire) => micros(acquire.queue_ttl) / 2,
-        // These operations refresh no waiter.
         Op::Renew(_) | Op::Release(_) => 0,
     };
-    // The queues have the same length, so we compare them waiter by waiter.
     for (old, new) in before.queue.iter().zip(&after.queue) {
-        // Each refresh sets the expiry to the present time plus the `queue_ttl`. So the difference between the new expiry and the stored
-        // one is the time since the last refresh that was written.
+        // Each refresh sets the expiry to the present time plus the `queue_ttl`.
         let since_last_write = new.until.saturating_sub(old.until);
         let needs_refresh = since_last_write > half_queue_ttl;
         let new_with_old_expiry = Entry { until: old.until, ..new.clone() };

@@ -1,7 +1,7 @@
 //! The `spec` of a Lease, which kubectl shows and other libraries obey, such as client-go, the Go client of Kubernetes.
 //!
-//! tenure keeps the lock's *record* in an annotation, and copies its holders into the `spec`. A *foreign* holder is one that another
-//! library has written there. A *manifest* is a file that an operator applies to the Lease, which may overwrite the `spec`.
+//! tenure keeps the lock's record in an annotation, and copies its holders into the `spec`. A *foreign* holder is one
+//! that another library has written there. A manifest that an operator applies to the Lease may overwrite the `spec`.
 
 use std::time::Duration;
 
@@ -21,23 +21,26 @@ const DURATION_AT_RELEASE: u64 = 1;
 pub(super) fn write_holders(lease: &mut Lease, record: &Record) {
     let now = lease.now;
     let old_spec_names_first_holder = names_first_holder(lease, record);
-    // `leaseTransitions` below counts the changes of holder. The first holder of a new Lease is no such change.
+    // The first holder of a new Lease is no change of holder.
     let counts_as_transition = lease.exists() && !old_spec_names_first_holder;
+
     let spec = &mut lease.json["spec"];
     let Some(first) = record.holders.first() else {
-        // Nobody holds the lock, so we write what client-go writes for a release. The Java clients fail if one of these fields is missing.
+        // This is what client-go writes for a release. The Java clients fail if one of these fields is missing.
         spec["holderIdentity"] = "".into();
         spec["leaseDurationSeconds"] = DURATION_AT_RELEASE.into();
         spec["acquireTime"] = format_time(now);
         spec["renewTime"] = format_time(now);
         return;
     };
+
     let last_expiry = record.holders.iter().map(|holder| holder.until).max().unwrap_or(first.until);
     let time_left = last_expiry.saturating_sub(now);
     let mut transitions = spec["leaseTransitions"].as_u64().unwrap_or(0);
     if counts_as_transition {
         transitions = transitions.saturating_add(1);
     }
+
     // The `spec` has room for one holder. It names the first one, and lasts as long as the one that expires last.
     spec["holderIdentity"] = identity_of(first).into();
     spec["acquireTime"] = format_time(first.since);
@@ -75,16 +78,18 @@ pub(super) fn is_ours(lease: &Lease, record: &Record) -> bool {
 
 /// Whether another library has taken the Lease since our first holder got it. That library's `renewTime` shows this.
 pub(super) fn was_taken_over(lease: &Lease, record: &Record) -> bool {
-    // After a takeover, the `spec` shows either a holder or a release as client-go writes it. If it shows neither, a manifest may have
-    // written the `spec`, so the `renewTime` proves nothing.
+    // After a takeover, the `spec` shows either a holder or a release as client-go writes it. If it shows neither, a
+    // manifest may have written the `spec`, so the `renewTime` proves nothing.
     let has_holder = holder_identity(lease).is_some();
     let is_released = lease.json["spec"]["leaseDurationSeconds"] == DURATION_AT_RELEASE;
     if !has_holder && !is_released {
         return false;
     }
+
     let Some(renewed) = renew_time(lease) else { return false };
     let ours_since = record.holders.first().map_or(0, |first| first.since);
-    // The other library's clock may be behind ours. So a write after our grant may show a time shortly before that grant.
+    // The other library's clock may be behind ours. So a write after our grant may show a time shortly before that
+    // grant.
     let may_be_after_our_grant = renewed + FOREIGN_CLOCK_LAG > ours_since;
     may_be_after_our_grant && !is_written_by_tenure(renewed)
 }
@@ -94,12 +99,14 @@ fn is_written_by_tenure(time: Micros) -> bool {
     time.is_multiple_of(SECOND)
 }
 
-/// The holder in the `spec`, as an entry that takes all permits. `None` if there is none, or if it has expired. `padding` is added to
-/// its duration, because the servers' clocks differ.
+/// The holder in the `spec`, as an entry that takes all permits. `None` if there is none, or if it has expired.
+/// `padding` is added to its duration, because the servers' clocks differ.
 pub(super) fn foreign_holder(lease: &Lease, padding: Duration) -> Option<Entry> {
     let identity = holder_identity(lease)?;
-    // The hold counts from the last write, at the time that the server has recorded. We ignore `renewTime`, which is on the holder's
-    // clock. If the server has recorded no time, the hold counts from when we first read this version of the Lease.
+
+    // The hold counts from the last write, at the time that the server has recorded. We ignore `renewTime`, which is on
+    // the holder's clock. If the server has recorded no time, the hold counts from when we first read this version of
+    // the Lease.
     let last_write = lease.write_times().filter_map(parse_time).max();
     let renewed = last_write.unwrap_or(lease.first_seen);
     let duration = Duration::from_secs(lease.json["spec"]["leaseDurationSeconds"].as_u64().unwrap_or(0));
@@ -107,12 +114,12 @@ pub(super) fn foreign_holder(lease: &Lease, padding: Duration) -> Option<Entry> 
     if until <= lease.now {
         return None;
     }
+
     Some(Entry {
         // A foreign holder has no request id, so all processes derive the same one from its name.
         id: RequestId::new(hash(identity)),
         owner: Some(Owner::new(identity)),
         permits: Permits::ALL,
-        // We give a foreign holder no time of its grant, and it has no fence.
         since: 0,
         until,
         fence: 0,
