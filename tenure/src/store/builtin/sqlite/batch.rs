@@ -1,12 +1,13 @@
 //! Several operations on one record, and the size to which a record may grow.
 //!
-//! The *rule* is `Record::apply`, which decides who holds a lock and who waits. It walks over all entries for each operation. But on a
-//! lock with many requests, most operations only touch their own entry. These take a *shortcut*, which skips the rule.
+//! The rule walks over all entries for each operation. But on a lock with many requests, most operations only touch
+//! their own entry. These take a *shortcut*, which skips the rule.
 //!
-//! A *client* is one open store, and is known by its *inbox*, the address for its notifications. Each client still reads and writes the
-//! whole record for its batch of operations, which limits the number of clients.
+//! Each client, which is known by its inbox, still reads and writes the whole record for its batch of operations. That
+//! limits the number of clients.
 //!
-//! Against a build that always walks, 100 waiters ask 1.2 times as fast, and 1,000 waiters 1.7 times (medians of nine rounds).
+//! Against a build that always walks, 100 waiters ask 1.2 times as fast, and 1,000 waiters 1.7 times (medians of nine
+//! rounds).
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -15,12 +16,12 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
 use crate::record::{Acquire, Entry, Inbox, Micros, Notification, Op, Outcome, Record, Renew, Reply, micros};
 
-/// The most holders and waiters of a lock, multiplied by the number of their clients. So many entries are read and written in
-/// each round of renewals, while nobody else can use the file.
+/// The most holders and waiters of a lock, multiplied by the number of their clients. So many entries are read and
+/// written in each round of renewals, while nobody else can use the file.
 const MOST_WORK: usize = 1_000_000;
 
-/// Carries out operations on the lock `key` in their order, all at the time `now`. Returns a reply for each, and the notifications
-/// to send.
+/// Carries out operations on the lock `key` in their order, all at the time `now`. Returns a reply for each, and the
+/// notifications to send.
 pub(super) fn apply(
     key: &Key,
     record: &mut Record,
@@ -30,13 +31,13 @@ pub(super) fn apply(
 ) -> (Vec<Result<Reply>>, Vec<Notification>) {
     let mut replies = Vec::with_capacity(ops.len());
     let mut notifications = Vec::new();
-    // Counting the clients is slow, so we count at most once. Their number cannot rise, because a batch only adds entries of our client.
+    // Counting the clients is slow, so we count at most once. Their number cannot rise, because a batch only adds
+    // entries of our client.
     let mut counted_clients = None;
     let mut last_outcome = None;
-    // If the last operation takes a shortcut, we have to repeat it through the rule after the loop.
     let mut last_op_if_shortcut = None;
+
     for op in ops {
-        // `may_be_full` is a cheap test, which spares us the count for a lock with few requests.
         if matches!(op, Op::Acquire(_)) && may_be_full(record) {
             let clients = *counted_clients.get_or_insert_with(|| count_clients(record, now, inbox));
             if let Err(error) = refuse_if_overloaded(key, record, op, clients, now) {
@@ -44,6 +45,7 @@ pub(super) fn apply(
                 continue;
             }
         }
+
         let outcome = match try_shortcut(record, op, last_outcome, now, inbox) {
             Some(outcome) => {
                 last_op_if_shortcut = Some(op);
@@ -59,8 +61,8 @@ pub(super) fn apply(
         last_outcome = Some(outcome);
         replies.push(Ok(Reply { outcome, now }));
     }
-    // Only the rule updates the expiry of the whole record. So if the last operation has skipped the rule, we repeat it through the rule,
-    // which changes nothing else.
+
+    // Only the rule updates the expiry of the whole record. Repeating the operation changes nothing else.
     if let Some(op) = last_op_if_shortcut {
         record.apply(op, now, inbox);
     }
@@ -75,8 +77,8 @@ fn try_shortcut(
     now: Micros,
     inbox: &Inbox,
 ) -> Option<Outcome> {
-    // The first operation of a batch has no `last_outcome`, so it takes no shortcut. It needs the rule, which removes what has expired
-    // and grants the free permits to waiters.
+    // The first operation of a batch needs the rule, which removes what has expired and grants the free permits to
+    // waiters.
     let last_outcome = last_outcome?;
     match (op, last_outcome) {
         (Op::Renew(op), _) => renew(record, op, now),
@@ -86,7 +88,8 @@ fn try_shortcut(
     }
 }
 
-/// Renews a holder, as the rule would. `None` if the request is no holder, or if it brings a later fence, which the rule has to store.
+/// Renews a holder, as the rule would. `None` if the request is no holder, or if it brings a later fence, which the
+/// rule has to store.
 fn renew(record: &mut Record, op: &Renew, now: Micros) -> Option<Outcome> {
     let holder = record.holders.iter_mut().find(|entry| entry.id == op.id)?;
     if op.fence > holder.fence {
@@ -98,8 +101,9 @@ fn renew(record: &mut Record, op: &Renew, now: Micros) -> Option<Outcome> {
 
 /// Adds a waiter to the queue or refreshes its entry, as the rule would. `None` if the request needs the rule itself.
 ///
-/// The previous request of the batch has found the lock busy, and was told to ask again after `retry_in`. Nothing in the record expires
-/// sooner, so this function reuses that time. It sends no notification, because the rule has already told the holder that others wait.
+/// The previous request of the batch has found the lock busy, and was told to ask again after `retry_in`. Nothing in
+/// the record expires sooner, so this function reuses that time. It sends no notification, because the rule has already
+/// told the holder that others wait.
 fn queue_waiter(record: &mut Record, op: &Acquire, retry_in: Duration, now: Micros, inbox: &Inbox) -> Option<Outcome> {
     // A request with an owner may overtake the queue, and one with a `queue_ttl` of zero does not wait.
     let waits_in_order = op.owner.is_none() && !op.queue_ttl.is_zero();
@@ -110,6 +114,7 @@ fn queue_waiter(record: &mut Record, op: &Acquire, retry_in: Duration, now: Micr
     if !waits_in_order || !has_same_limit || might_be_granted {
         return None;
     }
+
     let new = Entry {
         id: op.id,
         owner: None,
@@ -120,11 +125,10 @@ fn queue_waiter(record: &mut Record, op: &Acquire, retry_in: Duration, now: Micr
         inbox: inbox.clone(),
         meta: op.meta.clone(),
     };
-    // A waiter's index in the queue is the number of waiters ahead of it.
     let ahead = match record.queue.iter().position(|waiter| waiter.id == op.id) {
         Some(index) => {
             let old = &mut record.queue[index];
-            // The request waits already. If it has changed its permits or dropped its owner since, the rule might grant it now.
+            // If the waiter has changed its permits or dropped its owner, the rule might grant it now.
             if old.permits != new.permits || old.owner.is_some() {
                 return None;
             }
@@ -132,7 +136,6 @@ fn queue_waiter(record: &mut Record, op: &Acquire, retry_in: Duration, now: Micr
             index
         }
         None => {
-            // The request is not in the queue. It joins at the end, except in these cases, which the rule has to answer.
             let is_holder = record.holders.iter().any(|holder| holder.id == op.id);
             let is_released = record.tombstones.iter().any(|tombstone| tombstone.id == op.id);
             let is_full = record.holders.len() + record.queue.len() >= Record::MAX_REQUESTS;
@@ -143,12 +146,14 @@ fn queue_waiter(record: &mut Record, op: &Acquire, retry_in: Duration, now: Micr
             record.queue.len() - 1
         }
     };
-    // As in the rule, the latest request says for how long the record remembers its fence once the lock is free.
+
+    // As in the rule, the latest request sets the retention.
     record.retention = micros(op.retention);
     Some(Outcome::Busy { ahead: ahead as u32, retry_in: retry_in.min(op.queue_ttl) })
 }
 
-/// Whether one more request could exceed [`MOST_WORK`]. That is soonest the case if each request has a client of its own.
+/// Whether one more request could exceed [`MOST_WORK`]. That is soonest the case if each request has a client of its
+/// own.
 fn may_be_full(record: &Record) -> bool {
     let requests = record.holders.len() + record.queue.len() + 1;
     let most_clients = requests;
@@ -162,14 +167,15 @@ fn count_clients(record: &Record, now: Micros, inbox: &Inbox) -> usize {
     others.len() + 1
 }
 
-/// Refuses a new request if the lock has as many entries as [`MOST_WORK`] allows for so many `clients`. With more entries, the
-/// renewals would become too slow.
+/// Refuses a new request if the lock has as many entries as [`MOST_WORK`] allows for so many `clients`. With more
+/// entries, the renewals would become too slow.
 fn refuse_if_overloaded(key: &Key, record: &Record, op: &Op, clients: usize, now: Micros) -> Result<()> {
     let max_entries = MOST_WORK / clients;
     // With few clients, the rule's own limit is the lower one, so we leave any refusal to the rule.
     if max_entries >= Record::MAX_REQUESTS {
         return Ok(());
     }
+
     let live_entries = || record.holders.iter().chain(&record.queue).filter(|entry| entry.until > now);
     if live_entries().count() < max_entries {
         return Ok(());
@@ -179,6 +185,7 @@ fn refuse_if_overloaded(key: &Key, record: &Record, op: &Op, clients: usize, now
     if has_entry {
         return Ok(());
     }
+
     let message = format!(
         "the lock {key:?} has as many holders and waiters as a SQLite file can renew: {max_entries} for {clients} clients. Use \
          several locks, fewer processes, or a store with a server"

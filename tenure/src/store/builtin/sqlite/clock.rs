@@ -1,11 +1,11 @@
 //! The clock of a file, which all its processes share.
 //!
-//! On Linux it is the time since the machine was started, plus an offset. The first process after a start takes the offset from
-//! the wall clock and writes it into the file. So setting the wall clock neither ends nor prolongs a hold. On other systems it is
-//! the wall clock.
+//! On Linux it is the time since the machine was started, plus an offset. The first process after a start takes the
+//! offset from the wall clock and writes it into the file. So setting the wall clock neither ends nor prolongs a hold.
+//! On other systems it is the wall clock.
 //!
-//! The file also has the latest time that was seen. If a machine starts with its wall clock in the past, the clock goes on from
-//! that time, so that older holds expire and fences rise.
+//! The file also has the latest time that was seen. If a machine starts with its wall clock in the past, the clock goes
+//! on from that time, so that older holds expire and fences rise.
 
 use std::cell::Cell;
 
@@ -17,7 +17,8 @@ use crate::base::env::Env;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::record::Micros;
 
-/// The offset until it is loaded from the file. It is so low that the time since the machine was started cannot lift the clock above 0.
+/// The offset until it is loaded from the file. It is so low that the time since the machine was started cannot lift
+/// the clock above 0.
 const OFFSET_NOT_LOADED: i64 = i64::MIN;
 
 #[derive(Debug)]
@@ -37,17 +38,16 @@ impl Clock {
             let message = format!("the clock of a SQLite file needs /proc, which cannot be read: {error}. Mount it");
             Error::with_source(ErrorKind::Unsupported, message, error)
         })?;
+
         let clock = Self { env, name, zero: Cell::new(OFFSET_NOT_LOADED) };
         file.run_with_retries(|connection| clock.reload_offset(connection, file.format))?;
         Ok(clock)
     }
 
-    /// Loads the offset from this clock's row in the file, and adds that row if it is missing. Each batch of operations calls this
-    /// again, because a restore from a backup may have changed or removed the row.
+    /// Loads the offset from this clock's row in the file, and adds that row if it is missing. Each batch of operations
+    /// calls this again, because a restore from a backup may have changed or removed the row.
     pub(super) fn reload_offset(&self, connection: &Connection, format: Format) -> rusqlite::Result<()> {
-        // The formats of the file store a clock's name in different columns.
         let name_sql = format.clock_name().select_sql;
-        // The offset is called `zero`, both in the table and in `self`.
         let mut find = connection.prepare_cached(&format!("SELECT zero FROM clock WHERE {name_sql} = ?1"))?;
         loop {
             let stored_offset = find.query_row([&self.name], |row| row.get(0)).optional()?;
@@ -55,25 +55,26 @@ impl Clock {
                 self.zero.set(offset);
                 return Ok(());
             }
+
             // Another process may add the row before us, with its own offset. So the loop reads the row again.
             self.add_row(connection, format)?;
         }
     }
 
-    /// Adds this clock's row, unless it exists. The clock begins at the present time, or at the latest time that any clock of the file
-    /// has `seen`, if that is later.
+    /// Adds this clock's row, unless it exists. The clock begins at the present time, or at the latest time that any
+    /// clock of the file has `seen`, if that is later.
     fn add_row(&self, connection: &Connection, format: Format) -> rusqlite::Result<()> {
-        // The new row has three columns: the clock's name, its offset, and the latest time that it has seen. We build an SQL expression
-        // for each. Their parameters are the clock's name (?1), the present time (?2), and the time since the machine was started (?3).
+        // The parameters are the clock's name (?1), the present time (?2), and the time since the machine was started
+        // (?3).
         let name = format.clock_name().insert_sql;
         let latest_seen = "ifnull(max(seen), 0)";
         let clock_begins_at = format!("max(?2, {latest_seen})");
         let offset = format!("{clock_begins_at} - ?3");
         let seen = "?2";
         let insert = format!("INSERT OR IGNORE INTO clock SELECT {name}, {offset}, {seen} FROM clock");
-        // If a restore from a backup has removed our row, this clock is running already. `self.now()` may then be ahead of the wall
-        // clock, and must not go back, so we use the later time. If the offset is still `OFFSET_NOT_LOADED`, `self.now()` is never ahead,
-        // so we use the wall clock.
+
+        // If a restore has removed our row, this clock is running already. It may be ahead of the wall clock, and must
+        // not go back. With `OFFSET_NOT_LOADED`, it is never ahead.
         let present = self.env.wall().max(self.now());
         connection.execute(&insert, params![self.name, present as i64, self.since_start() as i64])?;
         Ok(())

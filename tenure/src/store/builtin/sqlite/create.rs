@@ -1,5 +1,4 @@
 //! Creates a file and its folders, with the right owner and mode.
-//! While a file is in use, SQLite keeps two more beside it: its log, and its *shared memory*, which the processes lock.
 
 use std::ffi::OsStr;
 use std::fs::{DirBuilder, File, OpenOptions, Permissions};
@@ -22,36 +21,39 @@ use crate::store::shared::url::shorten_for_message;
 const SHARED_FOLDER: u32 = 0o2020;
 const ROOT: u32 = 0;
 
-/// Creates an empty file if there is none. Its owner can use it. Its group can too, if the folder is shared with the group or the umask
-/// allows it. If root creates the file, it belongs to the owner of the folder.
+/// Creates an empty file if there is none. Its owner can use it. Its group can too, if the folder is shared with the
+/// group or the umask allows it. If root creates the file, it belongs to the owner of the folder.
 ///
 /// # Errors
 ///
 /// [`ErrorKind::Missing`] without its folder, [`ErrorKind::Denied`] if this user may not create it.
 #[cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports it"))]
 pub fn create(path: &Path) -> Result<()> {
-    // When a process closes any handle of a file, POSIX ends all locks that the process has on that file, also those of SQLite.
-    // So no other thread may begin to use the new file until our handle `file` is closed. The mutex ensures that, because `file` is
-    // dropped before `_guard`.
+    // When a process closes any handle of a file, POSIX ends all locks that the process has on that file, also those of
+    // SQLite. So no other thread may begin to use the new file until our handle `file` is closed. The mutex ensures
+    // that, because `file` is dropped before `_guard`.
     static ONE_AT_A_TIME: PerProcess<Mutex<()>> = PerProcess::new();
     let _guard = ONE_AT_A_TIME.get().lock();
 
     if was_removed_in_use(path) {
         return Err(removed_in_use(path));
     }
+
     // `new_file` never opens a file that exists, because closing that handle would end SQLite's locks.
     let file = match new_file(path) {
         Ok(file) => file,
         Err(error) if error.kind() == AlreadyExists && path.is_file() => return Ok(()),
         Err(error) => return Err(why_not_created(path, error)),
     };
+
     let folder_is_shared =
         folder_of(path).metadata().is_ok_and(|folder| folder.mode() & SHARED_FOLDER == SHARED_FOLDER);
     // `new_file` has asked for the group's bits, so only the umask can have removed them.
     let umask_admits_group =
         || file.metadata().is_ok_and(|file| file.mode() & GROUP_READS_AND_WRITES == GROUP_READS_AND_WRITES);
-    // The group may either read and write, or do nothing. A user who may only read could take no locks, but could find the secret ids
-    // of requests in the file. With such an id, that user could tell a waiter falsely that it has got the lock.
+    // The group may either read and write, or do nothing. A user who may only read could take no locks, but could find
+    // the secret ids of requests in the file. With such an id, that user could tell a waiter falsely that it has got
+    // the lock.
     let mode = if folder_is_shared || umask_admits_group() { 0o660 } else { 0o600 };
     // An error is ignored, because some file systems have no modes.
     let _ = file.set_permissions(Permissions::from_mode(mode));
@@ -61,13 +63,15 @@ pub fn create(path: &Path) -> Result<()> {
 /// Whether the file is missing while another process has locks on its shared memory.
 fn was_removed_in_use(path: &Path) -> bool {
     let shared_memory = SideFiles::of(path).shared_memory;
-    // We look for the shared memory first. Another process may be creating the file and then its shared memory just now. If we looked
-    // for the file first, that process could create both between our two checks, and the new file would seem to have been removed.
+    // We look for the shared memory first. Another process may be creating the file and then its shared memory just
+    // now. If we looked for the file first, that process could create both between our two checks, and the new file
+    // would seem to have been removed.
     let has_only_shared_memory = shared_memory.is_file() && matches!(path.try_exists(), Ok(false));
     if !has_only_shared_memory {
         return false;
     }
-    // The shared memory may only be left over. To learn whether a process still uses it, we try to lock it.
+
+    // The shared memory may only be left over.
     let Ok(handle) = OpenOptions::new().write(true).open(shared_memory) else { return false };
     let locked = fcntl_lock(&handle, FlockOperation::NonBlockingLockExclusive);
     // POSIX allows either error if another process has a lock.
@@ -82,6 +86,7 @@ fn why_not_created(path: &Path, error: io::Error) -> Error {
         let message = format!("{shown} cannot be opened: {error}. Raise `ulimit -n`, or share a client");
         return Error::with_source(ErrorKind::Unavailable, message, error);
     }
+
     let (kind, why) = match error.kind() {
         NotFound => (ErrorKind::Missing, format!("there is no folder {}", folder_of(path).display())),
         PermissionDenied | ReadOnlyFilesystem => (ErrorKind::Denied, error.to_string()),
@@ -92,11 +97,13 @@ fn why_not_created(path: &Path, error: io::Error) -> Error {
     Error::with_source(kind, message, error)
 }
 
-/// Creates the file. It fails if something has that path already. If root creates it in another user's folder, that user gets it.
+/// Creates the file. It fails if something has that path already. If root creates it in another user's folder, that
+/// user gets it.
 fn new_file(path: &Path) -> io::Result<File> {
     let Some(InUserFolder { folder, name, owner }) = InUserFolder::of(path) else {
         return OpenOptions::new().write(true).create_new(true).mode(0o660).open(path);
     };
+
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
     let file = openat(folder, name, flags, Mode::from_raw_mode(0o660))?;
     // This is enough for the log and the shared memory too, because SQLite gives them to the owner of the file.
@@ -104,7 +111,8 @@ fn new_file(path: &Path) -> io::Result<File> {
     Ok(File::from(file))
 }
 
-/// Creates the missing folders on the way to a file, for this user alone. Root creates them for the owner of the folder above.
+/// Creates the missing folders on the way to a file, for this user alone. Root creates them for the owner of the folder
+/// above.
 pub(super) fn create_folders(path: &Path) -> Result<()> {
     let folder = folder_of(path);
     new_folders(folder).map_err(|error| {
@@ -125,6 +133,7 @@ fn new_folders(path: &Path) -> io::Result<()> {
     {
         new_folders(above)?;
     }
+
     match new_folder(path) {
         // It was there already, or another process has created it just now.
         Err(_) if path.is_dir() => Ok(()),
@@ -138,8 +147,9 @@ fn new_folder(path: &Path) -> io::Result<()> {
         return DirBuilder::new().mode(0o700).create(path);
     };
     mkdirat(&above, name, Mode::RWXU)?;
-    // We open the new folder in order to change its owner. Meanwhile, the user may have replaced it with a link. Root would then give
-    // that user the link's target. `NOFOLLOW` prevents that.
+
+    // `NOFOLLOW`: the user may have replaced the new folder with a symlink, and root would then give its target to that
+    // user.
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     if let Ok(folder) = openat(&above, name, flags, Mode::empty()) {
         give_to(&folder, owner);
@@ -156,10 +166,11 @@ fn folder_of(path: &Path) -> &Path {
     path.parent().unwrap_or(path)
 }
 
-/// A path that root is about to create in the folder of another user. A file or folder of root would keep that user out.
+/// A path that root is about to create in the folder of another user. A file or folder of root would keep that user
+/// out.
 struct InUserFolder<'a> {
-    /// We keep the folder open, and do not use its path again. Its owner could redirect that path at any moment, and so get a file of
-    /// their own in a folder of root.
+    /// We keep the folder open, and do not use its path again. Its owner could redirect that path at any moment, and so
+    /// get a file of their own in a folder of root.
     folder: OwnedFd,
     /// The last part of the path.
     name: &'a OsStr,
@@ -172,6 +183,7 @@ impl<'a> InUserFolder<'a> {
         if !rustix::process::geteuid().is_root() {
             return None;
         }
+
         let folder = open(path.parent()?, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty()).ok()?;
         let owner = fstat(&folder).ok()?.st_uid;
         if owner == ROOT {

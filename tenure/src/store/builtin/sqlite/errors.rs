@@ -7,7 +7,8 @@ use rusqlite::ErrorCode;
 use super::place::why_denied;
 use crate::base::error::{Cause, Error, ErrorKind};
 
-/// Whether another process has the file locked. SQLite reports `FileLockingProtocolFailed` if very many processes open it at once.
+/// Whether another process has the file locked. SQLite reports `FileLockingProtocolFailed` if very many processes open
+/// it at once.
 pub(super) fn is_busy(error: &rusqlite::Error) -> bool {
     use ErrorCode::{DatabaseBusy, DatabaseLocked, FileLockingProtocolFailed};
     matches!(error.sqlite_error_code(), Some(DatabaseBusy | DatabaseLocked | FileLockingProtocolFailed))
@@ -21,6 +22,7 @@ pub(super) fn missing(path: &Path) -> Error {
 #[cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports it"))]
 pub fn explain(path: &Path, error: rusqlite::Error) -> Error {
     use ErrorCode::{CannotOpen, DatabaseCorrupt, DiskFull, NotADatabase, PermissionDenied, ReadOnly, SystemIoFailure};
+
     let (kind, problem) = match error.sqlite_error_code() {
         _ if is_busy(&error) => (
             ErrorKind::Unavailable,
@@ -30,7 +32,8 @@ pub fn explain(path: &Path, error: rusqlite::Error) -> Error {
             let message = format!("{} cannot be written: {}", path.display(), why_denied(path));
             return Error::with_source(ErrorKind::Denied, message, error);
         }
-        // A full disk can also show as `SystemIoFailure`: SQLite reports that if it cannot enlarge its helper file (`-shm`).
+        // A full disk can also show as `SystemIoFailure`: SQLite reports that if it cannot enlarge its helper file
+        // (`-shm`).
         Some(DiskFull | SystemIoFailure) => (ErrorKind::Unavailable, "cannot be written: its disk is full or fails"),
         Some(NotADatabase) => {
             (ErrorKind::Foreign, "is no SQLite database, or its header is damaged. It was left alone. Use another file")
@@ -43,13 +46,14 @@ pub fn explain(path: &Path, error: rusqlite::Error) -> Error {
             (ErrorKind::Corrupt, "has lost some of its contents. If it has locks, `tenure migrate` repairs its tables")
         }
     };
+
     // SQLite has no code for a missing table, so only its message shows one.
     let cause = if error.to_string().starts_with("no such table") { Cause::NeedsMigration } else { Cause::Other };
     Error::with_source(kind, format!("{} {problem}: {error}", path.display()), error).with_cause(cause)
 }
 
-/// Makes a missing table a transient error once the store is open. An operator who restores a dump in SQL drops the tables first.
-/// That must not end a wait for a lock, a campaign or a schedule.
+/// Makes a missing table a transient error once the store is open. An operator who restores a dump in SQL drops the
+/// tables first. That must not end a wait for a lock, a campaign or a schedule.
 pub(super) fn of_open_file(error: Error) -> Error {
     if error.cause() == Cause::NeedsMigration { error.with_kind(ErrorKind::Unavailable) } else { error }
 }

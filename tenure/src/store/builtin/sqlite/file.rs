@@ -1,10 +1,9 @@
 //! The SQLite file: opening it, its transactions, and its log.
 //!
-//! Many processes may open a new file at the same moment. So each step checks what is there, takes the write lock if something is
-//! missing, and checks again.
+//! Many processes may open a new file at the same moment. So each step checks what is there, takes the write lock if
+//! something is missing, and checks again.
 //!
-//! The *log* is SQLite's write-ahead log, a second file that takes each write first. A *checkpoint* copies the log into the file, and
-//! can then cut the log to length zero. The tables have two *formats*: the first one is that of older versions of tenure.
+//! The *log* is SQLite's write-ahead log.
 
 use std::cell::Cell;
 use std::path::{Path, PathBuf};
@@ -22,8 +21,8 @@ use crate::base::backoff::Backoff;
 use crate::base::env::Env;
 use crate::base::error::{Error, ErrorKind, Result};
 
-/// How often a process tries to get the file while another one has it. Holders are urgent, so they come first. Waiters are patient,
-/// because there may be many, and they should leave the processor to the process that has the file.
+/// How often a process tries to get the file while another one has it. Holders are urgent, so they come first. Waiters
+/// are patient, because there may be many, and they should leave the processor to the process that has the file.
 #[derive(Clone, Copy)]
 pub(super) enum Urgency {
     Urgent,
@@ -33,8 +32,8 @@ pub(super) enum Urgency {
 impl Urgency {
     /// The longest pause between two attempts.
     ///
-    /// In a long wait, it grows with the time waited. Otherwise hundreds of holders that renew at the same moment would take the
-    /// processor from the one that has the file, and none of them would get it in time.
+    /// In a long wait, it grows with the time waited. Otherwise hundreds of holders that renew at the same moment would
+    /// take the processor from the one that has the file, and none of them would get it in time.
     fn longest_pause(self, waited: Duration) -> Duration {
         match self {
             Self::Urgent => Duration::from_millis(2).max(waited / 8),
@@ -45,7 +44,8 @@ impl Urgency {
 
 /// By how many bytes the write-ahead log grows before it is cut.
 const LOG_GROWS_BY: u64 = 8 << 20;
-/// The length at which the log is cut when the file is opened. Processes that were killed may have left a long log on a small disk.
+/// The length at which the log is cut when the file is opened. Processes that were killed may have left a long log on a
+/// small disk.
 const LOG_LIMIT_AT_OPEN: u64 = 256 << 10;
 
 #[derive(Debug)]
@@ -64,7 +64,8 @@ pub(super) struct File {
 }
 
 impl File {
-    /// Opens the file, which is created if the options allow it. A file in the first format is migrated if nobody else has it open.
+    /// Opens the file, which is created if the options allow it. A file in the first format is migrated if nobody else
+    /// has it open.
     pub(super) fn open(options: &Options) -> Result<Self> {
         let path = &options.path;
         match options.create {
@@ -76,15 +77,17 @@ impl File {
                 create(path)?;
             }
         }
-        // This fails if the file was open before a fork of this process. Otherwise it marks the file as open, for later forks.
+
         let fork_guard = OpenFile::new(path)?;
         refuse_second_path(path)?;
         refuse_removed_log(options)?;
+
         let file = Self::connect(options, fork_guard.clone())?;
         if file.format == Format::Second {
             return Ok(file);
         }
-        // The file has the first format. It can only be migrated while no other connection is open, not even this one.
+
+        // The file can only be migrated while no other connection is open, not even this one.
         drop(file);
         let migrated = connect_alone(path).and_then(|mut connection| Format::migrate(&mut connection));
         if let Err(error) = migrated {
@@ -107,9 +110,9 @@ impl File {
             log_limit: Cell::new(LOG_LIMIT_AT_OPEN),
             _fork_guard: fork_guard,
         };
+
         file.format = file.set_up(options)?;
-        // SQLite has now opened two more files: its log and its shared memory. If the database is shared with a Unix group, both get
-        // that group too. We also remember the identity of all three files, so that we notice if somebody replaces one.
+        // Only now has SQLite opened the side files.
         file.files = Files::share_and_remember(&file.path);
         file.checkpoint();
         Ok(file)
@@ -117,7 +120,6 @@ impl File {
 
     /// Gives an empty file its tables, and gives the connection its settings. Returns the file's format.
     fn set_up(&self, options: &Options) -> Result<Format> {
-        // An empty file has no format yet.
         let format = match self.read_format()? {
             Some(format) => format,
             None if options.create == Create::Nothing => return Err(missing(&self.path)),
@@ -126,7 +128,8 @@ impl File {
                 self.create_tables()?
             }
         };
-        // This switches SQLite's automatic checkpoints off, because our method `checkpoint` does their work.
+
+        // `checkpoint` does the work of SQLite's automatic checkpoints.
         self.run_with_retries(|connection| connection.execute_batch("PRAGMA wal_autocheckpoint = 0"))?;
         self.sync_as_configured()?;
         Ok(format)
@@ -189,7 +192,8 @@ impl File {
         Ok(value)
     }
 
-    /// Reads the format from the two numbers that SQLite keeps for us in the file's header. `None` if the file is empty.
+    /// Reads the format from the two numbers that SQLite keeps for us in the file's header. `None` if the file is
+    /// empty.
     ///
     /// # Errors
     ///
@@ -200,10 +204,10 @@ impl File {
         let (application, version, tables): (i64, i64, i64) = self.run_with_retries(|connection| {
             connection.query_row(sql, [], |row| Ok((row.get(0)?, row.get(1)?, row.get(2)?)))
         })?;
+
         let problem = match (application, version) {
             (APPLICATION_ID, 1) => return Ok(Some(Format::First)),
             (APPLICATION_ID, 2) => return Ok(Some(Format::Second)),
-            // These are the values of a new database.
             (0, 0) if tables == 0 => return Ok(None),
             (APPLICATION_ID, _) => "was made by another version of tenure. It was left alone. Upgrade this program",
             _ => {
@@ -223,8 +227,8 @@ impl File {
             .map_err(|error| self.explain(error))
     }
 
-    /// Begins a transaction that writes. It waits for those of other processes, and calls `urgency` after each pause to learn how soon
-    /// to try again.
+    /// Begins a transaction that writes. It waits for those of other processes, and calls `urgency` after each pause to
+    /// learn how soon to try again.
     pub(super) fn begin_write(&self, urgency: impl FnMut() -> Urgency) -> Result<Transaction<'_>> {
         let begin = || Transaction::new_unchecked(&self.connection, TransactionBehavior::Immediate);
         let tx = retry(&self.env, self.busy_timeout, urgency, begin).map_err(|error| self.explain(error))?;
@@ -240,16 +244,18 @@ impl File {
 
     /// Copies the log into the file and cuts it, if it has reached `log_limit`. An error is only logged.
     ///
-    /// SQLite's automatic checkpoints never finish while many processes keep writing. So the log would grow without bound.
+    /// SQLite's automatic checkpoints never finish while many processes keep writing. So the log would grow without
+    /// bound.
     pub(super) fn checkpoint(&self) {
         if self.files.log_length() < self.log_limit.get() {
             return;
         }
+
         // Only for this checkpoint, SQLite itself waits up to 100 ms for other processes.
         let sql = "PRAGMA busy_timeout = 100; PRAGMA wal_checkpoint(TRUNCATE); PRAGMA busy_timeout = 0";
         let done = self.connection.execute_batch(sql);
-        // The log is now empty, unless somebody reads old data and has prevented the cut. In both cases, the next checkpoint is due when
-        // the log has grown by `LOG_GROWS_BY`.
+
+        // A reader of old data may have prevented the cut.
         let length_left = self.files.log_length();
         self.log_limit.set(length_left + LOG_GROWS_BY);
         tracing::debug!(path = %self.path.display(), left = length_left, ?done, "checkpoint");
@@ -277,21 +283,24 @@ impl File {
 fn new_connection(path: &Path) -> rusqlite::Result<Connection> {
     let connection =
         Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX)?;
-    // While another process has the file, `retry` does the waiting, and SQLite does not. SQLite's own pauses are too long for us, and
-    // some of its statements fail as busy without any pause.
+    // While another process has the file, `retry` does the waiting, and SQLite does not. SQLite's own pauses are too
+    // long for us, and some of its statements fail as busy without any pause.
     connection.busy_timeout(Duration::ZERO)?;
-    // If this user may not write, SQLite opens the file read-only. We refuse such a connection. Even a read would create a log that
-    // belongs to this user, and that log would keep the file's owner out. "main" is SQLite's name for the opened database.
+
+    // If this user may not write, SQLite opens the file read-only. Even a read would then create a log that belongs to
+    // this user, and keeps the file's owner out.
     if connection.is_readonly("main")? {
         let read_only = rusqlite::ffi::Error::new(rusqlite::ffi::SQLITE_READONLY);
         return Err(rusqlite::Error::SqliteFailure(read_only, None));
     }
+
     // On macOS, a plain sync leaves the data in the disk's cache. Other systems ignore this.
     connection.execute_batch("PRAGMA fullfsync = ON")?;
     Ok(connection)
 }
 
-/// A connection that keeps all others out of a store's file. If anybody else has the file open, this fails as busy and creates no log.
+/// A connection that keeps all others out of a store's file. If anybody else has the file open, this fails as busy and
+/// creates no log.
 fn connect_alone(path: &Path) -> rusqlite::Result<Connection> {
     let connection = new_connection(path)?;
     // SQLite takes the lock at the first read, here that of `user_version`.
@@ -299,24 +308,27 @@ fn connect_alone(path: &Path) -> rusqlite::Result<Connection> {
     Ok(connection)
 }
 
-/// Refuses a file whose log was removed while others use it. SQLite would begin a second log, in which their locks are free.
+/// Refuses a file whose log was removed while others use it. SQLite would begin a second log, in which their locks are
+/// free.
 fn refuse_removed_log(options: &Options) -> Result<()> {
     let path = &options.path;
     let check = || {
         // An empty file has never had a log, so nobody can have removed its log.
         let is_new = path.metadata().is_ok_and(|file| file.len() == 0);
-        // SQLite keeps two *side files* beside the database: the log and the shared memory.
         if is_new || missing_side_file(path).is_none() {
             return Ok(());
         }
-        // A side file is missing. That is fine if nobody has the file open. We test that by connecting alone, which fails as busy if
-        // somebody has it open.
+        // A side file may be missing if nobody has the file open.
         connect_alone(path).map(drop)
     };
-    // The log is also missing for a moment while another process opens or closes the file. So a busy file is checked again.
+
+    // The log is also missing for a moment while another process opens or closes the file. So a busy file is checked
+    // again.
     let checked = retry(&Env::system(), options.busy_timeout, || Urgency::Patient, check);
     let Err(error) = checked else { return Ok(()) };
-    // If the file is still busy, another process has had it open during all our checks. So a missing side file must have been removed.
+
+    // If the file is still busy, another process has had it open during all our checks. So a missing side file must
+    // have been removed.
     if is_busy(&error)
         && let Some(missing_file) = missing_side_file(path)
     {
@@ -325,8 +337,8 @@ fn refuse_removed_log(options: &Options) -> Result<()> {
     Err(explain(path, error))
 }
 
-/// Repeats an attempt while others keep the file locked, for at most `limit`. The thread sleeps between attempts. The pauses grow, up
-/// to a length that depends on `urgency`, which is called after each of them.
+/// Repeats an attempt while others keep the file locked, for at most `limit`. The thread sleeps between attempts. The
+/// pauses grow, up to a length that depends on `urgency`, which is called after each of them.
 fn retry<T>(
     env: &Env,
     limit: Duration,
@@ -335,15 +347,17 @@ fn retry<T>(
 ) -> rusqlite::Result<T> {
     let begun = env.now();
     let deadline = begun + limit;
-    // The backoff needs no upper bound of its own, because `longest_pause` limits each pause below.
+    // `longest_pause` limits each pause.
     let mut backoff = Backoff::new(Duration::from_micros(50), Duration::MAX);
     let mut pause = backoff.next_delay();
+
     loop {
         let result = attempt();
         let should_retry = result.as_ref().is_err_and(is_busy) && env.now() - begun < limit;
         if !should_retry {
             return result;
         }
+
         let random_pause = env.jitter(pause);
         let time_left = deadline - env.now();
         env.block_thread_for(random_pause.min(time_left));

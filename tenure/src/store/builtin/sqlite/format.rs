@@ -1,7 +1,7 @@
 //! The tables of a file, and the choice between their format and the first one, which is in `legacy.rs`.
 //!
-//! A process reads the format once, when it opens the file. So the file is migrated only while nobody else has it open. Until then this
-//! version reads and writes the first format, and older processes keep their holds.
+//! A process reads the format once, when it opens the file. So the file is migrated only while nobody else has it open.
+//! Until then this version reads and writes the first format, and older processes keep their holds.
 
 use rusqlite::{Connection, params};
 
@@ -11,7 +11,8 @@ use crate::record::Record;
 /// "tenu", in the header of the file.
 pub(super) const APPLICATION_ID: i64 = 0x7465_6e75;
 
-/// For `clock` see `clock.rs`: `zero` is the time at which the machine was started, and `seen` the latest time that was written.
+/// For `clock` see `clock.rs`: `zero` is the time at which the machine was started, and `seen` the latest time that was
+/// written.
 pub(super) const SCHEMA: &str = "
     CREATE TABLE record (name TEXT PRIMARY KEY, value BLOB NOT NULL, expires INTEGER NOT NULL) STRICT, WITHOUT ROWID;
     CREATE TABLE clock (name TEXT PRIMARY KEY, zero INTEGER NOT NULL, seen INTEGER NOT NULL) STRICT, WITHOUT ROWID;

@@ -15,8 +15,8 @@ pub(super) const CLOCK_NAME_VALUES: &str = "substr(?1, 1, instr(?1, ' ') - 1), s
 /// The first byte of a record.
 const ENCODING: u8 = 1;
 
-/// A record as it is stored. [`decode`] names its fields. Two of them are only in this format: the last place in the queue, and the
-/// next expiry.
+/// A record as it is stored. [`decode`] names its fields. Two of them are only in this format: the last place in the
+/// queue, and the next expiry.
 type FirstRecord = (u64, u32, i64, Micros, Micros, Micros, Vec<FirstEntry>, Vec<FirstEntry>, Vec<Tombstone>);
 /// An entry as it is stored. [`decode_entry`] names its fields. Only this format has the entry's place in the queue.
 type FirstEntry = (RequestId, Option<Owner>, u32, Micros, Micros, u64, i64, Inbox, Bytes);
@@ -36,13 +36,14 @@ fn decode_entry(stored: FirstEntry) -> Entry {
 
 pub(super) fn encode(record: Record) -> Vec<u8> {
     let Record { fence, limit, retention, expires, holders, queue, tombstones } = record;
-    // The first format numbers the waiters. `encode_entries` counts from 1, so the last number is the length of the queue.
+    // `encode_entries` counts the places from 1.
     let last_place = queue.len() as i64;
     // Readers of this format assume that nothing expires before `next_expiry`. With zero, that is always true.
     let next_expiry = 0;
     let holders = encode_entries(holders);
     let queue = encode_entries(queue);
     let stored: FirstRecord = (fence, limit, last_place, next_expiry, retention, expires, holders, queue, tombstones);
+
     let mut bytes = vec![ENCODING];
     rmp_serde::encode::write(&mut bytes, &stored).expect("every record can be encoded");
     bytes
@@ -71,7 +72,8 @@ pub(super) fn migrate(connection: &mut Connection, schema: &str) -> rusqlite::Re
     tx.commit()
 }
 
-/// The migration has copied the records into the new table in their old encoding. This rewrites each of them in the new encoding.
+/// The migration has copied the records into the new table in their old encoding. This rewrites each of them in the new
+/// encoding.
 fn encode_records_anew(tx: &Connection) -> rusqlite::Result<()> {
     let mut select = tx.prepare("SELECT name, value FROM first_record")?;
     let rows = select.query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?;

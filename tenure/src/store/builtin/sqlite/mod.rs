@@ -7,9 +7,8 @@
 //! ```
 //!
 //! SQLite blocks, so all tasks send their operations to this thread. `batch.rs` applies them to a record, `clock.rs`
-//! has the time, `format.rs` has the tables, `create.rs` creates the file, and `place.rs` checks that it stays at its path.
-//!
-//! A store's *inbox* is the name under which other processes send it notifications. Its *hub* passes them on to the waiting tasks.
+//! has the time, `format.rs` has the tables, `create.rs` creates the file, and `place.rs` checks that it stays at its
+//! path.
 
 use std::cell::Cell;
 use std::fmt;
@@ -63,23 +62,25 @@ mod worker;
 /// | `?synchronous=normal` | or `full`: the store answers when the transaction is on the disk |
 /// | `?create=true` | creates a missing file; `false`: does not; `all`: creates its folders too |
 ///
-/// Only this user can use a new file (mode 0600). Its group can use it as well (0660) if the umask lets the group write, or if the
-/// folder has the set-group-ID bit and its group may write to it. Anybody who can read the file can release the locks in it.
-/// If root creates the file or its folders in the folder of another user, they belong to that user.
+/// Only this user can use a new file (mode 0600). Its group can use it as well (0660) if the umask lets the group
+/// write, or if the folder has the set-group-ID bit and its group may write to it. Anybody who can read the file can
+/// release the locks in it. If root creates the file or its folders in the folder of another user, they belong to that
+/// user.
 ///
 /// # Limits
 ///
 /// * All processes must run on one machine, and the file must be on a local disk.
-/// * All processes must use the same path. A file with several hard links, or one that is mounted by itself into a container, is
-///   refused. Mount its folder instead.
-/// * Do not remove or replace the file while it is in use, nor the files beside it that end in `-wal` and `-shm`. Otherwise each
-///   operation fails with [`ErrorKind::Foreign`].
-/// * With `synchronous=normal`, locks survive `kill -9`, but a power cut or a crash of the system may lose the last operations. The
-///   processes that held the locks are gone as well, and fences still rise. Use `full` if something outside of the machine relies
-///   on the locks.
-/// * The holders and waiters of a lock, multiplied by the number of their clients, can be 1,000,000 at most. Further requests fail
-///   with [`ErrorKind::Overloaded`].
-/// * On Linux, setting the wall clock has no effect. On other systems the store uses the wall clock, and has no notifications.
+/// * All processes must use the same path. A file with several hard links, or one that is mounted by itself into a
+///   container, is refused. Mount its folder instead.
+/// * Do not remove or replace the file while it is in use, nor the files beside it that end in `-wal` and `-shm`.
+///   Otherwise each operation fails with [`ErrorKind::Foreign`].
+/// * With `synchronous=normal`, locks survive `kill -9`, but a power cut or a crash of the system may lose the last
+///   operations. The processes that held the locks are gone as well, and fences still rise. Use `full` if something
+///   outside of the machine relies on the locks.
+/// * The holders and waiters of a lock, multiplied by the number of their clients, can be 1,000,000 at most. Further
+///   requests fail with [`ErrorKind::Overloaded`].
+/// * On Linux, setting the wall clock has no effect. On other systems the store uses the wall clock, and has no
+///   notifications.
 /// * Containers with separate networks do not receive each other's notifications. Their waiters ask from time to time.
 ///
 /// Clones share one connection. All stores of one file in a process share one thread.
@@ -102,7 +103,8 @@ struct Inner {
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        // Closing the connection may block, so the thread drops it. After a fork, no thread does: the file stays the parent's.
+        // Closing the connection may block, so the thread drops it. After a fork, no thread does: the file stays the
+        // parent's.
         let worker = self.worker.clone();
         self.thread.send(move || drop(worker));
     }
@@ -139,8 +141,8 @@ impl Sqlite {
     ///
     /// # Errors
     ///
-    /// Those of [`open`](Self::open), [`ErrorKind::Invalid`] for an invalid URL, and [`ErrorKind::Missing`] if the file is missing
-    /// and must not be created.
+    /// Those of [`open`](Self::open), [`ErrorKind::Invalid`] for an invalid URL, and [`ErrorKind::Missing`] if the file
+    /// is missing and must not be created.
     ///
     /// # Cancel safety
     ///
@@ -148,15 +150,14 @@ impl Sqlite {
     pub async fn connect(url: &str) -> Result<Self> {
         let options = Options::parse(url)?;
         let path = options.path.clone();
-        // Opening the file blocks, so the file's own thread does it. This finds or starts that thread.
+        // Opening the file blocks, so the file's own thread does it.
         let thread = run_blocking_work(move || FileThread::of(&path)).await?;
+
         let path = options.path.clone();
         let (reply_to, opened) = oneshot::channel();
         thread.send(move || {
-            // Sending fails only if the caller has given up.
             let _ = reply_to.send(Self::open_with(&options));
         });
-        // The channel closes without an answer only if opening has panicked.
         opened.await.map_err(|_| panicked(&path))?
     }
 
@@ -165,21 +166,21 @@ impl Sqlite {
         let file = File::open(options)?;
         let format = file.format;
         let clock = Clock::of(&file)?;
+
         let hub = Hub::new();
-        // The receiver gets the notifications of other processes, and can only be made on Linux. Without it, the store still works: the
-        // tasks that wait for a lock then ask from time to time.
+        // Only Linux has a receiver. Without one, waiters poll.
         let receiver = Receiver::new(hub.clone()).ok();
         let inbox = match &receiver {
             Some(receiver) => receiver.name.clone(),
-            // An empty inbox says that this process cannot be notified.
             None => Inbox::from(""),
         };
+
         let (requests, arrived) = mpsc::channel();
         let worker = Worker { file, clock, hub: hub.clone(), inbox, requests: arrived, served_early: Cell::new(0) };
         let worker = Arc::new(Mutex::new(worker));
-        // With this, the store can refuse to work in the child of a fork.
         let process = Process::current();
         let thread = FileThread::of(&options.path)?;
+
         Ok(Self(Arc::new(Inner {
             path: options.path.clone(),
             is_durable: options.is_durable,
@@ -197,7 +198,6 @@ impl Sqlite {
     async fn run<T: Send + 'static>(&self, work: impl FnOnce(&Worker) -> Result<T> + Send + 'static) -> Result<T> {
         let (reply_to, answer) = oneshot::channel();
         self.send_to_worker(move |worker| {
-            // Sending fails only if the caller has given up.
             let _ = reply_to.send(work(worker));
         })?;
         self.receive(answer).await

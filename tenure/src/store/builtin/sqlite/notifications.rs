@@ -5,9 +5,10 @@
 //!      └──notification──▶ the socket tenure/<128 random bits> ──▶ the Hub of that process
 //! ```
 //!
-//! Such a socket has no file and ends with its process, so there is nothing to clean up. Anybody on the machine can send to it.
-//! A notification is valid if it has the id of a request: 128 random bits that only the file has. Other systems than Linux have no
-//! such sockets. A process's *inbox* is the name of its socket. Without a socket that name is empty, and waiters ask from time to time.
+//! Such a socket has no file and ends with its process, so there is nothing to clean up. Anybody on the machine can
+//! send to it. A notification is valid if it has the id of a request: 128 random bits that only the file has. Other
+//! systems than Linux have no such sockets. A process's inbox is the name of its socket. Without a socket that name is
+//! empty, and waiters poll.
 
 use std::io::{self, Result};
 use std::os::unix::net::{SocketAddr, UnixDatagram};
@@ -39,6 +40,7 @@ impl Receiver {
         let name = Inbox::from(format!("tenure/{random_bits:032x}"));
         let socket = UnixDatagram::bind_addr(&address(&name)?)?;
         socket.set_nonblocking(true)?;
+
         let spawned = Executor::OwnThread.spawn(async move {
             // After an error, this process gets no more notifications. Its waiters still ask from time to time.
             let _ = receive(socket, hub).await;
@@ -54,7 +56,8 @@ impl Drop for Receiver {
     }
 }
 
-/// Passes the notifications in each datagram to the hub, which wakes the tasks that wait for them. It only ends with an error.
+/// Passes the notifications in each datagram to the hub, which wakes the tasks that wait for them. It only ends with an
+/// error.
 async fn receive(socket: UnixDatagram, hub: Hub) -> Result<()> {
     let socket = tokio::net::UnixDatagram::from_std(socket)?;
     let mut datagram = Vec::with_capacity(MAX_DATAGRAM);
@@ -63,7 +66,7 @@ async fn receive(socket: UnixDatagram, hub: Hub) -> Result<()> {
         socket.recv_buf(&mut datagram).await?;
         let text = String::from_utf8_lossy(&datagram);
         for part in text.split(SEPARATOR) {
-            // `parse` wants the inbox that the notification goes to. It has arrived already, so an empty one will do.
+            // The notification has arrived, so its inbox no longer matters.
             if let Some(notification) = Notification::parse(part, Inbox::from("")) {
                 hub.deliver(&notification);
             }
@@ -71,8 +74,8 @@ async fn receive(socket: UnixDatagram, hub: Hub) -> Result<()> {
     }
 }
 
-/// Sends notifications to their inboxes. Those for one inbox share datagrams, because the operating system queues only ten datagrams
-/// for a process that has not read them yet.
+/// Sends notifications to their inboxes. Those for one inbox share datagrams, because the operating system queues only
+/// ten datagrams for a process that has not read them yet.
 pub(super) fn send(mut notifications: Vec<Notification>) {
     notifications.sort_by(|one, other| one.inbox.cmp(&other.inbox));
     for for_one_inbox in notifications.chunk_by(|one, other| one.inbox == other.inbox) {

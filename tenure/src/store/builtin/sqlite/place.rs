@@ -1,5 +1,4 @@
 //! The path of a file: refuses a file that has a second path, notices when it is removed, and explains missing rights.
-//! While a file is in use, SQLite keeps two *side files* beside it: its write-ahead *log*, and its *shared memory*.
 
 use std::fs::Metadata;
 use std::os::unix::fs::{MetadataExt, lchown};
@@ -14,7 +13,8 @@ use crate::base::error::{Error, ErrorKind, Result};
 /// The bits of a mode that let the group read and write.
 pub(super) const GROUP_READS_AND_WRITES: u32 = 0o060;
 
-/// The two files that SQLite keeps beside a database.
+/// The two files that SQLite keeps beside a database in use: its write-ahead log, and the shared memory that the
+/// processes lock.
 pub(super) struct SideFiles {
     log: PathBuf,
     pub(super) shared_memory: PathBuf,
@@ -48,8 +48,8 @@ pub(super) fn removed_in_use(path: &Path) -> Error {
     Error::new(ErrorKind::Unavailable, message)
 }
 
-/// Says which file or folder keeps this user out, and what to do about it. It looks at the file and its side files, then at their
-/// folder, and then at all folders on the way there.
+/// Says which file or folder keeps this user out, and what to do about it. It looks at the file and its side files,
+/// then at their folder, and then at all folders on the way there.
 pub(super) fn why_denied(path: &Path) -> String {
     let SideFiles { log, shared_memory } = SideFiles::of(path);
     for file in [path, &log, &shared_memory] {
@@ -57,33 +57,35 @@ pub(super) fn why_denied(path: &Path) -> String {
             return why;
         }
     }
+
     // SQLite creates the log in this folder.
     if let Some(folder) = log.parent()
         && let Some(why) = why_lacks_access(folder, Access::WRITE_OK | Access::EXEC_OK, "rwx")
     {
         return why;
     }
-    // The first of the ancestors is the path itself.
+
     for folder_above in path.ancestors().skip(1) {
         if let Some(why) = why_lacks_access(folder_above, Access::EXEC_OK, "x") {
             return why;
         }
     }
+
     "the system refused to open it. Check that it is a file, and the limit of open files".to_owned()
 }
 
-/// Says why this user lacks the `needed` access to `path`, and how to get it. `rights` are the letters for `chmod` in that advice.
-/// `None` if the user has the access, or if the path cannot be looked at.
+/// Says why this user lacks the `needed` access to `path`, and how to get it. `rights` are the letters for `chmod` in
+/// that advice. `None` if the user has the access, or if the path cannot be looked at.
 fn why_lacks_access(path: &Path, needed: Access, rights: &str) -> Option<String> {
     let found = path.metadata().ok()?;
     let Err(error) = access(path, needed) else { return None };
     if error == Errno::ROFS {
         return Some("its file system is mounted read-only. Mount it writable".to_owned());
     }
+
     let shown = path.display();
     let owner = found.uid();
     let group = found.gid();
-    // The mask keeps the permissions, and removes the bits for the type of the file.
     let mode = found.mode() & 0o7777;
     if owner == rustix::process::getuid().as_raw() {
         return Some(format!("{shown} has the mode {mode:o}. Run chmod u+{rights} on it"));
@@ -94,8 +96,8 @@ fn why_lacks_access(path: &Path, needed: Access, rights: &str) -> Option<String>
     ))
 }
 
-/// Refuses a file that others may open by another path. SQLite keeps its log and its shared memory beside the path that it
-/// was given. So processes with different paths would grant the same lock twice.
+/// Refuses a file that others may open by another path. SQLite keeps its log and its shared memory beside the path that
+/// it was given. So processes with different paths would grant the same lock twice.
 pub(super) fn refuse_second_path(path: &Path) -> Result<()> {
     let reason = if path.metadata().is_ok_and(|file| file.nlink() > 1) {
         "it has several names (hard links), and locks taken by one are not seen by the others. Remove the other names"
@@ -164,12 +166,12 @@ impl Opened {
 }
 
 impl Files {
-    /// Gives the side files to the database's group, and remembers which file each of the three paths leads to. Call it when SQLite has
-    /// opened all of them.
+    /// Gives the side files to the database's group, and remembers which file each of the three paths leads to. Call it
+    /// when SQLite has opened all of them.
     pub(super) fn share_and_remember(path: &Path) -> Self {
         let SideFiles { log, shared_memory } = SideFiles::of(path);
-        // SQLite creates the side files with the database's mode, but they belong to this user's own group. If the database is shared
-        // with another group, the other members of that group could not open the side files.
+        // SQLite creates the side files with the database's mode, but they belong to this user's own group. If the
+        // database is shared with another group, the other members of that group could not open the side files.
         if let Ok(database) = path.metadata()
             && database.mode() & GROUP_READS_AND_WRITES != 0
         {
@@ -177,6 +179,7 @@ impl Files {
             let _ = lchown(&log, same_owner, Some(database.gid()));
             let _ = lchown(&shared_memory, same_owner, Some(database.gid()));
         }
+
         Self { database: Opened::at(path.to_owned()), log: Opened::at(log), shared_memory: Opened::at(shared_memory) }
     }
 
@@ -185,11 +188,11 @@ impl Files {
         self.log.path.metadata().map_or(0, |log| log.len())
     }
 
-    /// Checks that the paths still lead to the files that are open here. If they do not, other processes have created new files,
-    /// and grant locks that are held here.
+    /// Checks that the paths still lead to the files that are open here. If they do not, other processes have created
+    /// new files, and grant locks that are held here.
     ///
-    /// SQLite may write only to the log for hours, and a program that cleans up old files would then remove the other two. So this also
-    /// touches each file that looks old. `wall` is the present time.
+    /// SQLite may write only to the log for hours, and a program that cleans up old files would then remove the other
+    /// two. So this also touches each file that looks old. `wall` is the present time.
     pub(super) fn check_and_touch(&self, wall: Micros) -> Result<()> {
         let now_in_seconds = (wall / 1_000_000) as i64;
         for opened in [&self.database, &self.log, &self.shared_memory] {
@@ -198,7 +201,7 @@ impl Files {
             if is_old {
                 touch(&opened.path);
             }
-            // This is `None` if the file has been removed.
+
             let present_identity = found.as_ref().map(Identity::of);
             if present_identity != opened.identity {
                 return Err(replaced_in_use(&opened.path));

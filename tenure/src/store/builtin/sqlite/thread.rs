@@ -23,10 +23,12 @@ impl FileThread {
     /// The thread of that file. It is started if this process has none yet.
     pub(super) fn of(path: &Path) -> Result<Self> {
         static THREADS: PerProcess<Mutex<HashMap<PathBuf, Weak<mpsc::Sender<Job>>>>> = PerProcess::new();
+
         let mut threads = THREADS.get().lock();
         if let Some(sender) = threads.get(path).and_then(Weak::upgrade) {
             return Ok(Self(sender));
         }
+
         let (sender, queue) = mpsc::channel::<Job>();
         let work = move || {
             for job in queue {
@@ -38,8 +40,8 @@ impl FileThread {
             let message = format!("the operating system refused a thread for {}: {error}", path.display());
             Error::with_source(ErrorKind::Unavailable, message, error)
         })?;
+
         let sender = Arc::new(sender);
-        // Forget the threads that no store uses any more.
         threads.retain(|_, other| other.strong_count() > 0);
         threads.insert(path.to_owned(), Arc::downgrade(&sender));
         Ok(Self(sender))

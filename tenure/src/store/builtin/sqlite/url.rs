@@ -40,6 +40,7 @@ impl Options {
         if path == Path::new(":memory:") {
             return Err(invalid("sqlite::memory: is visible to one connection only. Use memory:"));
         }
+
         let path = std::path::absolute(path).map_err(|error| {
             let message = format!("invalid path of a SQLite file {path:?}: {error}");
             Error::with_source(ErrorKind::Invalid, message, error)
@@ -47,23 +48,20 @@ impl Options {
         Ok(Self { path, busy_timeout: Duration::from_millis(1_500), is_durable: false, create: Create::File })
     }
 
-    /// Parses a URL.
-    ///
-    /// # Errors
-    ///
-    /// [`ErrorKind::Invalid`] for an invalid one.
     pub(super) fn parse(url: &str) -> Result<Self> {
         if !url.starts_with("sqlite:") {
             return Err(invalid("invalid URL of a SQLite file: expected sqlite:path"));
         }
+
         let Url { path, options: mut given, .. } = parse_url(url)?;
         let defaults = Self::new(&decode_path(path)?)?;
-        // If an option is given several times, the last one counts.
+
         given.keep_last();
         let busy_timeout = given.take_parsed("busy_timeout", "a time such as 500ms, up to 60s", parse_busy_timeout)?;
         let is_durable = given.take_choice("synchronous", &[("normal", false), ("full", true)])?;
         let create = given.take_parsed("create", "true or false, or all for the folders too", parse_create)?;
         given.refuse_unknown()?;
+
         Ok(Self {
             path: defaults.path,
             busy_timeout: busy_timeout.unwrap_or(defaults.busy_timeout),
@@ -75,15 +73,17 @@ impl Options {
 
 /// The path in the text between `sqlite:` and the options.
 fn decode_path(written: &str) -> Result<PathBuf> {
-    // This URL is only for error messages. We leave its options out, because the `tenure` command may have added options that the
-    // user never wrote.
+    // This URL is only for error messages. We leave its options out, because the `tenure` command may have added
+    // options that the user never wrote.
     let url = format!("sqlite:{}", shorten_for_message(written));
+
     // After `//`, a URL has its host. That must be empty, so a third slash has to follow.
     let encoded = match written.strip_prefix("//") {
         Some(absolute) if absolute.starts_with('/') => absolute,
         Some(_) => return Err(invalid(format!("{url:?} names a host. Use sqlite:path or sqlite:///path"))),
         None => written,
     };
+
     let path =
         percent_decode_str(encoded).decode_utf8().map_err(|_| invalid(format!("the path in {url:?} is not UTF-8")))?;
     if path.is_empty() {

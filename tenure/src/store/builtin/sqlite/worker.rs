@@ -1,5 +1,5 @@
-//! The operations on the records of a file. Here, a *request* is an operation that a task has sent to the file's thread. A *batch* is
-//! the requests that share one transaction.
+//! The operations on the records of a file. Here, a *request* is an operation that a task has sent to the file's
+//! thread. A *batch* is the requests that share one transaction.
 
 use std::cell::Cell;
 use std::sync::mpsc;
@@ -20,12 +20,11 @@ use crate::store::shared::{Hub, Snapshot};
 pub(super) struct Worker {
     pub(super) file: File,
     pub(super) clock: Clock,
-    /// Passes notifications to the tasks of this store.
     pub(super) hub: Hub,
-    /// The address at which this store receives notifications.
     pub(super) inbox: Inbox,
     pub(super) requests: mpsc::Receiver<Request>,
-    /// How many of the next calls of [`Worker::apply_pending`] do nothing, because a batch has served their requests already.
+    /// How many of the next calls of [`Worker::apply_pending`] do nothing, because a batch has served their requests
+    /// already.
     pub(super) served_early: Cell<usize>,
 }
 
@@ -40,38 +39,40 @@ pub(super) struct Request {
 const MAX_BATCH: usize = 256;
 
 impl Worker {
-    /// Carries out the requests that have arrived, and sends their replies. They share one transaction, because a transaction costs
-    /// much more than an operation in it.
+    /// Carries out the requests that have arrived, and sends their replies. They share one transaction, because a
+    /// transaction costs much more than an operation in it.
     pub(super) fn apply_pending(&self) {
-        // Each request causes one call of this function, but a batch serves many requests in one call. The spare calls must not serve
-        // later requests, which would overtake all other work of the thread. A busy store could then starve the others.
+        // Each request causes one call of this function, but a batch serves many requests in one call. The spare calls
+        // must not serve later requests, which would overtake all other work of the thread. A busy store could then
+        // starve the others.
         if self.served_early.get() > 0 {
             self.served_early.update(|count| count - 1);
             return;
         }
+
         let Ok(first) = self.requests.try_recv() else { return };
         let mut requests = vec![first];
-        // `begin_write` calls this closure after each pause while it waits for other processes. Requests that arrive meanwhile join the
-        // batch, and may make the wait urgent.
+        // Requests that arrive during the wait for other processes join the batch, and may make the wait urgent.
         let transaction = self.file.begin_write(|| {
             self.add_arrived_requests(&mut requests);
             urgency_of(&requests)
         });
         self.add_arrived_requests(&mut requests);
         self.served_early.set(requests.len() - 1);
-        // A request is left out if its caller has given up.
+
         requests.retain(|request| !request.reply_to.is_closed());
-        // `carry_out` needs the requests of each lock side by side. The sort is stable, so those requests keep their order.
+        // The sort must be stable, so that the requests of each lock keep their order.
         requests.sort_by(|one, other| one.key.cmp(&other.key));
         let replies = match transaction.and_then(|tx| self.carry_out(tx, &requests)) {
             Ok(replies) => replies,
             Err(error) => vec![Err(error); requests.len()],
         };
+
         for (request, reply) in requests.into_iter().zip(replies) {
-            // Sending fails only if the caller has given up.
             let _ = request.reply_to.send(reply);
         }
-        // If SQLite's write-ahead log has grown long, this cuts it. The callers have their replies, and need not wait for that.
+
+        // This comes last, so that the callers need not wait for it.
         self.file.checkpoint();
     }
 
@@ -81,21 +82,22 @@ impl Worker {
         requests.extend(self.requests.try_iter().take(room));
     }
 
-    /// Carries out the requests, which must be sorted by their locks. It then purges expired records, commits, and sends the
-    /// notifications. Returns a reply for each request.
+    /// Carries out the requests, which must be sorted by their locks. It then purges expired records, commits, and
+    /// sends the notifications. Returns a reply for each request.
     ///
-    /// An error of SQLite rolls back the whole transaction, and is the outer error. An error of a single operation is only its reply.
+    /// An error of SQLite rolls back the whole transaction, and is the outer error. An error of a single operation is
+    /// only its reply.
     fn carry_out(&self, tx: Transaction<'_>, requests: &[Request]) -> Result<Vec<Result<Reply>>> {
         let explain = |error| self.file.explain(error);
-        // The store's clock is a clock of the machine plus an offset, which is stored in the file. A restore from a backup may have
-        // changed that offset, so we read it again.
         self.clock.reload_offset(&tx, self.file.format).map_err(explain)?;
+
         let mut notifications = Vec::new();
         let mut replies = Vec::with_capacity(requests.len());
         for of_one_lock in requests.chunk_by(|one, other| one.key == other.key) {
             let new_replies = self.apply_to_lock(&tx, of_one_lock, &mut notifications).map_err(explain)?;
             replies.extend(new_replies);
         }
+
         self.purge(&tx).map_err(explain)?;
         self.file.commit(tx)?;
         // The notifications go before the replies, because the process may end as soon as it has its reply.
@@ -132,10 +134,12 @@ impl Worker {
             // A damaged record only fails the operations on its own lock.
             Err(error) => return Ok(vec![Err(error); requests.len()]),
         };
+
         let mut record = before.clone();
         let ops: Vec<&Op> = requests.iter().map(|request| &request.op).collect();
         let (replies, new_notifications) = batch::apply(key, &mut record, &ops, self.clock.now(), &self.inbox);
         notifications.extend(new_notifications);
+
         // An expired record has nothing left to remember, not even its last fence.
         if record.expires <= self.clock.now() {
             tx.prepare_cached("DELETE FROM record WHERE name = ?1")?.execute([key.as_str()])?;
@@ -145,10 +149,12 @@ impl Worker {
         Ok(replies)
     }
 
-    /// Once a second, deletes the records that have expired without a release, and stores the clock's time in the column `seen`.
+    /// Once a second, deletes the records that have expired without a release, and stores the clock's time in the
+    /// column `seen`.
     ///
-    /// The next fence of a deleted record comes from the clock. So the clock must not go back, and after a reboot it is at least `seen`.
-    /// That time is stored one second (1,000,000 µs) ahead. The first transaction of any process after that second does the next purge.
+    /// The next fence of a deleted record comes from the clock. So the clock must not go back, and after a reboot it is
+    /// at least `seen`. That time is stored one second (1,000,000 µs) ahead. The first transaction of any process after
+    /// that second does the next purge.
     fn purge(&self, tx: &Transaction<'_>) -> rusqlite::Result<()> {
         let now = self.clock.now() as i64;
         let updated_rows =
@@ -163,7 +169,7 @@ impl Worker {
     /// Reads the locks in one transaction. A damaged record is an error for its own lock only.
     pub(super) fn read(&self, keys: &[Key]) -> Result<Vec<Result<Snapshot>>> {
         self.file.check_not_replaced()?;
-        // If the file is busy, the closure runs again. Its transaction only reads, and ends when it is dropped.
+
         let records = self.file.run_with_retries(|connection| {
             let tx = connection.unchecked_transaction()?;
             let mut records = Vec::new();
@@ -173,6 +179,7 @@ impl Worker {
             }
             Ok(records)
         })?;
+
         let now = self.clock.now();
         let snapshot = |record: Record| Snapshot { record: record.snapshot_at(now), now };
         Ok(records.into_iter().map(|decoded| decoded.map(snapshot)).collect())
