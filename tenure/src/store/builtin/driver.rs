@@ -17,7 +17,7 @@ pub(super) struct Driver {
     pub(super) kind: &'static str,
     /// The forms of its URLs.
     pub(super) urls: &'static [Family],
-    /// Those of a store that was opened by its URL.
+    /// The properties of a store that was opened by its URL.
     pub(super) properties: Properties,
     /// The store's code, or the name of the Cargo feature that this program lacks for it.
     pub(super) code: Result<Code, &'static str>,

@@ -1,6 +1,7 @@
 //! The servers or files of a store, for `tenure doctor` and other code that needs more than locks from them.
 //!
-//! A store's URL names servers, or a file. [`Layout`] says which, and a [`Server`] can be asked anything that its user may:
+//! A store's URL names servers, or a file. [`Layout`] says which, and a [`Server`] can be asked anything that its user
+//! may:
 //!
 //! ```no_run
 //! # async fn example() -> tenure::Result<()> {
@@ -26,7 +27,7 @@ use super::redis::inspect::Server;
 use crate::base::error::Result;
 use crate::store::shared::Store;
 
-/// What a store's URL names. Nothing is opened or connected by looking at it.
+/// The servers or the file that a store's URL names. Looking at it opens nothing.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Layout {
@@ -74,7 +75,7 @@ pub enum Layout {
 }
 
 impl Layout {
-    /// What that URL names; see [`store::open`](crate::store::open) for the URLs that there are.
+    /// The layout of a URL; see [`store::open`](crate::store::open) for the URLs that there are.
     ///
     /// # Errors
     ///
@@ -110,7 +111,7 @@ impl Node {
         &self.url
     }
 
-    /// What it is made of.
+    /// Its servers or its file.
     pub fn layout(&self) -> &Layout {
         &self.layout
     }

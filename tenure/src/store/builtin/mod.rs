@@ -1,5 +1,5 @@
-//! The stores of this crate, one in each folder, and the table of their drivers. A *driver* is a store's description
-//! of itself: see `driver.rs`. `layout.rs` and `secrets.rs` look into URLs for the command.
+//! The stores of this crate, one in each folder, and the table of their drivers. `layout.rs` and `secrets.rs` look
+//! into URLs for the command.
 //!
 //! The same job has the same name in each store's folder. A store has only the files that it needs.
 //!
@@ -94,8 +94,8 @@ static DRIVERS: &[Driver] = &[
 /// | several Redis, of which a majority decides (Redlock) | `redlock://[user[:password]@]host[:port],host,…[/db]`, `redlocks://…`, `redlock:?node=URL&node=URL&…` |
 /// | keys spread over several stores | `ring://…`, `rings://…`, `ring:?node=URL&…` |
 ///
-/// The added `s` means TLS. `valkey` may stand for `redis`, and `unix` for `redis+unix`. [`Lazy`] takes the same URLs, and works
-/// while the store is down.
+/// The added `s` means TLS. `valkey` may stand for `redis`, and `unix` for `redis+unix`. [`Lazy`] takes the same URLs,
+/// and works while the store is down.
 ///
 /// # Errors
 ///
@@ -138,7 +138,6 @@ impl Lazy {
     where
         F: Future<Output = Result<S>> + Send + 'static,
     {
-        // `Lazy` keeps each store as a trait object.
         let into_arc = |opened: Result<S>| -> Result<Arc<dyn Store>> { Ok(Arc::new(opened?)) };
         let properties = Properties { executor, ..properties_of(kind) };
         Self::of(kind, properties, move || open().map(into_arc).boxed())
@@ -150,8 +149,8 @@ pub(crate) fn properties(store: &dyn Store) -> Properties {
     store.properties().unwrap_or_else(|| properties_of(store.capabilities().kind))
 }
 
-/// The properties of a store of which we know only the [`kind`](crate::store::Capabilities::kind). Such a store may be a wrapper
-/// that the program has written, so it runs on the caller's runtime.
+/// The properties of a store of which we know only the [`kind`](crate::store::Capabilities::kind). Such a store may be
+/// a wrapper that the program has written, so it runs on the caller's runtime.
 pub(crate) fn properties_of(kind: &str) -> Properties {
     match DRIVERS.iter().find(|driver| driver.kind == kind) {
         Some(driver) => Properties { executor: Executor::Caller, ..driver.properties },
@@ -182,7 +181,6 @@ fn code_for(url: &str) -> Result<&'static Code> {
     })
 }
 
-/// The driver and the scheme of a URL.
 fn find(url: &str) -> Result<(&'static Driver, Scheme)> {
     let given_scheme = url.split_once(':').map_or("", |(scheme, _)| scheme);
     for driver in DRIVERS {
@@ -195,13 +193,14 @@ fn find(url: &str) -> Result<(&'static Driver, Scheme)> {
 
 /// The error for a URL whose text before the first colon is no known scheme.
 fn unknown_scheme(url: &str, scheme: &str) -> Error {
-    // Each store gives one example, for the first of its forms of URL.
     let mut examples: Vec<String> = usable_drivers().map(|driver| driver.urls[0].example_url()).collect();
-    // The first example is `memory:`. Its locks do not keep other processes out, so we only suggest it if there is no other store.
+    // The first example is `memory:`. Its locks do not keep other processes out, so we only suggest it if there is no
+    // other store.
     if examples.len() > 1 {
         examples.remove(0);
     }
-    // The text before the first colon may be a part of a login, which must stay secret. So it is only shown if it looks like a scheme.
+
+    // The text before the first colon may be part of a login, which must stay secret.
     let problem = if looks_like_scheme(scheme) {
         format!("no store has the URL scheme {scheme:?}")
     } else {
@@ -230,7 +229,6 @@ fn guess_what_was_meant(url: &str, scheme: &str) -> Option<String> {
         // 6432 is the port of PgBouncer.
         Some(5432 | 6432) => Some("postgres://HOST:PORT/DATABASE".to_owned()),
         Some(2379) => Some("etcd://HOST:PORT".to_owned()),
-        // For any other port, we suggest Redis.
         Some(_) => Some("redis://HOST:PORT".to_owned()),
         // Celery and others name a socket like this.
         None if ["redis+socket", "valkey+socket"].contains(&scheme) => Some("redis+unix:///PATH".to_owned()),
@@ -252,6 +250,7 @@ fn port_of_bare_address(text: &str) -> Option<u16> {
 fn similar_scheme(given: &str) -> Option<&'static str> {
     const MAX_TYPOS: usize = 2;
     const MAX_COMPARED_BYTES: usize = 24;
+
     let given = given.get(..MAX_COMPARED_BYTES).unwrap_or(given);
     let families = usable_drivers().flat_map(|driver| driver.urls);
     let names = families.flat_map(|family| family.names.iter().chain(family.tls_names));

@@ -1,7 +1,6 @@
 //! Shows the URL of any store without its secrets, and prepares it for another process. The command needs both.
 //!
-//! A store removes each option that it reads from the list `url.options.not_taken`. This file opens no store, so here that list has
-//! all options of the URL.
+//! This file opens no store, so `url.options.not_taken` has all options of the URL.
 
 use std::path::{Path, PathBuf};
 
@@ -14,6 +13,7 @@ use crate::store::shared::url::{OPTIONS_WITH_URLS, Pair, Url};
 /// A store's URL without its passwords, also those in options and in the URLs of nodes.
 pub fn without_secrets(url: &str) -> String {
     let Ok(url) = parse_url(url) else { return "an invalid URL".to_owned() };
+
     let mut shown = format!("{}:{}", url.scheme.name, location_without_secrets(&url));
     let options: Vec<String> = url.options.not_taken.iter().filter_map(option_without_secrets).collect();
     if !options.is_empty() {
@@ -26,10 +26,10 @@ pub fn without_secrets(url: &str) -> String {
     shown
 }
 
-/// The part of a URL between its scheme and its options: the user, the hosts and the path, as far as they are safe to show.
+/// The part of a URL between its scheme and its options: the user, the hosts and the path, as far as they are safe to
+/// show.
 fn location_without_secrets(url: &Url<'_>) -> String {
     let Some(hosts) = url.hosts else {
-        // The URL has no `//`, and so only a path. We show that path if it is that of a file or a socket.
         return match url.scheme.family.dialect.target {
             Target::File => url.path.to_owned(),
             Target::Socket if url.path.starts_with('/') => url.path.to_owned(),
@@ -37,6 +37,7 @@ fn location_without_secrets(url: &Url<'_>) -> String {
             Target::Socket | Target::Hosts => String::new(),
         };
     };
+
     match url.written_user() {
         Some(user) if !user_may_be_password(url) => format!("//{user}@{hosts}{}", url.path),
         _ => format!("//{hosts}{}", url.path),
@@ -51,32 +52,34 @@ pub fn has_secrets(url: &str) -> bool {
     login_has_password || user_may_be_password(&url) || url.options.not_taken.iter().any(is_secret_option)
 }
 
-/// Rewrites the URL `text` so that each option that names a file has an absolute path. A process in another folder can then use the
-/// URL. Relative paths begin in `folder`.
+/// Rewrites the URL `text` so that each option that names a file has an absolute path. A process in another folder can
+/// then use the URL. Relative paths begin in `folder`.
 pub fn with_absolute_files(text: &str, folder: &Path) -> String {
     let mut changed = text.to_owned();
     let Ok(url) = parse_url(text) else { return changed };
-    // We go through the options backwards, so that a replacement does not move those that are still to be replaced.
+
+    // Backwards, so that a replacement does not move the options that are still to be replaced.
     for option in url.options.not_taken.iter().rev() {
         if !names_relative_file(option) {
             continue;
         }
+
         let Ok(path) = std::path::absolute(folder.join(&option.value)) else { continue };
         let replacement = format!("{}={}", option.name, utf8_percent_encode(&path.to_string_lossy(), NON_ALPHANUMERIC));
-        // `option.written` is the option's `name=value` as a slice of `text`. So the difference of their addresses is its position.
+        // `option.written` is a slice of `text`.
         let start = option.written.as_ptr().addr() - text.as_ptr().addr();
         changed.replace_range(start..start + option.written.len(), &replacement);
     }
     changed
 }
 
-/// Whether the option's value is the relative path of a file.
 fn names_relative_file(option: &Pair<'_>) -> bool {
     const FILE_OPTIONS: [&str; 8] = ["ca", "cert", "key", "ssl_ca_certs", "sslrootcert", "sslcert", "sslkey", "sslcrl"];
     // In Postgres, `system` is no path. It stands for the certificate authorities of the operating system.
     if option.written == "sslrootcert=system" {
         return false;
     }
+
     let names_file = FILE_OPTIONS.contains(&option.name.as_str()) || option.name.ends_with("file");
     let is_relative = !option.value.is_empty() && !option.value.starts_with('/');
     names_file && is_relative
@@ -84,7 +87,8 @@ fn names_relative_file(option: &Pair<'_>) -> bool {
 
 /// The options that name a file without which no connection can be made, each with its path.
 ///
-/// Of the options of Postgres, only `sslrootcert` can be among them. Like libpq, that store goes on without some of its other files.
+/// Of the options of Postgres, only `sslrootcert` can be among them. Like libpq, that store goes on without some of its
+/// other files.
 pub fn needed_files(url: &str) -> Vec<(String, PathBuf)> {
     let Ok(url) = parse_url(url) else { return Vec::new() };
     let is_needed = |name: &str| match name {
@@ -92,15 +96,18 @@ pub fn needed_files(url: &str) -> Vec<(String, PathBuf)> {
         "sslrootcert" => needs_root_file(&url),
         _ => name.ends_with("password_file"),
     };
+
     let options = url.options.not_taken.iter().filter(|option| is_needed(&option.name) && !option.value.is_empty());
     options.map(|option| (option.name.to_string(), PathBuf::from(&*option.value))).collect()
 }
 
-/// Whether a Postgres URL needs the file of `sslrootcert` to verify its server. A Unix socket never does, because it has no TLS.
+/// Whether a Postgres URL needs the file of `sslrootcert` to verify its server. A Unix socket never does, because it
+/// has no TLS.
 fn needs_root_file(url: &Url<'_>) -> bool {
     // If an option is given several times, the last one counts.
     let option =
         |name: &str| url.options.not_taken.iter().rfind(|pair| pair.name == name).map(|pair| pair.value.as_str());
+
     // A URL names the folder of a socket by no host, by a percent-encoded one, or by the option `host`.
     let has_network_host = url.hosts.is_some_and(|hosts| !hosts.is_empty() && !hosts.contains('%'));
     let is_tcp = has_network_host && option("host").is_none();
@@ -115,7 +122,6 @@ fn user_may_be_password(url: &Url<'_>) -> bool {
     url.scheme.family.dialect.user_may_be_password && login_is_one_word && !has_password_option
 }
 
-/// Whether the option's value is a URL with secrets of its own.
 fn has_nested_secrets(option: &Pair<'_>) -> bool {
     OPTIONS_WITH_URLS.contains(&option.name.as_str()) && has_secrets(&option.value)
 }
@@ -123,12 +129,13 @@ fn has_nested_secrets(option: &Pair<'_>) -> bool {
 /// The option as it may be shown. `None` if the whole option has to be left out.
 fn option_without_secrets(option: &Pair<'_>) -> Option<String> {
     if has_nested_secrets(option) {
-        // The value is a URL with secrets. If that URL is invalid, a password may be anywhere in it, so we show none of it.
+        // If the nested URL is invalid, a password may be anywhere in it.
         if check_url(&option.value).is_err() {
             return None;
         }
         let url = without_secrets(&option.value);
         return Some(format!("{}={}", option.name, utf8_percent_encode(&url, NON_ALPHANUMERIC)));
     }
+
     if option.is_secret() { None } else { Some(option.written.to_owned()) }
 }

@@ -23,7 +23,6 @@ struct Inner {
     env: Env,
     /// The wall clock when `env`'s clock began. Records use `env`'s clock, so that setting the wall clock ends no hold.
     epoch: Micros,
-    /// Passes notifications to the tasks that wait for them.
     hub: Hub,
     /// The address for notifications. It is empty, because they never leave this process.
     inbox: Inbox,
@@ -39,7 +38,8 @@ struct Records {
 }
 
 impl Records {
-    /// Removes the expired records each time that the number of records has doubled, so that this costs little for each operation.
+    /// Removes the expired records each time that the number of records has doubled, so that this costs little for each
+    /// operation.
     fn purge_if_due(&mut self, now: Micros) {
         const LEAST_GROWTH: usize = 64;
         if self.by_key.len() > self.purge_at {
@@ -93,13 +93,14 @@ impl Store for Memory {
         // The clock is read under the mutex, so that it never goes back between two operations.
         let now = self.now();
         records.purge_if_due(now);
+
         let record = records.by_key.entry(key.clone()).or_default();
         let (reply, notifications) = record.apply(op, now, &self.0.inbox);
-        // `expires` is the time from which the store may forget the whole record, even its last fence.
         if record.expires <= now {
             records.by_key.remove(key);
         }
         drop(records);
+
         for notification in &notifications {
             self.0.hub.deliver(notification);
         }
