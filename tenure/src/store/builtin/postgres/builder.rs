@@ -149,12 +149,10 @@ impl PostgresBuilder {
                 let no_settings = String::new();
                 Connections::Own(Pool::new(self.with_builder_settings(options), no_settings))
             }
-            Source::Client(clone_client) => {
-                Connections::Borrowed {
-                    clone_client: clone_client.clone(),
-                    permits: Arc::new(Semaphore::new(self.pool_size)),
-                }
-            }
+            Source::Client(clone_client) => Connections::Borrowed {
+                clone_client: clone_client.clone(),
+                permits: Arc::new(Semaphore::new(self.pool_size)),
+            },
         }
     }
 
