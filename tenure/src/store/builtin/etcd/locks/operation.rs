@@ -71,7 +71,7 @@ enum Guess {
 }
 
 /// How one attempt at the operation has ended.
-enum Attempt {
+enum Progress {
     Done(Reply),
     TryAgain,
 }
@@ -198,7 +198,7 @@ impl<'a> Operation<'a> {
 
     /// Makes attempts until one of them has no conflict. From the second conflict on, it pauses between them.
     async fn attempt_until_done(&mut self, op: &Op, sample: Option<Lock>) -> Result<Reply> {
-        if let Attempt::Done(reply) = self.first_attempt(op, sample).await? {
+        if let Progress::Done(reply) = self.first_attempt(op, sample).await? {
             return Ok(reply);
         }
 
@@ -207,8 +207,8 @@ impl<'a> Operation<'a> {
         loop {
             let failed_attempts = backoff.failures();
             match self.attempt_after_conflict(op, failed_attempts).await {
-                Ok(Attempt::Done(reply)) => return Ok(busy_if_granted_late(reply, op, env.now() - self.begun)),
-                Ok(Attempt::TryAgain) => {
+                Ok(Progress::Done(reply)) => return Ok(busy_if_granted_late(reply, op, env.now() - self.begun)),
+                Ok(Progress::TryAgain) => {
                     let pause = backoff.next_jittered_delay(&env) / BACKOFF_DIVISOR;
                     env.sleep(pause).await;
                 }
@@ -223,7 +223,7 @@ impl<'a> Operation<'a> {
     }
 
     /// Reads as much of the lock as the operation needs, and tries once to write it. A `sample` saves the first read.
-    async fn first_attempt(&self, op: &Op, sample: Option<Lock>) -> Result<Attempt> {
+    async fn first_attempt(&self, op: &Op, sample: Option<Lock>) -> Result<Progress> {
         let mut lock = match sample {
             Some(sample) => Arc::new(sample),
             None => self.read_sample(op).await?,
@@ -246,23 +246,23 @@ impl<'a> Operation<'a> {
         let is_grant = is_new_request && matches!(plan.reply.outcome, Outcome::Held { .. });
         let right_to_grant = if is_grant { self.shared.try_take_right_to_grant() } else { None };
         if is_grant && right_to_grant.is_none() {
-            return Ok(Attempt::TryAgain);
+            return Ok(Progress::TryAgain);
         }
 
         let written = self.write(&mut plan).await?;
         if written == Write::Conflict {
-            return Ok(Attempt::TryAgain);
+            return Ok(Progress::TryAgain);
         }
 
         if plan.may_leave_out_grants() {
             self.grant_waiters().await;
         }
-        Ok(Attempt::Done(with_estimated_waiters(plan.reply, &lock)))
+        Ok(Progress::Done(with_estimated_waiters(plan.reply, &lock)))
     }
 
     /// Reads the lock again after a conflict, and takes the next step. `failed_attempts` counts the earlier calls of
     /// this function.
-    async fn attempt_after_conflict(&mut self, op: &Op, failed_attempts: u32) -> Result<Attempt> {
+    async fn attempt_after_conflict(&mut self, op: &Op, failed_attempts: u32) -> Result<Progress> {
         let lock = match op {
             Op::Renew(_) => self.read_sample(op).await?,
             Op::Acquire(_) | Op::Release(_) => self.read_whole().await?,
@@ -279,12 +279,12 @@ impl<'a> Operation<'a> {
             NextStep::Apply(basis) => self.write_then_grant(&lock, op, basis).await,
             NextStep::GrantToWaiters => {
                 let Some(_right_to_grant) = self.shared.try_take_right_to_grant() else {
-                    return Ok(Attempt::TryAgain);
+                    return Ok(Progress::TryAgain);
                 };
                 let basis = basis_of_grants(&lock, failed_attempts);
                 self.write_then_grant(&lock, op, basis).await
             }
-            NextStep::KeepWaiting => Ok(Attempt::Done(reply_of_rule)),
+            NextStep::KeepWaiting => Ok(Progress::Done(reply_of_rule)),
             NextStep::JoinQueue => self.join_queue(&lock, acquire).await,
             NextStep::LeaveOverOwnerLimit => self.leave_over_owner_limit(&lock, acquire.id).await,
         }
@@ -292,39 +292,39 @@ impl<'a> Operation<'a> {
 
     /// Puts the request into the queue, even if the lock has room for it. Unless the rule refuses the request, this
     /// returns `TryAgain`, and the next attempt finds out whether the request is granted.
-    async fn join_queue(&mut self, lock: &Lock, acquire: &Acquire) -> Result<Attempt> {
+    async fn join_queue(&mut self, lock: &Lock, acquire: &Acquire) -> Result<Progress> {
         // A request that does not want to wait joins too, but only for a short time.
         let only_tries = acquire.queue_ttl.is_zero();
         let queue_ttl = if only_tries { QUEUE_TTL_OF_TRY.min(acquire.ttl) } else { acquire.queue_ttl };
         let join = Op::Acquire(Acquire { queue_ttl, ..acquire.clone() });
         let mut plan = self.plan(lock, &join, Basis::OwnKeyOnly);
         if let Outcome::Refused(_) = plan.reply.outcome {
-            return Ok(Attempt::Done(plan.reply));
+            return Ok(Progress::Done(plan.reply));
         }
 
         let written = self.write(&mut plan).await?;
         if written == Write::Done {
             self.has_joined = true;
         }
-        Ok(Attempt::TryAgain)
+        Ok(Progress::TryAgain)
     }
 
     /// Takes the request out of the lock again, and refuses it.
-    async fn leave_over_owner_limit(&self, lock: &Lock, id: RequestId) -> Result<Attempt> {
+    async fn leave_over_owner_limit(&self, lock: &Lock, id: RequestId) -> Result<Progress> {
         let release = Op::Release(Release::new(id));
         let mut attempt = self.write_then_grant(lock, &release, Basis::OwnKeyOnly).await?;
-        if let Attempt::Done(reply) = &mut attempt {
+        if let Progress::Done(reply) = &mut attempt {
             reply.outcome = Outcome::Refused(Refusal::OwnerLimit);
         }
         Ok(attempt)
     }
 
     /// Writes the operation, and then the grants that this write may have left out.
-    async fn write_then_grant(&self, lock: &Lock, op: &Op, basis: Basis) -> Result<Attempt> {
+    async fn write_then_grant(&self, lock: &Lock, op: &Op, basis: Basis) -> Result<Progress> {
         let mut plan = self.plan(lock, op, basis);
         let written = self.write(&mut plan).await?;
         if written == Write::Conflict {
-            return Ok(Attempt::TryAgain);
+            return Ok(Progress::TryAgain);
         }
 
         let was_in_lock = lock.entry(op.id()).is_some();
@@ -339,7 +339,7 @@ impl<'a> Operation<'a> {
         if has_left || plan.may_leave_out_grants() {
             self.grant_waiters().await;
         }
-        Ok(Attempt::Done(with_estimated_waiters(plan.reply, lock)))
+        Ok(Progress::Done(with_estimated_waiters(plan.reply, lock)))
     }
 
     /// Renews or releases while etcd has reached its quota. etcd then refuses new leases and values, but still keeps

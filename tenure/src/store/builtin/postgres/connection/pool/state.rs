@@ -131,7 +131,7 @@ pub(super) struct State {
     /// When a waiter last got a connection.
     granted_at: Moment,
     /// The oldest comes first.
-    attempts: Vec<Attempt>,
+    attempts: Vec<PendingConnection>,
     idle: Vec<Idle>,
     busy: Vec<Busy>,
     /// When the latest silence began. The idle connections that have not replied since then are doubtful. `None` if
@@ -162,7 +162,8 @@ struct Waiter {
     since: Moment,
 }
 
-struct Attempt {
+/// An attempt to connect.
+struct PendingConnection {
     id: ConnectionId,
     since: Moment,
 }
@@ -555,7 +556,7 @@ impl State {
     /// come.
     fn serve_again_at(&self, now: Moment) -> Option<Moment> {
         let first = self.first_waiter()?;
-        let attempts_seem_to_hang = self.attempts_for(first).map(Attempt::suspect_at);
+        let attempts_seem_to_hang = self.attempts_for(first).map(PendingConnection::suspect_at);
         let attempt_may_begin = [first.patience_ends_at(), self.paused_until];
         attempts_seem_to_hang.chain(attempt_may_begin).filter(|moment| *moment > now).min()
     }
@@ -737,7 +738,7 @@ impl State {
         }
 
         let id = ConnectionId(self.next_number());
-        self.attempts.push(Attempt { id, since: now });
+        self.attempts.push(PendingConnection { id, since: now });
         self.actions.push_back(Action::Connect(id));
     }
 
@@ -770,7 +771,7 @@ impl State {
         self.busy.len() - 1
     }
 
-    fn take_attempt(&mut self, id: ConnectionId) -> Option<Attempt> {
+    fn take_attempt(&mut self, id: ConnectionId) -> Option<PendingConnection> {
         let index = self.attempts.iter().position(|attempt| attempt.id == id)?;
         Some(self.attempts.remove(index))
     }
@@ -799,7 +800,7 @@ impl State {
     }
 
     /// The attempts that a waiter counts on: not those that seemed to hang when it came.
-    fn attempts_for(&self, waiter: Waiter) -> impl Iterator<Item = &Attempt> {
+    fn attempts_for(&self, waiter: Waiter) -> impl Iterator<Item = &PendingConnection> {
         self.attempts.iter().filter(move |attempt| waiter.since < attempt.suspect_at())
     }
 
@@ -875,7 +876,7 @@ impl Ticket {
     }
 }
 
-impl Attempt {
+impl PendingConnection {
     /// From this time on, the attempt seems to hang.
     fn suspect_at(&self) -> Moment {
         self.since + SUSPECT_AFTER
