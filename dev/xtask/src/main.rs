@@ -65,7 +65,7 @@ cargo xtask: tests, checks and benchmarks of tenure
       from the git history. With --record the latest release writes its folder in dev/compat/fixtures.
   cargo xtask compat network [--cases drawn|chosen] [--store S,S…] [--faults F[,F]] [--op-timeout SECONDS] [--seed N] [--judge 76db978]
       Puts this tree and the last two releases through the same bad network, and fails if this tree is clearly worse. It takes
-      20 to 25 minutes, also as a part of a plain `compat`, and nothing else should run meanwhile. The stores are redis, quorum,
+      half an hour, also as a part of a plain `compat`, and nothing else should run meanwhile. The stores are redis, quorum,
       postgres, pgbouncer and etcd. --faults takes one fault, or two that come in a row: slow answers, a stall of all answers,
       silent or cut connections, new ones that hang, a pause of writes, a freeze of the client, and on etcd a repeat of
       requests. Write the words slow, stall, silent, cut, hang, pause, freeze and repeat. The seed (1) draws the pairs and
