@@ -6,7 +6,7 @@
 //! | `terms.rs`, `hold.rs` | a hold's options; the hold as a task sees it, which only reads |
 //! | `holds.rs` | owns the holds of a client: it passes each event to its hold, and carries the decision out |
 //! | `holds/renewing.rs`, `releasing.rs`, `passing.rs` | renewing a hold, releasing it, and passing it on within this process |
-//! | `holds/releases_under_way.rs` | the releases that a new request for the same lock must not overtake |
+//! | `holds/releases_under_way.rs` | the releases that a new request for the same lock may have to wait for |
 //! | `holds/task.rs`, `schedule.rs` | the renewal task, which sends what is due, and its timetable |
 //!
 //! It uses `base`, `record`, `telemetry` and `store`.

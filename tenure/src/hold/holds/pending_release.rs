@@ -26,8 +26,8 @@ pub(crate) struct PendingRelease {
     /// The span of the hold or the acquisition, from which the span of the release follows.
     pub(crate) span: Trace,
     pub(crate) backoff: Backoff,
-    /// It is set until the first attempt has ended. Meanwhile, the client's requests for the same lock wait for the
-    /// release.
+    /// It is set until the first attempt has ended. Meanwhile, the client's new requests for the same lock may wait for
+    /// the release.
     pub(crate) under_way: Option<ReleaseUnderWay>,
     /// The hold, whose limit on the exit stays until the store has answered. `None` for a request that has not become
     /// one.

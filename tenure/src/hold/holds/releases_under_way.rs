@@ -1,8 +1,8 @@
 //! The releases in the background whose first attempt has not ended yet, by lock.
 //!
 //! Most stores may carry out two requests of one client in any order. So a task that drops its guard and asks for the
-//! lock again has to wait for its own release. Otherwise it would find the lock busy, or enter the old hold again as
-//! its owner.
+//! lock again may overtake its own release. It would then find the lock busy, or enter the old hold again as its owner.
+//! `acquire/own_releases.rs` decides whether such a request waits for the release.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;

@@ -176,7 +176,7 @@ pub(super) async fn send(holds: &Holds, batch: Vec<PendingRelease>) {
 pub(super) fn handle_reply(holds: &Holds, mut release: PendingRelease, reply: Result<Reply>) {
     let store = &holds.store;
     let now = store.env.now();
-    // The client's new requests for the lock only wait for the first attempt.
+    // The client's new requests for the lock wait for the first attempt at most.
     release.under_way = None;
 
     // A denial is also retried, because somebody may be replacing the login or the certificate just now.

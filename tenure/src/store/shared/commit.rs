@@ -175,6 +175,7 @@ impl Verdict {
                     format!("the store does not allow this user to run {command} on {:?}", KeyForMessage(key));
                 Some(NotCommitted { error_kind: ErrorKind::Denied, metric_label: "refused", message })
             }
+            // `resolve` rolls back a transaction that is not decided yet.
             Self::Resolved => {
                 let message = "it was resolved before it was committed".to_owned();
                 Some(NotCommitted { error_kind: ErrorKind::RolledBack, metric_label: "resolved", message })
@@ -182,6 +183,7 @@ impl Verdict {
             // No earlier attempt has committed either: if one got no reply, `verdict_if_known` turns `TooLate` into an
             // error before this is called.
             Self::TooLate => {
+                // This is about the user's call of `commit`. Nothing was written.
                 let message = "it was committed too late: see outcome_retention".to_owned();
                 Some(NotCommitted { error_kind: ErrorKind::RolledBack, metric_label: "late", message })
             }

@@ -240,6 +240,7 @@ impl Watches {
             if let Wakeup::Granted(fence) = wakeup {
                 latest_fence.store(fence, Ordering::Release);
             }
+            // The stores decide together, so a grant at one of them is not yet a grant of the lock.
             return Poll::Ready(Wakeup::Changed);
         }
         Poll::Pending

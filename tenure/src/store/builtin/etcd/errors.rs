@@ -52,6 +52,7 @@ pub(super) fn explain(server: &str, prefix: &str, error: etcd_client::Error, kin
     let grant_rights = format!(
         "Grant this user's role the keys: etcdctl role grant-permission ROLE --prefix=true readwrite {prefix}/"
     );
+    // etcd uses one code for many causes, which only the message tells apart.
     let (kind, advice) = match status.code() {
         _ if needs_login(&error) => (ErrorKind::Unavailable, "Try again, which logs in again"),
         _ if says(&error, "user name is empty") => {

@@ -125,7 +125,8 @@ pub(super) fn cause(code: &str, text: &str) -> Cause {
         sqlstate::INVALID_PASSWORD => Cause::WrongLogin,
         sqlstate::INVALID_AUTHORIZATION => Cause::Refused,
         sqlstate::TOO_MANY_CONNECTIONS => Cause::Full,
-        // The program's own transaction looks in the wrong database or schema, so a migration would not help.
+        // `tenure_verify` runs in the program's own transaction, which looks in the wrong database or schema. So a
+        // migration would not help.
         sqlstate::UNDEFINED_FUNCTION if text.contains("tenure_verify") => Cause::Other,
         sqlstate::UNDEFINED_TABLE | sqlstate::UNDEFINED_FUNCTION | sqlstate::UNDEFINED_OBJECT => Cause::NeedsMigration,
         _ => Cause::Other,

@@ -113,7 +113,7 @@ impl QuorumBuilder {
         self
     }
 
-    /// How long the nodes remember the last fence of a free lock: 60 s by default, at most 24 h. It has to be longer
+    /// How long the nodes remember the last fence of a free lock: 60 s by default, 1 ms to 24 h. It has to be longer
     /// than their clocks may differ.
     pub fn retention(mut self, retention: Duration) -> Self {
         self.retention = retention;

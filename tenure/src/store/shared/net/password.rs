@@ -78,6 +78,7 @@ impl Password {
             Source::Text(text) => Ok(text.to_string()),
             // The file may be a pipe, or on a network disk that hangs.
             Source::File(path) => run_blocking_work(move || read(&path)).await,
+            // The user's code may block too, and must stay off tenure's thread.
             Source::Provider(provide) => run_user_callback(async move { provide().await }).await,
         }
     }

@@ -334,8 +334,8 @@ impl<'a> Operation<'a> {
         let needs_no_key = plan.ttl == 0;
         let has_left = was_in_lock && (is_release || needs_no_key);
 
-        // Only in these cases may a grant be due. If the operations of all waiters tried to write grants, they would
-        // only conflict.
+        // In these cases, our write may have left waiters that are due a grant. If the operations of all waiters tried
+        // to write grants, they would only conflict.
         if has_left || plan.may_leave_out_grants() {
             self.grant_waiters().await;
         }
@@ -495,7 +495,7 @@ impl<'a> Operation<'a> {
         }
 
         if plan.late_copy_may_move_hold(own.as_ref()) {
-            // Revoking the lease could then delete the key and end a valid hold, so we let the lease expire.
+            // If that copy arrives, revoking the new lease would end a valid hold. So we let the lease expire.
             return Write::Conflict;
         }
 

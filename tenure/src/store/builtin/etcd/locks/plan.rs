@@ -330,6 +330,7 @@ impl<'a> Plan<'a> {
                 // This condition also fails if the clock has no key yet.
                 conditions.push(Compare::value(&*keys.clock, CompareOp::Less, too_late_as_text));
 
+                // In etcd, a missing key has the revision zero.
                 let has_no_keys = Compare::create_revision(folder, CompareOp::Equal, 0).with_prefix();
                 conditions.push(has_no_keys);
             }

@@ -65,7 +65,7 @@ async fn finish(store: &Arc<Inner>, key: &Key, op: &Op, mut answer: String) -> R
     if is_from_fast_function {
         let row = Answer::parse(&answer)?;
         if !row.done {
-            // The statement would have gone on to call the rule, so the database lacks it.
+            // The database lacks the rule: otherwise the statement would have called it, and returned its answer.
             return Box::pin(legacy::apply(store, key, op, row)).await;
         }
 

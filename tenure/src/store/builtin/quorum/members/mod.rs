@@ -400,6 +400,7 @@ impl Inner {
     async fn spread_members(&self, membership: &Membership, snapshots: &[(usize, Snapshot)]) {
         let mut writes = Vec::new();
         for (node, snapshot) in snapshots {
+            // An `Acquire` with the id of an existing entry extends that entry.
             let id = match entry_of(membership, snapshot) {
                 None => membership.id(),
                 Some(entry) if needs_extension(entry, snapshot.now) => entry.id,
