@@ -5,6 +5,7 @@
 #![cfg(feature = "postgres")]
 #![allow(clippy::disallowed_methods, reason = "tests live in real time")]
 
+mod advisory;
 mod backup;
 #[path = "../common/mod.rs"]
 mod common;

@@ -1,0 +1,91 @@
+//! The move from advisory locks that `docs/migrate.md` describes.
+
+use tenure::{Client, WorkError};
+
+use crate::common::requests::{until, within};
+use crate::{client, database, server};
+
+async fn with_both_locks(
+    client: &tenure::Client,
+    database: &mut tokio_postgres::Client,
+    work: impl AsyncFnOnce(&tokio_postgres::Transaction<'_>) -> Result<(), tenure::WorkError>,
+) -> Result<(), tenure::WorkError> {
+    let guard = client.lock("billing").await?;
+    let mut transaction = database.transaction().await?;
+    transaction.execute("SELECT pg_advisory_xact_lock(42)", &[]).await?; // the second deployment removes this line
+    guard.verify(&mut transaction).await?;
+
+    work(&transaction).await?;
+    transaction.commit().await?;
+    Ok(())
+}
+
+/// Whether an instance that only takes the advisory lock would get it now.
+async fn old_gets_in(old: &tokio_postgres::Client) -> bool {
+    old.query_one("SELECT pg_try_advisory_xact_lock(42)", &[]).await.unwrap().get(0)
+}
+
+/// Whether an instance that only takes tenure's lock would get it now.
+async fn new_gets_in(new: &Client) -> bool {
+    let Some(guard) = new.lock("billing").try_lock().await.unwrap() else { return false };
+    guard.release().await.unwrap();
+    true
+}
+
+async fn must_not_begin(_: &tokio_postgres::Transaction<'_>) -> Result<(), WorkError> {
+    panic!("two instances are at work");
+}
+
+#[tokio::test]
+async fn an_instance_with_both_locks_excludes_the_old_and_the_new_ones() {
+    let server = server();
+    let old = database(&server).await;
+    let new = client(&server).await;
+    let between = client(&server).await;
+    let mut connection = database(&server).await;
+
+    let first = new.lock("billing").await.unwrap();
+    assert!(old_gets_in(&old).await, "a plain swap has two holders");
+
+    let release = async {
+        until("it waits for tenure's lock", async || !new.info("billing").await.unwrap().waiters.is_empty()).await;
+        first.release().await.unwrap();
+    };
+    let work = with_both_locks(&between, &mut connection, async |_| {
+        assert!(!old_gets_in(&old).await);
+        assert!(!new_gets_in(&new).await);
+        Ok(())
+    });
+    within(async { tokio::join!(work, release) }).await.0.unwrap();
+
+    assert!(old_gets_in(&old).await);
+    until("tenure's lock is released", async || new_gets_in(&new).await).await;
+}
+
+#[tokio::test]
+async fn no_work_begins_if_the_lock_was_lost_in_the_wait_for_an_old_instance() {
+    let server = server();
+    let old = database(&server).await;
+    let between = client(&server).await;
+    let mut connection = database(&server).await;
+    old.batch_execute("SELECT pg_advisory_lock(42)").await.unwrap();
+
+    let break_and_unlock = async {
+        let waiters = "SELECT FROM pg_locks WHERE locktype = 'advisory' AND NOT granted";
+        until("it waits for the advisory lock", async || old.execute(waiters, &[]).await.unwrap() == 1).await;
+        between.break_lock("billing").await.unwrap();
+        old.batch_execute("SELECT pg_advisory_unlock(42)").await.unwrap();
+    };
+    let work = with_both_locks(&between, &mut connection, must_not_begin);
+    let error = within(async { tokio::join!(work, break_and_unlock) }).await.0.unwrap_err();
+
+    assert!(error.downcast_ref().is_some_and(tenure::Error::is_lost), "{error}");
+    until("the advisory lock is released", async || old_gets_in(&old).await).await;
+}
+
+#[test]
+fn the_manual_shows_this_way_to_take_both_locks() {
+    let (_, section) = include_str!("../../../docs/migrate.md").split_once("## From advisory locks").unwrap();
+    let snippet = section.split("```").find_map(|part| part.strip_prefix("rust\n")).unwrap();
+    assert!(include_str!("advisory.rs").contains(snippet));
+}
