@@ -13,6 +13,7 @@ mod failover_drill;
 mod migration;
 mod order;
 mod resource;
+mod throttle;
 #[cfg(feature = "redis")]
 mod transfer;
 mod workers;
@@ -29,6 +30,9 @@ async fn main() -> tenure::Result<()> {
     }
     if is("workers") {
         workers::show(&store).await?;
+    }
+    if is("throttle") {
+        throttle::show(&store).await?;
     }
     if is("migration") {
         migration::show(&store).await?;

@@ -15,6 +15,8 @@ mod migration;
 mod order;
 #[path = "../../examples/recipes/resource.rs"]
 mod resource;
+#[path = "../../examples/recipes/throttle.rs"]
+mod throttle;
 #[path = "../../examples/recipes/transfer.rs"]
 mod transfer;
 #[path = "../../examples/recipes/workers.rs"]
@@ -32,6 +34,7 @@ macro_rules! recipe {
 
 recipe!(what_happens_to_one_order_happens_one_after_the_other, order);
 recipe!(no_more_workers_than_there_are_slots, workers);
+recipe!(a_reminder_is_sent_once_in_each_period, throttle);
 recipe!(a_migration_is_applied_once_and_not_under_those_that_serve, migration);
 
 #[tokio::test]
