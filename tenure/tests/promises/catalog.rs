@@ -277,7 +277,7 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
             waiting::a_dead_waiter_delays_the_others_by_its_queue_ttl_at_most:
                 "A dead waiter delays the others by its `queue_ttl` at most.", except EXPIRES_LATE;
             waiting::a_free_lock_is_never_reported_as_busy:
-                "A timeout does not report a free lock as busy, however slow the network is.", except SEMAPHORE_NEEDS_VOTES;
+                "On a slow network, a wait for a free lock can fail with `Timeout`, but its message does not call the lock busy.", except SEMAPHORE_NEEDS_VOTES;
         },
     ),
     (
