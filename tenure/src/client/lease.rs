@@ -103,8 +103,8 @@ impl Lease {
         let key = &terms.key;
         renew_late_grant(&held).await;
 
-        // This process may end right afterwards, and a quorum may still have to send the hold to some of its nodes. The
-        // lease must not expire during that wait, and stays valid if the wait is cut short.
+        // This process may end right afterwards, so `hand_over` waits until a quorum has sent the hold to its remaining
+        // nodes. The lease must not expire during that wait, and stays valid if the wait is cut short.
         let longest_wait = held.hold.remaining(store.env.now()) / 4;
         let hand_over = store.inner.hand_over(key, held.hold.shared.id);
         if longest_wait < Duration::from_millis(1) {

@@ -317,8 +317,10 @@ pub(super) fn array_of<const N: usize>(new_request: impl Fn() -> Acquire) -> [Ac
 
 /// Changes of a request.
 pub(super) trait With {
+    /// Queues for `queue_ttl` if the lock is busy. A plain request does not queue.
     fn waiting(self, queue_ttl: Duration) -> Self;
     fn ttl(self, ttl: Duration) -> Self;
+    /// The owner may have `owner_limit` requests at once.
     fn owned_by(self, owner: &Owner, owner_limit: u32) -> Self;
 }
 

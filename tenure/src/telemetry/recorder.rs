@@ -59,6 +59,7 @@ struct Handles {
     /// In the order of [`COUNTERS`]. Each has one handle for each of its outcomes, or a single one if it has no
     /// outcomes.
     counters: Vec<Vec<Counter>>,
+    /// Users' dashboards may still have the deprecated name.
     passed_on_by_old_name: Counter,
     /// In the order of [`GAUGES`].
     gauges: [Gauge; 2],

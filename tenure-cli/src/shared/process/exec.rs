@@ -49,8 +49,8 @@ pub(crate) fn run(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
         // A new session has no terminal.
         let _ = setsid();
     } else {
-        // TERM would not be enough, because nobody would be left to make sure that the command ends before the lock
-        // expires.
+        // The kernel kills this process when its parent dies. TERM would not be enough, because nobody would be left to
+        // make sure that the command ends before the lock expires.
         #[cfg(target_os = "linux")]
         let _ = nix::sys::prctl::set_pdeathsig(Signal::SIGKILL);
 

@@ -323,6 +323,7 @@ impl StoreChoice {
     async fn open_default_file(&self) -> Result<Client> {
         let path = default_path()?;
         let folder = Path::new(&path).parent().unwrap_or(Path::new("/"));
+        // With `create=all`, the library also creates the directory.
         let error = match open(&format!("{}?create=all", self.url)).await {
             Ok(client) => return Ok(client),
             Err(error) => error,

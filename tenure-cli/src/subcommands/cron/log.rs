@@ -239,6 +239,7 @@ impl Printer {
     /// for [`DROP_AFTER`].
     fn print(&self, mut line: Line) {
         while let Err(TrySendError::Full(unsent)) = self.lines.try_send(line) {
+            // If one write takes so long, nobody reads our output.
             if let Some(writing) = &mut *self.writing.lock()
                 && clock::now() - writing.since >= DROP_AFTER
             {

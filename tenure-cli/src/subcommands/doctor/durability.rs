@@ -132,7 +132,7 @@ fn check_replicas(facts: &Facts, role: Role, wanted_by_url: u64, findings: &mut 
         check_replica_lag(description, findings);
     }
 
-    // `None` if the server does not let us read its configuration.
+    // The server refuses writes with fewer replicas than this. `None` if we may not read its configuration.
     let min_replicas = facts.config("min-replicas-to-write").and_then(|text| text.parse::<u64>().ok());
     if count == 0 {
         check_without_replica(role, min_replicas.unwrap_or(0), findings);

@@ -46,6 +46,7 @@ pub(super) async fn check(
             return Ok(has_notes);
         }
 
+        // The answer has the next cursor, and a list of keys.
         cursor = answer.items().first().map(RedisValue::text).unwrap_or_default();
         let keys = answer.items().get(1).map(RedisValue::items).unwrap_or_default();
         let (lock_keys, other_keys): (Vec<String>, Vec<String>) =

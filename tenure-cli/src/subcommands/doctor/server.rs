@@ -14,7 +14,7 @@ const PINGS: usize = 10;
 /// A slower answer is a warning. It is the default node_timeout of a quorum.
 const SLOW: Duration = Duration::from_millis(250);
 
-/// The role of a server, which decides how durable it must be.
+/// The role of a Redis server: whether another can stand in for it. That decides how durable it must be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Role {
     /// Nothing replaces it.

@@ -66,6 +66,7 @@ async fn refusal_of_cluster(seeds: &[Server], limit: Duration) -> Option<String>
     let ranges = within(limit, ask_any(seeds, &["CLUSTER", "SLOTS"])).await?;
 
     let mut masters = Vec::new();
+    // A range only has the address of its master, so the login comes from the first seed.
     for range in ranges.items() {
         if let [_first_slot, _last_slot, address, ..] = range.items()
             && let Some(master) = server_at(&seeds[0], address)

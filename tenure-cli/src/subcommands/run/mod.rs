@@ -100,7 +100,7 @@ async fn lock_and_run(store: &StoreChoice, options: &Options, out: Output) -> Re
         never = Hook::serve(hook.as_ref()) => match never {},
     };
 
-    // The thread prints its last lines and ends when `writer` is dropped.
+    // The thread prints its last lines and ends when `writer` is dropped. The hook borrows it, and so goes first.
     drop(hook);
     drop(writer);
     let _ = writer_thread.join();

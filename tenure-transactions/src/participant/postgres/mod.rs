@@ -400,7 +400,7 @@ impl Participant for PostgresParticipant {
     }
 
     async fn forget(&self, branch: &Branch) -> Result<()> {
-        // After a week without use, no late message for a lock is still on its way.
+        // Deletes the locks that have only finished shares and were unused for a week. No message arrives that late.
         const DELETE_UNUSED_LOCKS: &str = "WITH gone AS (DELETE FROM tenure_share_fence AS f WHERE participant = $1
                 AND used < now() - interval '7 days' AND NOT EXISTS (SELECT FROM tenure_share AS s
                     WHERE s.participant = f.participant AND s.lock = f.lock AND s.finished IS NULL)

@@ -41,6 +41,7 @@ pub(super) fn context_of_process() -> Result<Context> {
     };
 
     let json = serde_json::to_string(&context).map_err(|error| unusable(&context.files, &error.to_string()))?;
+    // Only the first choice is saved.
     let _ = CONTEXT.set(json);
     Ok(context)
 }

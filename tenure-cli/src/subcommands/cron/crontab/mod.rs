@@ -159,6 +159,7 @@ fn read_file(path: &Path) -> Result<Vec<u8>, String> {
     let cannot_read = |error: io::Error| format!("cannot read the crontab: {error}");
     let file = File::open(path).map_err(cannot_read)?;
     let mut bytes = Vec::new();
+    // The extra byte shows whether the file is too large.
     file.take(FILE_MAX + 1).read_to_end(&mut bytes).map_err(cannot_read)?;
 
     if bytes.len() as u64 > FILE_MAX {
