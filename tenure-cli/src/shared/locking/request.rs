@@ -41,7 +41,7 @@ pub(crate) struct Request {
     pub(crate) busy_code: u8,
 
     /// Why the lock is held, in a few words that others see [default: in GitHub Actions, GitLab and Jenkins, the job's
-    /// link]
+    /// URL]
     #[arg(long, value_name = "TEXT", value_parser = short_text)]
     pub(crate) purpose: Option<String>,
 

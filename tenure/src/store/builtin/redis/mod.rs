@@ -144,9 +144,9 @@ use self::url::Config;
 /// has the key `prefix:quorum`. If it is missing, the server has lost its data. These keys do not expire, nor do the
 /// notes of jobs, `prefix:note:{name}`.
 ///
-/// # Rights
+/// # ACL permissions
 ///
-/// These rights are sufficient. Only listings need `+scan`, and locks need all others. `tenure` is the prefix:
+/// These permissions are sufficient. Only listings need `+scan`, and locks need all others. `tenure` is the prefix:
 ///
 /// ```text
 /// ACL SETUSER locks on >password resetchannels ~tenure:* &tenure:inbox:* +evalsha +script|load +publish +subscribe
