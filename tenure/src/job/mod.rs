@@ -7,35 +7,12 @@
 //! An *attempt* is one start of the work for a slot. Slots that did not run are recorded as *gaps*. An *alert* reports
 //! a failed attempt or missed slots. A *lasting error* is one that waiting cannot help with, so it ends the schedule.
 
-mod account;
-mod alert;
 mod alerts;
-mod attempt;
-#[cfg(feature = "calendar")]
-mod calendar;
-mod clock;
-mod companion;
-mod forget;
-mod gaps;
-mod history;
-mod holder;
-mod info;
-mod kept;
-mod marks;
-mod next;
-mod obstacle;
-mod pause;
+mod operator;
 mod plan;
-mod retry;
-mod run;
-mod schedule;
-mod scheduler;
-mod slot;
-mod source;
-mod state;
-mod trigger;
-mod wake;
-mod zone_data;
+mod running;
+mod stored;
+mod time;
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -48,18 +25,20 @@ use futures_util::future::{BoxFuture, FusedFuture};
 use tenure_fence::Fence;
 use tokio::sync::Notify;
 
-pub use self::gaps::{Gap, GapReason};
-pub use self::history::History;
-pub use self::info::{JobInfo, RunInfo, RunResult};
-pub use self::next::Skip;
-pub use self::pause::PauseInfo;
+use self::operator::{forget, retry, trigger};
 use self::plan::Plan;
-use self::run::make_attempt;
-pub use self::run::{Outcome, Run};
-use self::schedule::Schedule;
-use self::scheduler::{LONGEST_SLEEP, Notice, Scheduler};
-use self::slot::Slot;
-pub use self::source::Source;
+pub use self::running::next::Skip;
+use self::running::run::make_attempt;
+pub use self::running::run::{Outcome, Run};
+use self::running::scheduler::{LONGEST_SLEEP, Notice, Scheduler};
+use self::running::slot::Slot;
+pub use self::stored::gaps::{Gap, GapReason};
+pub use self::stored::history::History;
+pub use self::stored::info::{JobInfo, RunInfo, RunResult};
+use self::stored::pause;
+pub use self::stored::pause::PauseInfo;
+pub use self::stored::source::Source;
+use self::time::schedule::Schedule;
 #[cfg(doc)]
 use crate::base::error::ErrorKind;
 use crate::base::error::{Result, invalid};
@@ -76,14 +55,14 @@ use crate::leader::work::{Severity, exclusive_lock, log_end};
 /// For the command, which holds the lock and runs the work itself. Any version may change it.
 #[cfg(feature = "internals")]
 pub mod internals {
-    pub use super::alert::Alert;
     pub use super::alerts::Alerts;
-    pub use super::attempt::Attempt;
-    pub use super::marks::RETRIES;
+    pub use super::alerts::alert::Alert;
+    pub use super::alerts::marks::RETRIES;
     pub use super::plan::Plan;
-    pub use super::schedule::Schedule;
-    pub use super::scheduler::{Notice, Scheduler, longest_outage};
-    pub use super::slot::{Skipped, Slot};
+    pub use super::running::attempt::Attempt;
+    pub use super::running::scheduler::{Notice, Scheduler, longest_outage};
+    pub use super::running::slot::{Skipped, Slot};
+    pub use super::time::schedule::Schedule;
 }
 
 impl Client {

@@ -5,9 +5,9 @@
 use std::time::Duration;
 
 use super::alerts::Alerts;
-use super::companion::is_companion;
-use super::schedule::Schedule;
-use super::state::{MAX_ATTEMPTS, State, check_has_notes};
+use super::stored::companion::is_companion;
+use super::stored::state::{MAX_ATTEMPTS, State, check_has_notes};
+use super::time::schedule::Schedule;
 use crate::base::backoff::Backoff;
 use crate::base::env::Env;
 use crate::base::error::{Result, invalid};

@@ -10,8 +10,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::alert::{Alert, Id, Kind, Position};
-use super::clock::micros;
-use super::info::{RunInfo, RunResult};
+use crate::job::stored::info::{RunInfo, RunResult};
+use crate::job::time::clock::micros;
 use crate::record::Micros;
 
 /// The pauses after each try but the last, if the hook fails.
@@ -29,7 +29,7 @@ const MAX_OPEN: usize = 16;
 
 /// Which entries of the history have been reported: all that a machine has seen, unless they are still open.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(super) struct Marks {
+pub(in crate::job) struct Marks {
     seen: Seen,
     open: Vec<Open>,
 }
@@ -265,9 +265,9 @@ mod tests {
     use super::*;
     use crate::base::key::Key;
     use crate::client::info::to_system_time;
-    use crate::job::gaps::{Gap, GapReason};
-    use crate::job::history::History;
-    use crate::job::state::Record;
+    use crate::job::stored::gaps::{Gap, GapReason};
+    use crate::job::stored::history::History;
+    use crate::job::stored::state::Record;
 
     /// An alert of each kind: an interrupted attempt, a gap at the slot 20, and a run in the future.
     fn alerts() -> Vec<Alert> {

@@ -7,11 +7,9 @@ use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
-use super::clock::{Clock, MAX_SKEW};
 use super::companion::{Companion, Part, ReadFor, fits, unless_its_server_is_down};
 use super::gaps::{Entry, Fallback, GapReason, Gaps};
 use super::kept::Kept;
-use super::schedule::Schedule;
 use super::state::{MAX_ROUNDS, MAX_TEXT, State, Timetable, contended, unreadable};
 use super::{holder, wake};
 use crate::base::error::{Result, invalid};
@@ -19,12 +17,14 @@ use crate::base::key::Key;
 use crate::base::system::host_name;
 use crate::client::client::Client;
 use crate::client::info::to_system_time;
+use crate::job::time::clock::{Clock, MAX_SKEW};
+use crate::job::time::schedule::Schedule;
 use crate::record::Micros;
 
 /// The longest pause with an end.
 const LONGEST_TIMED_PAUSE: Duration = Duration::from_secs(36_500 * 86_400);
 /// Stands for the end of a pause that lasts until the job is resumed.
-pub(super) const UNTIL_RESUMED: Micros = Micros::MAX;
+pub(in crate::job) const UNTIL_RESUMED: Micros = Micros::MAX;
 
 /// Why and for how long a job is paused. Anybody who can write to the store can have written its texts.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,7 +42,7 @@ pub struct PauseInfo {
 
 /// The latest pause, which may have ended. The default says that there was none.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Pause {
+pub(in crate::job) struct Pause {
     reason: String,
     host: String,
     since: Micros,
@@ -53,7 +53,7 @@ pub(super) struct Pause {
 }
 
 impl Pause {
-    pub(super) async fn read(client: &Client, key: &Key, state: &State, purpose: ReadFor) -> Result<Self> {
+    pub(in crate::job) async fn read(client: &Client, key: &Key, state: &State, purpose: ReadFor) -> Result<Self> {
         match unless_its_server_is_down(client, key, || Companion::read(client, key, Part::Pause, purpose)).await? {
             Some(stored) if stored.is_damaged => Err(unreadable(key)),
             Some(stored) => Ok(stored.data),
@@ -72,7 +72,7 @@ impl Pause {
     }
 
     /// The time that it covers, which is empty if there was no pause.
-    pub(super) fn span(&self) -> Range<Micros> {
+    pub(in crate::job) fn span(&self) -> Range<Micros> {
         let end = match self.until {
             Some(until) => until,
             None if self.is_active => UNTIL_RESUMED,
@@ -82,7 +82,7 @@ impl Pause {
     }
 
     /// Whether the job is overdue in spite of this pause.
-    pub(super) fn is_job_overdue(&self, state: &State, now: Micros) -> bool {
+    pub(in crate::job) fn is_job_overdue(&self, state: &State, now: Micros) -> bool {
         if self.lasts_at(now) {
             return false;
         }
@@ -126,7 +126,7 @@ impl Pause {
     }
 
     /// `None` if the job is not paused at that time.
-    pub(super) fn active_at(&self, now: Micros) -> Option<PauseInfo> {
+    pub(in crate::job) fn active_at(&self, now: Micros) -> Option<PauseInfo> {
         if !self.lasts_at(now) {
             return None;
         }
@@ -140,7 +140,7 @@ impl Pause {
 }
 
 /// Stores a pause that begins now, in place of an earlier one. Without a `duration`, it lasts until the job is resumed.
-pub(super) async fn pause(client: &Client, key: &Key, reason: &str, duration: Option<Duration>) -> Result<()> {
+pub(in crate::job) async fn pause(client: &Client, key: &Key, reason: &str, duration: Option<Duration>) -> Result<()> {
     if duration.is_some_and(|duration| duration.is_zero() || duration > LONGEST_TIMED_PAUSE) {
         return Err(invalid(
             "the pause is too short or too long: give more than 0s and at most 36500d, or no duration",
@@ -219,7 +219,7 @@ async fn record_gaps_of_last_pause(client: &Client, key: &Key, now: Micros) -> R
 }
 
 /// Ends the pause now, and wakes the job's schedulers. Returns whether the job was paused.
-pub(super) async fn resume(client: &Client, key: &Key) -> Result<bool> {
+pub(in crate::job) async fn resume(client: &Client, key: &Key) -> Result<bool> {
     let now = Clock::of_store(client, key).await?.now();
     let end_pause = |stored: &Companion<Pause>| {
         // A stored pause that cannot be parsed stops the job too, so we replace it.

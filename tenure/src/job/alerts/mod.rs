@@ -1,12 +1,17 @@
-//! Gives each [alert](super::alert) to one machine, until a report has succeeded.
+//! Gives each [`alert`] to one machine, until a report has succeeded.
 //!
 //! A machine reports an alert to its log or to a *hook*, which is a command of the user. It first *claims* the alert,
 //! so that no other machine reports it at the same time. Each claim begins a *try*, which is one call of the hook.
 //!
-//! If the store refuses to write the [marks](super::marks), each machine keeps its own, because several reports are
+//! If the store refuses to write the [`marks`], each machine keeps its own, because several reports are
 //! better than none.
+//!
+//! This folder uses `stored` and `time`.
 
 #![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports some of this"))]
+
+pub(super) mod alert;
+pub(super) mod marks;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -14,15 +19,15 @@ use std::time::Duration;
 use serde_json::Value;
 use tokio::sync::Notify;
 
-use super::alert::Alert;
-use super::clock::{Clock, MAX_SKEW};
-use super::companion::{Companion, Part, ReadFor, unless_its_server_is_down};
-use super::gaps::Gaps;
-use super::history::{History, Pages, read_failure};
-use super::info::{RunInfo, observe};
-use super::kept::Kept;
-use super::marks::{Claim, Marks, Reporter, TryEnd};
-use super::state::{Record, State};
+use self::alert::Alert;
+use self::marks::{Claim, Marks, Reporter, TryEnd};
+use super::stored::companion::{Companion, Part, ReadFor, unless_its_server_is_down};
+use super::stored::gaps::Gaps;
+use super::stored::history::{History, Pages, read_failure};
+use super::stored::info::{RunInfo, observe};
+use super::stored::kept::Kept;
+use super::stored::state::{Record, State};
+use super::time::clock::{Clock, MAX_SKEW};
 use crate::base::env::{Env, Moment};
 use crate::base::error::Result;
 use crate::base::key::Key;

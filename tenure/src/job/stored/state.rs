@@ -19,92 +19,92 @@ use std::ops::Not;
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
-use super::clock::{MAX_SKEW, timestamp};
 use crate::base::error::{Error, ErrorKind, Result, invalid};
 use crate::base::key::Key;
 use crate::client::client::Client;
+use crate::job::time::clock::{MAX_SKEW, timestamp};
 use crate::record::{Micros, RequestId};
 use crate::store::{Note, NoteStore, Store, ask};
 
 /// The most attempts for a slot, without retries.
-pub(super) const MAX_ATTEMPTS: u32 = 1_000;
+pub(in crate::job) const MAX_ATTEMPTS: u32 = 1_000;
 /// Each retry or trigger adds a microsecond to the stored slot, which must stay before the next slot. The shortest
 /// period is 10 ms.
-pub(super) const MAX_RETRIES: Micros = 9_999;
+pub(in crate::job) const MAX_RETRIES: Micros = 9_999;
 /// The value of [`Record::attempts`] that marks a run which an operator has triggered outside the schedule.
-pub(super) const TRIGGERED: u32 = 0;
+pub(in crate::job) const TRIGGERED: u32 = 0;
 /// The value of [`Timetable::since`] once a slot of the schedule has begun.
-pub(super) const SLOT_HAS_BEGUN: Micros = 0;
+pub(in crate::job) const SLOT_HAS_BEGUN: Micros = 0;
 /// The value of [`Timetable::since`] which only says that no slot of the schedule has begun, and names no time.
-pub(super) const START_UNKNOWN: Micros = 1;
+pub(in crate::job) const START_UNKNOWN: Micros = 1;
 /// The longest cause of a failure, and the longest reason for a pause, in characters.
-pub(super) const MAX_TEXT: usize = 200;
+pub(in crate::job) const MAX_TEXT: usize = 200;
 /// How often a change is tried while other writes come first.
-pub(super) const MAX_ROUNDS: u32 = 16;
+pub(in crate::job) const MAX_ROUNDS: u32 = 16;
 /// The cause of an attempt that recorded no end.
-pub(super) const INTERRUPTED: &str = "its process died or was cut off";
+pub(in crate::job) const INTERRUPTED: &str = "its process died or was cut off";
 
 /// The value of a job's note, as JSON. Later versions may add fields.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(super) struct State {
+pub(in crate::job) struct State {
     #[serde(flatten)]
-    pub(super) timetable: Timetable,
-    pub(super) run: Option<Record>,
+    pub(in crate::job) timetable: Timetable,
+    pub(in crate::job) run: Option<Record>,
     /// When the last successful run ended.
-    pub(super) success: Option<Micros>,
+    pub(in crate::job) success: Option<Micros>,
     /// While `run` has no end: why the attempt before it failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) previous_failure: Option<String>,
+    pub(in crate::job) previous_failure: Option<String>,
     /// Whether an operator has allowed one more attempt. The next attempt that begins uses it up.
     #[serde(default, skip_serializing_if = "Not::not")]
-    pub(super) retry: bool,
+    pub(in crate::job) retry: bool,
     /// Until this time, a scheduler may start one run outside the schedule.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) trigger: Option<Micros>,
+    pub(in crate::job) trigger: Option<Micros>,
     /// A copy of the end of the [pause](super::pause), for a ring or a cluster in which the server of the pause is
     /// down.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) paused_until: Option<Micros>,
-    pub(super) revision: u32,
+    pub(in crate::job) paused_until: Option<Micros>,
+    pub(in crate::job) revision: u32,
 }
 
 /// The schedule, and when the job is expected to run.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(super) struct Timetable {
-    pub(super) schedule: String,
+pub(in crate::job) struct Timetable {
+    pub(in crate::job) schedule: String,
     /// A scheduler begins with the first slot after this time. Two values are no times: [`SLOT_HAS_BEGUN`] and
     /// [`START_UNKNOWN`].
-    pub(super) since: Micros,
+    pub(in crate::job) since: Micros,
     /// The first slot that has not begun. With this and `overdue`, a reader needs no calendar.
-    pub(super) next: Micros,
+    pub(in crate::job) next: Micros,
     /// After this time, the job is overdue if the slot `next` has not begun.
-    pub(super) overdue: Micros,
+    pub(in crate::job) overdue: Micros,
 }
 
 /// One attempt.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(super) struct Record {
+pub(in crate::job) struct Record {
     /// The slot plus `retries` microseconds. A retry needs a higher version, and no step is higher than a success, so
     /// the retry raises the slot's part of the version. Clients of 0.1.1 take it for a later slot, and start nothing.
     #[serde(rename = "slot")]
-    pub(super) position: Micros,
+    pub(in crate::job) position: Micros,
     /// How many retries and triggers an operator has added to the slot.
     #[serde(default, skip_serializing_if = "is_zero")]
-    pub(super) retries: Micros,
-    pub(super) attempt: u32,
+    pub(in crate::job) retries: Micros,
+    pub(in crate::job) attempt: u32,
     /// The attempts that the slot may get. 0 marks a triggered run, which is stored like a retry of the attempt before
     /// it. A new field could not mark it, because earlier releases would drop that field.
-    pub(super) attempts: u32,
+    pub(in crate::job) attempts: u32,
     /// The id of the request that holds the lock for it.
-    pub(super) request: String,
-    pub(super) fence: u64,
-    pub(super) host: String,
-    pub(super) pid: u32,
-    pub(super) started: Micros,
-    pub(super) ended: Option<Micros>,
-    pub(super) exit_code: Option<u8>,
+    pub(in crate::job) request: String,
+    pub(in crate::job) fence: u64,
+    pub(in crate::job) host: String,
+    pub(in crate::job) pid: u32,
+    pub(in crate::job) started: Micros,
+    pub(in crate::job) ended: Option<Micros>,
+    pub(in crate::job) exit_code: Option<u8>,
     /// Why it failed.
-    pub(super) error: Option<String>,
+    pub(in crate::job) error: Option<String>,
 }
 
 fn is_zero(number: &Micros) -> bool {
@@ -113,34 +113,34 @@ fn is_zero(number: &Micros) -> bool {
 
 /// Identifies an attempt. Later attempts have higher ids, also after a clock was set back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct AttemptId {
-    pub(super) fence: u64,
-    pub(super) attempt: u32,
+pub(in crate::job) struct AttemptId {
+    pub(in crate::job) fence: u64,
+    pub(in crate::job) attempt: u32,
 }
 
 /// The numbers of an attempt as users see them. For a triggered run, they differ from the stored ones.
-pub(super) struct ShownNumbers {
-    pub(super) slot: Micros,
-    pub(super) attempt: u32,
-    pub(super) attempts: u32,
+pub(in crate::job) struct ShownNumbers {
+    pub(in crate::job) slot: Micros,
+    pub(in crate::job) attempt: u32,
+    pub(in crate::job) attempts: u32,
 }
 
 impl Record {
-    pub(super) fn slot(&self) -> Micros {
+    pub(in crate::job) fn slot(&self) -> Micros {
         self.position.saturating_sub(self.retries)
     }
 
-    pub(super) fn is_triggered(&self) -> bool {
+    pub(in crate::job) fn is_triggered(&self) -> bool {
         self.attempts == TRIGGERED
     }
 
     /// Whether a trigger is used up by this attempt. Between two attempts at a slot, a trigger only starts the next
     /// attempt sooner.
-    pub(super) fn answers_trigger(&self) -> bool {
+    pub(in crate::job) fn answers_trigger(&self) -> bool {
         self.is_triggered() || self.attempt > 1
     }
 
-    pub(super) fn shown_numbers(&self) -> ShownNumbers {
+    pub(in crate::job) fn shown_numbers(&self) -> ShownNumbers {
         if self.is_triggered() {
             // Its start serves as its slot, so that the slot is unique.
             ShownNumbers { slot: self.started, attempt: 1, attempts: 1 }
@@ -150,21 +150,21 @@ impl Record {
     }
 
     /// Names the attempt in the detail of a gap.
-    pub(super) fn describe(&self) -> String {
+    pub(in crate::job) fn describe(&self) -> String {
         format!("the run that began at {:.0} on {:?}", timestamp(self.started), self.host)
     }
 
     /// The request that holds the job's lock while the attempt runs.
-    pub(super) fn holder(&self) -> Option<RequestId> {
+    pub(in crate::job) fn holder(&self) -> Option<RequestId> {
         RequestId::parse(&self.request).map(RequestId::without_attempt)
     }
 
-    pub(super) fn id(&self) -> AttemptId {
+    pub(in crate::job) fn id(&self) -> AttemptId {
         AttemptId { fence: self.fence, attempt: self.attempt }
     }
 
     /// The id alone is not enough: if the lock fails, two machines may have the same fence, but never the same request.
-    pub(super) fn is_same_attempt_by_same_holder(&self, other: &Self) -> bool {
+    pub(in crate::job) fn is_same_attempt_by_same_holder(&self, other: &Self) -> bool {
         self.request == other.request && self.id() == other.id()
     }
 
@@ -178,29 +178,29 @@ impl Record {
         if self.ended.is_some() { began + 1 } else { began }
     }
 
-    pub(super) fn has_succeeded(&self) -> bool {
+    pub(in crate::job) fn has_succeeded(&self) -> bool {
         self.ended.is_some() && self.error.is_none()
     }
 
     /// Why an attempt that no longer holds the lock has not succeeded.
-    pub(super) fn failure(&self) -> Option<String> {
+    pub(in crate::job) fn failure(&self) -> Option<String> {
         if self.ended.is_some() { self.error.clone() } else { Some(INTERRUPTED.to_owned()) }
     }
 }
 
 impl State {
     /// Whether the last run had a wrong clock, so that its slot is in the future.
-    pub(super) fn has_future_run(&self, now: Micros) -> bool {
+    pub(in crate::job) fn has_future_run(&self, now: Micros) -> bool {
         let horizon = now + MAX_SKEW.as_micros() as Micros;
         self.run.as_ref().is_some_and(|run| run.slot() > horizon)
     }
 
     /// Whether a trigger waits for a run, and has not expired.
-    pub(super) fn has_trigger_at(&self, now: Micros) -> bool {
+    pub(in crate::job) fn has_trigger_at(&self, now: Micros) -> bool {
         self.trigger.is_some_and(|until| now < until)
     }
 
-    pub(super) fn version(&self) -> u128 {
+    pub(in crate::job) fn version(&self) -> u128 {
         let revision = u128::from(self.revision);
         let Some(run) = &self.run else { return revision };
         (u128::from(run.position) << 64) | (u128::from(run.step()) << 32) | revision
@@ -239,31 +239,31 @@ impl State {
         }
     }
 
-    pub(super) async fn read(client: &Client, key: &Key) -> Result<Option<Self>> {
+    pub(in crate::job) async fn read(client: &Client, key: &Key) -> Result<Option<Self>> {
         let note = with_notes(client, key, |notes, key| notes.get(key)).await?;
         note.map(|note| Self::decode(key, &note)).transpose()
     }
 
     /// The same for display. It needs no right to write.
-    pub(super) async fn peek(client: &Client, key: &Key) -> Result<Option<Self>> {
+    pub(in crate::job) async fn peek(client: &Client, key: &Key) -> Result<Option<Self>> {
         let note = with_notes(client, key, |notes, key| notes.peek(key)).await?;
         note.map(|note| Self::decode(key, &note)).transpose()
     }
 
     /// Writes it, unless the store has a later state. Returns what is stored now.
-    pub(super) async fn write_if_newer(&self, client: &Client, key: &Key) -> Result<Self> {
+    pub(in crate::job) async fn write_if_newer(&self, client: &Client, key: &Key) -> Result<Self> {
         let note = self.clone().encode()?;
         let stored = raise_note(client, key, note).await?;
         Self::decode(key, &stored)
     }
 
     /// Writes it as the next revision. Returns what is stored now, which lacks the change if another write came first.
-    pub(super) async fn write_revision(self, client: &Client, key: &Key) -> Result<Self> {
+    pub(in crate::job) async fn write_revision(self, client: &Client, key: &Key) -> Result<Self> {
         Self { revision: self.revision.saturating_add(1), ..self }.write_if_newer(client, key).await
     }
 
     /// The state of a job that an operator wants to change.
-    pub(super) async fn read_existing(client: &Client, key: &Key) -> Result<Self> {
+    pub(in crate::job) async fn read_existing(client: &Client, key: &Key) -> Result<Self> {
         let unknown = || invalid(format!("there is no job {key:?}: `tenure jobs` lists the jobs of this store"));
         Self::read(client, key).await?.ok_or_else(unknown)
     }
@@ -271,7 +271,7 @@ impl State {
 
 /// Runs `operation` on the store's notes for that key. The time limit is the client's `op_timeout`, and grows while the
 /// store is slow. If the server hangs up, `operation` is called a second time. Fails if the store has no notes.
-pub(super) async fn with_notes<T: Send + 'static>(
+pub(in crate::job) async fn with_notes<T: Send + 'static>(
     client: &Client,
     key: &Key,
     operation: impl for<'a> Fn(&'a dyn NoteStore, &'a Key) -> BoxFuture<'a, Result<T>> + Send + Sync + 'static,
@@ -289,7 +289,7 @@ pub(super) async fn with_notes<T: Send + 'static>(
 }
 
 /// See [`NoteStore::raise`].
-pub(super) async fn raise_note(client: &Client, key: &Key, note: Note) -> Result<Note> {
+pub(in crate::job) async fn raise_note(client: &Client, key: &Key, note: Note) -> Result<Note> {
     with_notes(client, key, move |notes, key| {
         let note = note.clone();
         Box::pin(async move { notes.raise(key, &note).await })
@@ -297,24 +297,24 @@ pub(super) async fn raise_note(client: &Client, key: &Key, note: Note) -> Result
     .await
 }
 
-pub(super) fn unreadable(key: &Key) -> Error {
+pub(in crate::job) fn unreadable(key: &Key) -> Error {
     let fix = "If no newer version of tenure wrote it, delete it with `tenure jobs forget`";
     Error::new(ErrorKind::Corrupt, format!("the state of the job {key:?} cannot be read. {fix}"))
 }
 
-pub(super) fn is_unreadable(error: &Error) -> bool {
+pub(in crate::job) fn is_unreadable(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::Foreign)
 }
 
 /// The error of a change that lost against other writes [`MAX_ROUNDS`] times.
-pub(super) fn contended(key: &Key) -> Error {
+pub(in crate::job) fn contended(key: &Key) -> Error {
     let message = format!("the job {key:?} was not changed, because others keep changing it. Try again");
     Error::new(ErrorKind::Unavailable, message)
 }
 
 /// At most so many characters of the text. It leaves out the middle, because a chain of errors ends with the root
 /// cause.
-pub(super) fn shorten(text: &str, max_chars: usize) -> String {
+pub(in crate::job) fn shorten(text: &str, max_chars: usize) -> String {
     let length = text.chars().count();
     if length <= max_chars {
         return text.to_owned();
@@ -328,12 +328,12 @@ pub(super) fn shorten(text: &str, max_chars: usize) -> String {
     head.chain(['…']).chain(tail).collect()
 }
 
-pub(super) fn check_has_notes(client: &Client) -> Result<()> {
+pub(in crate::job) fn check_has_notes(client: &Client) -> Result<()> {
     notes_of(&**client.store())?;
     Ok(())
 }
 
-pub(super) fn notes_of(store: &dyn Store) -> Result<&dyn NoteStore> {
+pub(in crate::job) fn notes_of(store: &dyn Store) -> Result<&dyn NoteStore> {
     store.note_store().ok_or_else(|| {
         let fix = "Use another store, or implement `Store::note_store`";
         let kind = store.capabilities().kind;

@@ -17,17 +17,20 @@ use crate::client::client::Client;
 use crate::record::Micros;
 use crate::store::Note;
 
+/// Users filter their logs by this name, so it does not follow the module's path.
+const LOG_TARGET: &str = "tenure::job::companion";
+
 const PREFIX: &str = "tenure-job:";
 /// A time in the year 2255.
 const NEVER: Micros = 9_000_000_000_000_000;
 /// The most pages of a history.
-pub(super) const PAGES: usize = 6;
+pub(in crate::job) const PAGES: usize = 6;
 /// How often a companion's server must fail, while its job's server answers, before it counts as down.
 const FAILURES_UNTIL_DOWN: u32 = 2;
 
 /// Which of a job's companions.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Part {
+pub(in crate::job) enum Part {
     Pause,
     Failure,
     Page(usize),
@@ -46,7 +49,7 @@ pub(super) enum Part {
 impl Part {
     /// The name of this companion's note, such as `tenure-job:NAME:HASH:pause`. A key is limited in length, so `NAME`
     /// is only the first 48 characters of the job's name, and the hash identifies the job.
-    pub(super) fn key(self, job: &Key) -> Key {
+    pub(in crate::job) fn key(self, job: &Key) -> Key {
         let name = job.as_str();
         let hash = hash(job);
         let part = match self {
@@ -66,18 +69,18 @@ impl Part {
     }
 }
 
-pub(super) fn hash(job: &Key) -> u128 {
+pub(in crate::job) fn hash(job: &Key) -> u128 {
     SipHasher13::new().hash(job.as_str().as_bytes()).as_u128()
 }
 
 /// Whether the name has the form of a companion's, with any part.
-pub(super) fn is_companion(key: &Key) -> bool {
+pub(in crate::job) fn is_companion(key: &Key) -> bool {
     let Some(rest) = key.as_str().strip_prefix(PREFIX) else { return false };
     let Some(hash) = rest.rsplit(':').nth(1) else { return false };
     hash.len() == 32 && hash.bytes().all(|digit| digit.is_ascii_hexdigit())
 }
 
-pub(super) async fn remove_all(client: &Client, job: &Key) -> Result<()> {
+pub(in crate::job) async fn remove_all(client: &Client, job: &Key) -> Result<()> {
     let parts = [Part::Pause, Part::Failure, Part::Gaps, Part::Claims, Part::Reported, Part::Logged, Part::Source];
     let pages = (0..PAGES).map(Part::Page);
     let keys: Vec<Key> = parts.into_iter().chain(pages).map(|part| part.key(job)).collect();
@@ -85,13 +88,13 @@ pub(super) async fn remove_all(client: &Client, job: &Key) -> Result<()> {
     Ok(())
 }
 
-pub(super) async fn remove(client: &Client, key: &Key) -> Result<()> {
+pub(in crate::job) async fn remove(client: &Client, key: &Key) -> Result<()> {
     with_notes(client, key, |notes, key| notes.remove(key)).await
 }
 
 /// The result of a request for a companion, or `None` if only its server is down. In a ring or a cluster, a companion
 /// may be on another server than its job, and that server must not stop the job.
-pub(super) async fn unless_its_server_is_down<T, F>(
+pub(in crate::job) async fn unless_its_server_is_down<T, F>(
     client: &Client,
     job: &Key,
     ask: impl Fn() -> F,
@@ -114,7 +117,11 @@ where
 
 /// Calls `write`, which writes a part of the job's history. If that fails, this logs a warning and returns `None`,
 /// because the job goes on without its history. Only an outage of the whole store is an error.
-pub(super) async fn try_write_history<T, F>(client: &Client, job: &Key, write: impl Fn() -> F) -> Result<Option<T>>
+pub(in crate::job) async fn try_write_history<T, F>(
+    client: &Client,
+    job: &Key,
+    write: impl Fn() -> F,
+) -> Result<Option<T>>
 where
     F: Future<Output = Result<T>>,
 {
@@ -126,13 +133,13 @@ where
         Err(error) => error.to_string(),
     };
 
-    tracing::warn!(lock = job.as_str(), %error, "the job's history may be incomplete");
+    tracing::warn!(target: LOG_TARGET, lock = job.as_str(), %error, "the job's history may be incomplete");
     Ok(None)
 }
 
 /// What the caller does with the value that it reads.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum ReadFor {
+pub(in crate::job) enum ReadFor {
     /// The caller acts on the value.
     Decision,
     /// The caller only shows the value. Such a read needs no right to write.
@@ -141,12 +148,12 @@ pub(super) enum ReadFor {
 
 /// A companion as it was read.
 #[derive(Debug)]
-pub(super) struct Companion<T> {
+pub(in crate::job) struct Companion<T> {
     key: Key,
     version: u128,
     /// The default if the note does not exist or is damaged.
-    pub(super) data: T,
-    pub(super) is_damaged: bool,
+    pub(in crate::job) data: T,
+    pub(in crate::job) is_damaged: bool,
 }
 
 /// The value of a companion. The fields before `data` make it a job's state for clients of 0.1.1.
@@ -171,24 +178,24 @@ fn encode<T: Serialize>(revision: u32, data: &T) -> Vec<u8> {
 }
 
 /// Whether the data fits into a companion.
-pub(super) fn fits(data: &impl Serialize) -> bool {
+pub(in crate::job) fn fits(data: &impl Serialize) -> bool {
     fits_with_spare(data, 0)
 }
 
 /// The same, with so many bytes to spare.
-pub(super) fn fits_with_spare(data: &impl Serialize, spare: usize) -> bool {
+pub(in crate::job) fn fits_with_spare(data: &impl Serialize, spare: usize) -> bool {
     let longest_revision = u32::MAX;
     encode(longest_revision, data).len() + spare <= Note::MAX
 }
 
 /// The data with the longest texts that fit into a companion. `shortened` makes the data for a limit of characters in
 /// each text.
-pub(super) fn shorten_to_fit<T: Serialize>(shortened: impl Fn(usize) -> T) -> T {
+pub(in crate::job) fn shorten_to_fit<T: Serialize>(shortened: impl Fn(usize) -> T) -> T {
     shorten_to_fit_with_spare(shortened, 0)
 }
 
 /// The same, with so many bytes to spare.
-pub(super) fn shorten_to_fit_with_spare<T: Serialize>(shortened: impl Fn(usize) -> T, spare: usize) -> T {
+pub(in crate::job) fn shorten_to_fit_with_spare<T: Serialize>(shortened: impl Fn(usize) -> T, spare: usize) -> T {
     for max_chars in (1..=MAX_TEXT).rev().step_by(4) {
         let data = shortened(max_chars);
         if fits_with_spare(&data, spare) {
@@ -199,13 +206,13 @@ pub(super) fn shorten_to_fit_with_spare<T: Serialize>(shortened: impl Fn(usize) 
 }
 
 /// `None` if the note is damaged.
-pub(super) fn data_of<T: DeserializeOwned>(note: &Note) -> Option<T> {
+pub(in crate::job) fn data_of<T: DeserializeOwned>(note: &Note) -> Option<T> {
     let read: Read<T> = serde_json::from_slice(&note.value).ok()?;
     Some(read.data)
 }
 
 impl<T: Default + Serialize + DeserializeOwned> Companion<T> {
-    pub(super) async fn read(client: &Client, job: &Key, part: Part, purpose: ReadFor) -> Result<Self> {
+    pub(in crate::job) async fn read(client: &Client, job: &Key, part: Part, purpose: ReadFor) -> Result<Self> {
         let key = part.key(job);
         // In a store of several nodes, an earlier write may have reached only some of them. `get` completes that write,
         // so it needs the right to write. `peek` never writes, but a later read may then return an older note.
@@ -222,11 +229,11 @@ impl<T: Default + Serialize + DeserializeOwned> Companion<T> {
     }
 
     /// 0 if the note does not exist.
-    pub(super) fn version(&self) -> u128 {
+    pub(in crate::job) fn version(&self) -> u128 {
         self.version
     }
 
-    pub(super) fn exists(&self) -> bool {
+    pub(in crate::job) fn exists(&self) -> bool {
         self.version > 0 || self.is_damaged
     }
 
@@ -238,13 +245,13 @@ impl<T: Default + Serialize + DeserializeOwned> Companion<T> {
     }
 
     /// The note that [`write_and_reload`](Self::write_and_reload) has written.
-    pub(super) fn note(&self) -> Result<Note> {
+    pub(in crate::job) fn note(&self) -> Result<Note> {
         Note::new(self.version, encode(self.version as u32, &self.data))
     }
 
     /// Writes the data, unless `should_stay` is true of the stored data. If another write comes first, it asks
     /// `should_stay` again.
-    pub(super) async fn write_unless(
+    pub(in crate::job) async fn write_unless(
         &mut self,
         client: &Client,
         job: &Key,
@@ -264,7 +271,7 @@ impl<T: Default + Serialize + DeserializeOwned> Companion<T> {
     }
 
     /// Writes the data, and returns `false` if another write came first. Afterwards `self` has what is stored.
-    pub(super) async fn write_and_reload(&mut self, client: &Client, data: &T) -> Result<bool> {
+    pub(in crate::job) async fn write_and_reload(&mut self, client: &Client, data: &T) -> Result<bool> {
         let next_version = if self.version < u128::from(u32::MAX) {
             self.version as u32 + 1
         } else {

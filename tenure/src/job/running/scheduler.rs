@@ -5,28 +5,28 @@
 use std::convert::Infallible;
 use std::time::{Duration, SystemTime};
 
-use super::clock::{Clock, MAX_SKEW, micros};
-use super::companion::hash;
-use super::gaps::GapReason;
 use super::next::Skip;
 use super::obstacle::Obstacle;
-use super::plan::Plan;
-use super::schedule::Schedule;
 use super::slot::{Decision, Slot};
-use super::source::Source;
-use super::state::State;
-use super::wake::{OnFailure, Sleeper};
 use super::zone_data;
 use crate::base::backoff::Backoff;
 use crate::base::env::Moment;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::client::info::to_system_time;
+use crate::job::plan::Plan;
+use crate::job::stored::companion::hash;
+use crate::job::stored::gaps::GapReason;
+use crate::job::stored::source::Source;
+use crate::job::stored::state::State;
+use crate::job::stored::wake::{OnFailure, Sleeper};
+use crate::job::time::clock::{Clock, MAX_SKEW, micros};
+use crate::job::time::schedule::Schedule;
 use crate::leader::work::{Denials, Severity, pause_after};
 use crate::record::Micros;
 
 /// How often the store is read between two slots. Its clock may be set, a run may be interrupted, and we may miss an
 /// operator's change.
-pub(super) const LONGEST_SLEEP: Duration = Duration::from_secs(60);
+pub(in crate::job) const LONGEST_SLEEP: Duration = Duration::from_secs(60);
 /// The shortest and the longest pause between two reads of [`Scheduler::watch`].
 const SHORTEST_WATCH_PAUSE: Duration = Duration::from_secs(1);
 const LONGEST_WATCH_PAUSE: Duration = Duration::from_secs(10);
@@ -69,7 +69,7 @@ pub struct Scheduler<'a> {
     /// How long [`due`](Self::due) sleeps before its next read of the store.
     next_sleep: Duration,
     backoff: Backoff,
-    pub(super) denials: Denials,
+    pub(in crate::job) denials: Denials,
 }
 
 /// The slot of our last attempt that did not succeed, and the number of such attempts at it.
@@ -129,7 +129,7 @@ impl<'a> Scheduler<'a> {
     ///
     /// # Errors
     ///
-    /// Those that waiting cannot help with, as for [`Job::run`](super::Job::run).
+    /// Those that waiting cannot help with, as for [`Job::run`](crate::job::Job::run).
     ///
     /// # Cancel safety
     ///
@@ -188,7 +188,7 @@ impl<'a> Scheduler<'a> {
 
     /// Reads the job's lock, and returns whether it is free. If the lock is held or the store fails, this sets the next
     /// sleep, and notes the holder or the store's error as an obstacle that began at `since`.
-    pub(super) async fn check_lock(
+    pub(in crate::job) async fn check_lock(
         &mut self,
         slot: &Slot<'_>,
         since: Moment,
@@ -502,7 +502,7 @@ impl<'a> Scheduler<'a> {
 
     /// Leaves the slot alone from now on, even if the store forgets it. The slot of a paused job is caught up after the
     /// pause.
-    pub(super) fn finish_slot(&mut self, slot: &Slot<'_>, skip: Skip) {
+    pub(in crate::job) fn finish_slot(&mut self, slot: &Slot<'_>, skip: Skip) {
         if skip != Skip::Paused && !slot.is_triggered {
             let done_before = self.done_up_to.unwrap_or(0);
             self.done_up_to = Some(done_before.max(slot.at));
@@ -515,14 +515,19 @@ impl<'a> Scheduler<'a> {
 
     /// Ends a series of errors. A read alone does not show that, because the store may only refuse the writes of a due
     /// slot.
-    pub(super) fn end_error_series(&mut self) {
+    pub(in crate::job) fn end_error_series(&mut self) {
         self.backoff = Backoff::default();
         self.denials.end_series();
     }
 
     /// Handles the error of a request that began at `since`. It returns the error if waiting cannot help. Otherwise it
     /// notes the error as an obstacle, and sets the next sleep. It does not sleep itself.
-    pub(super) fn back_off(&mut self, error: Error, since: Moment, mut notify: impl FnMut(Notice)) -> Result<()> {
+    pub(in crate::job) fn back_off(
+        &mut self,
+        error: Error,
+        since: Moment,
+        mut notify: impl FnMut(Notice),
+    ) -> Result<()> {
         let severity = self.record_error(&error);
         if severity == Severity::Lasting {
             return Err(error);
@@ -551,7 +556,7 @@ impl<'a> Scheduler<'a> {
 
     /// Returns whether the error is temporary, so that the schedule goes on. A denial is recorded, because only a short
     /// series of denials counts as temporary.
-    pub(super) fn record_error(&mut self, error: &Error) -> Severity {
+    pub(in crate::job) fn record_error(&mut self, error: &Error) -> Severity {
         if error.is_transient() || matches!(error.kind(), ErrorKind::Lost | ErrorKind::Overloaded | ErrorKind::Mismatch)
         {
             return Severity::Temporary;

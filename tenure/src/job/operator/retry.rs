@@ -5,20 +5,20 @@ use std::time::Duration;
 
 use tenure_fence::Fence;
 
-use super::info::is_running;
-use super::plan::repeat_in_outage;
-use super::state::{MAX_RETRIES, MAX_ROUNDS, Record, State, contended};
-use super::wake;
 use crate::base::error::{Result, invalid};
 use crate::base::key::Key;
 use crate::client::client::Client;
+use crate::job::plan::repeat_in_outage;
+use crate::job::stored::info::is_running;
+use crate::job::stored::state::{MAX_RETRIES, MAX_ROUNDS, Record, State, contended};
+use crate::job::stored::wake;
 
 /// How long the flag is written again while the store fails.
 const LONGEST_WRITE: Duration = Duration::from_secs(10);
 
 /// Allows one attempt after the latest one, and wakes the job's schedulers. With `required_fence`, it does nothing
 /// unless the latest attempt has that fence.
-pub(super) async fn retry(client: &Client, key: &Key, required_fence: Option<Fence>) -> Result<()> {
+pub(in crate::job) async fn retry(client: &Client, key: &Key, required_fence: Option<Fence>) -> Result<()> {
     let mut stored = State::read_existing(client, key).await?;
     let latest_id = stored.run.as_ref().map(Record::id);
     if let Some(required_fence) = required_fence {

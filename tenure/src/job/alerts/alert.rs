@@ -6,11 +6,11 @@ use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 
-use super::clock::{micros, timestamp};
-use super::gaps::{Gap, GapReason};
-use super::history::History;
-use super::info::{RunInfo, RunResult};
 use crate::base::key::Key;
+use crate::job::stored::gaps::{Gap, GapReason};
+use crate::job::stored::history::History;
+use crate::job::stored::info::{RunInfo, RunResult};
+use crate::job::time::clock::{micros, timestamp};
 use crate::record::Micros;
 
 /// A failed or interrupted attempt, or missed slots in a row.

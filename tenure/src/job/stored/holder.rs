@@ -14,23 +14,23 @@ use crate::client::info::{Freshness, LockInfo};
 use crate::store::ask;
 
 /// A machine that takes longer than this from its decision to its record reads the pause again.
-pub(super) const SLOW_START: Duration = Duration::from_secs(4);
+pub(in crate::job) const SLOW_START: Duration = Duration::from_secs(4);
 /// The longest wait. The holder may also be dead, or hold the lock for other work.
 const WAIT_FOR_HOLDER: Duration = Duration::from_secs(5);
 
 /// The job's lock, also from a slow store.
-pub(super) async fn lock_info(client: &Client, key: &Key) -> Result<LockInfo> {
+pub(in crate::job) async fn lock_info(client: &Client, key: &Key) -> Result<LockInfo> {
     let limit = client.options.op_timeout;
     let snapshot = ask::for_job_with_timeout(&client.core.store, key, limit, |store, key| store.read(key)).await?;
     Ok(LockInfo::new(key, snapshot, Freshness::Current))
 }
 
-pub(super) async fn holds_lock(client: &Client, key: &Key, run: &Record) -> Result<bool> {
+pub(in crate::job) async fn holds_lock(client: &Client, key: &Key, run: &Record) -> Result<bool> {
     let holders = lock_info(client, key).await?.holders;
     Ok(holders.iter().any(|holder| Some(holder.id.without_attempt()) == run.holder()))
 }
 
-pub(super) async fn until_released(client: &Client, key: &Key, run: &Record, limit: Duration) {
+pub(in crate::job) async fn until_released(client: &Client, key: &Key, run: &Record, limit: Duration) {
     let check_released = || async {
         let is_holder = holds_lock(client, key, run).await?;
         Ok(!is_holder)
@@ -39,7 +39,7 @@ pub(super) async fn until_released(client: &Client, key: &Key, run: &Record, lim
 }
 
 /// Waits until the lock is free, or its holder has recorded an attempt. Returns `false` if that took too long.
-pub(super) async fn until_lock_free_or_attempt_recorded(client: &Client, key: &Key) -> bool {
+pub(in crate::job) async fn until_lock_free_or_attempt_recorded(client: &Client, key: &Key) -> bool {
     poll_until(client, WAIT_FOR_HOLDER, || is_free_or_recorded(client, key)).await
 }
 

@@ -3,8 +3,8 @@
 //! The job's state shows this: it has our schedule, but times that are none of our slots. Each such time then stands
 //! for our nearest slot. The same holds on one machine after an update of its data.
 
-use super::plan::Plan;
-use super::state::{Record, SLOT_HAS_BEGUN, START_UNKNOWN, State};
+use crate::job::plan::Plan;
+use crate::job::stored::state::{Record, SLOT_HAS_BEGUN, START_UNKNOWN, State};
 use crate::record::Micros;
 
 /// The least that two versions of a zone can differ by: one second.

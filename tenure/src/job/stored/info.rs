@@ -7,7 +7,6 @@ use std::time::{Duration, SystemTime};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use tenure_fence::Fence;
 
-use super::clock::Clock;
 use super::companion::{Part, ReadFor, is_companion};
 use super::holder;
 use super::pause::{Pause, PauseInfo};
@@ -17,6 +16,7 @@ use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::client::client::Client;
 use crate::client::info::to_system_time;
+use crate::job::time::clock::Clock;
 use crate::record::Micros;
 use crate::store::{Store, WallClock, ask};
 
@@ -56,11 +56,11 @@ pub struct JobInfo {
     /// Whether the next slot should have begun by now, or the job is `blocked`. A paused job is never overdue.
     pub overdue: bool,
     /// Whether the last run had a wrong clock, so that its slot is in the future. Nothing starts until then, or until
-    /// the job is [forgotten](super::Job::forget).
+    /// the job is [forgotten](crate::job::Job::forget).
     pub blocked: bool,
     /// The pause, while it lasts.
     pub paused: Option<PauseInfo>,
-    /// Whether a [retry](super::Job::retry) has allowed an attempt that has not begun yet.
+    /// Whether a [retry](crate::job::Job::retry) has allowed an attempt that has not begun yet.
     pub retry_pending: bool,
     /// While an attempt runs: why the attempt before it failed, if it did.
     pub previous_failure: Option<String>,
@@ -78,7 +78,7 @@ pub struct JobInfo {
 pub struct RunInfo {
     /// The scheduled time, or the start of a triggered run.
     pub slot: SystemTime,
-    /// Whether a [trigger](super::Job::trigger) has started it, outside the schedule.
+    /// Whether a [trigger](crate::job::Job::trigger) has started it, outside the schedule.
     pub triggered: bool,
     /// The number of the attempt, from 1.
     pub attempt: u32,
@@ -100,7 +100,7 @@ pub struct RunInfo {
     pub exit_code: Option<u8>,
     /// Why it failed, in at most 200 characters.
     pub error: Option<String>,
-    /// The end of its output. Only the latest failure in a [`History`](super::History) has it, after
+    /// The end of its output. Only the latest failure in a [`History`](crate::job::History) has it, after
     /// `tenure run --keep-output`.
     pub output: Option<String>,
 }
@@ -138,7 +138,7 @@ impl JobInfo {
         self.previous_failure.is_some() || self.last_run.as_ref().is_some_and(|run| run.cause().is_some())
     }
 
-    pub(super) async fn list(client: &Client) -> Result<Vec<Self>> {
+    pub(in crate::job) async fn list(client: &Client) -> Result<Vec<Self>> {
         let list = |store: Arc<dyn Store>| async move { notes_of(&*store)?.list().await };
         let keys = ask::list(&client.core.store, client.options.op_timeout, list).await?;
         let (companions, jobs): (Vec<Key>, Vec<Key>) = keys.into_iter().partition(is_companion);
@@ -150,7 +150,7 @@ impl JobInfo {
     }
 
     /// `None` if the store does not know the job.
-    pub(super) async fn read_one(client: &Client, key: Key) -> Result<Option<Self>> {
+    pub(in crate::job) async fn read_one(client: &Client, key: Key) -> Result<Option<Self>> {
         let mut infos = Self::read_all(client, vec![key], &KnownCompanions::Unknown).await?;
         Ok(infos.pop())
     }
@@ -258,14 +258,14 @@ async fn clock_of(client: &Client, key: &Key) -> Result<Clock> {
 }
 
 /// A job's state, with what its lock says about the latest attempt.
-pub(super) struct Observed {
-    pub(super) state: State,
+pub(in crate::job) struct Observed {
+    pub(in crate::job) state: State,
     /// Whether the latest attempt has recorded no end, and no longer holds the lock.
-    pub(super) is_interrupted: bool,
+    pub(in crate::job) is_interrupted: bool,
 }
 
 impl Observed {
-    pub(super) fn into_latest_run(self) -> Option<RunInfo> {
+    pub(in crate::job) fn into_latest_run(self) -> Option<RunInfo> {
         let run = self.state.run?;
         Some(RunInfo::new(run, self.is_interrupted))
     }
@@ -273,13 +273,13 @@ impl Observed {
 
 /// Reads the job's state, and finds out whether its latest attempt was interrupted. `None` if the store does not know
 /// the job.
-pub(super) async fn observe(client: &Client, key: &Key) -> Result<Option<Observed>> {
+pub(in crate::job) async fn observe(client: &Client, key: &Key) -> Result<Option<Observed>> {
     let Some(state) = State::peek(client, key).await? else { return Ok(None) };
     observe_run(client, key, state).await
 }
 
 /// As [`observe`], for a `state` that the caller has just read. `None` if the job was deleted meanwhile.
-pub(super) async fn observe_run(client: &Client, key: &Key, state: State) -> Result<Option<Observed>> {
+pub(in crate::job) async fn observe_run(client: &Client, key: &Key, state: State) -> Result<Option<Observed>> {
     let seems_interrupted = match &state.run {
         Some(run) if run.ended.is_none() => !holder::holds_lock(client, key, run).await?,
         _ => false,
@@ -294,7 +294,7 @@ pub(super) async fn observe_run(client: &Client, key: &Key, state: State) -> Res
     Ok(Some(Observed { state: again, is_interrupted: is_unchanged }))
 }
 
-pub(super) async fn is_running(client: &Client, key: &Key, run: &Record) -> Result<bool> {
+pub(in crate::job) async fn is_running(client: &Client, key: &Key, run: &Record) -> Result<bool> {
     Ok(run.ended.is_none() && holder::holds_lock(client, key, run).await?)
 }
 
@@ -304,12 +304,12 @@ impl RunInfo {
         if self.result == RunResult::Interrupted { Some(INTERRUPTED) } else { self.error.as_deref() }
     }
 
-    pub(super) fn id(&self) -> AttemptId {
+    pub(in crate::job) fn id(&self) -> AttemptId {
         AttemptId { fence: self.fence.get(), attempt: self.attempt }
     }
 
     /// An attempt that no longer runs. It was interrupted if it has recorded no end.
-    pub(super) fn of_past(run: Record) -> Self {
+    pub(in crate::job) fn of_past(run: Record) -> Self {
         let is_interrupted = run.ended.is_none();
         Self::new(run, is_interrupted)
     }

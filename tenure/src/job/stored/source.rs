@@ -22,12 +22,12 @@ pub struct Source {
 
 impl Source {
     /// The source is only shown, so a job is listed without it if it cannot be read.
-    pub(super) async fn read(client: &Client, key: &Key) -> Option<Self> {
+    pub(in crate::job) async fn read(client: &Client, key: &Key) -> Option<Self> {
         let stored = Companion::<Option<Self>>::read(client, key, Part::Source, ReadFor::Display).await.ok()?;
         stored.data
     }
 
-    pub(super) async fn store(&self, client: &Client, key: &Key) -> Result<()> {
+    pub(in crate::job) async fn store(&self, client: &Client, key: &Key) -> Result<()> {
         let ours = shorten_to_fit(|max_chars| Some(self.shortened(max_chars)));
         let mut stored = Companion::read(client, key, Part::Source, ReadFor::Decision).await?;
         stored.write_unless(client, key, &ours, |stored| *stored == ours).await

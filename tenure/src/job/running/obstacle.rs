@@ -1,15 +1,15 @@
-//! The evidence for the cause of a [gap](super::gaps).
+//! The evidence for the cause of a [gap](crate::job::stored::gaps).
 
 use std::ops::Range;
 use std::time::Duration;
 
-use super::clock::Clock;
-use super::gaps::{Entry, GapReason};
-use super::holder::lock_info;
-use super::plan::Plan;
-use super::state::Record;
 use crate::base::env::Moment;
 use crate::base::error::Result;
+use crate::job::plan::Plan;
+use crate::job::stored::gaps::{Entry, GapReason};
+use crate::job::stored::holder::lock_info;
+use crate::job::stored::state::Record;
+use crate::job::time::clock::Clock;
 use crate::record::{Micros, RequestId};
 
 /// A machine tries again within this time, unless it is frozen. So an obstacle explains nothing after that.

@@ -13,7 +13,7 @@ use crate::client::client::Client;
 
 /// A companion with our changes to it. If the store refuses them, they stay until somebody writes the note.
 #[derive(Debug, Default)]
-pub(super) struct Kept<T> {
+pub(in crate::job) struct Kept<T> {
     local: Mutex<Local<T>>,
 }
 
@@ -28,19 +28,19 @@ struct Local<T> {
 
 impl<T: Clone + Default + PartialEq + Serialize + DeserializeOwned> Kept<T> {
     /// Our copy. It does not ask the store.
-    pub(super) fn local_copy(&self) -> T {
+    pub(in crate::job) fn local_copy(&self) -> T {
         self.local.lock().data.clone()
     }
 
     /// Reads the note, and writes our earlier changes if the store still lacks them.
-    pub(super) async fn sync(&self, client: &Client, job: &Key, part: Part) -> Result<()> {
+    pub(in crate::job) async fn sync(&self, client: &Client, job: &Key, part: Part) -> Result<()> {
         self.change(client, job, part, |_| ()).await
     }
 
     /// Reads the note, changes it, and writes it if it differs. Our copy has the change even if the store fails.
     ///
     /// If another write comes first, it calls `change` again, and only the last call counts.
-    pub(super) async fn change(
+    pub(in crate::job) async fn change(
         &self,
         client: &Client,
         job: &Key,

@@ -13,10 +13,10 @@ use std::time::SystemTime;
 use serde::{Deserialize, Serialize};
 
 use super::companion::fits;
-use super::schedule::Schedule;
 use super::state::{MAX_TEXT, Record, shorten};
 use crate::base::error::Result;
 use crate::client::info::to_system_time;
+use crate::job::time::schedule::Schedule;
 use crate::record::Micros;
 
 /// If so few gaps do not fit into a note, even the newest one loses its detail before any gaps are joined.
@@ -52,9 +52,9 @@ impl Gap {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum GapReason {
-    /// The job was [paused](super::Job::pause).
+    /// The job was [paused](crate::job::Job::pause).
     Paused,
-    /// The slot was older than [`late`](super::Job::late) allows.
+    /// The slot was older than [`late`](crate::job::Job::late) allows.
     TooLate,
     /// The job got another schedule.
     ScheduleChanged,
@@ -132,20 +132,20 @@ impl fmt::Display for GapReason {
 
 /// The reason for slots that no cause covers.
 #[derive(Clone, Copy)]
-pub(super) struct Fallback {
-    pub(super) reason: GapReason,
-    pub(super) detail: Option<&'static str>,
+pub(in crate::job) struct Fallback {
+    pub(in crate::job) reason: GapReason,
+    pub(in crate::job) detail: Option<&'static str>,
 }
 
 impl Fallback {
-    pub(super) const UNKNOWN: Self = Self { reason: GapReason::NotStarted, detail: None };
+    pub(in crate::job) const UNKNOWN: Self = Self { reason: GapReason::NotStarted, detail: None };
 }
 
 /// A gap as it is stored, with short names.
 ///
 /// It also serves as a *cause*, which gives its reason to all slots from `first` to `last`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(super) struct Entry {
+pub(in crate::job) struct Entry {
     #[serde(rename = "f")]
     first: Micros,
     #[serde(rename = "l")]
@@ -163,7 +163,7 @@ type Cause = Entry;
 
 impl Entry {
     /// The cause for all slots in that time.
-    pub(super) fn cause(time: Range<Micros>, reason: GapReason, detail: Option<&str>) -> Self {
+    pub(in crate::job) fn cause(time: Range<Micros>, reason: GapReason, detail: Option<&str>) -> Self {
         Self {
             first: time.start,
             last: time.end.saturating_sub(1),
@@ -173,7 +173,7 @@ impl Entry {
         }
     }
 
-    pub(super) fn cause_without_detail(time: Range<Micros>, reason: GapReason) -> Self {
+    pub(in crate::job) fn cause_without_detail(time: Range<Micros>, reason: GapReason) -> Self {
         Self::cause(time, reason, None)
     }
 
@@ -233,7 +233,7 @@ struct Unrecorded {
 
 /// The note with the gaps of a job.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(super) struct Gaps {
+pub(in crate::job) struct Gaps {
     /// The oldest first.
     entries: Vec<Entry>,
     /// The slot before the last slot of the newest gap. With this field, a reader needs no calendar.
@@ -246,7 +246,7 @@ pub(super) struct Gaps {
 
 impl Gaps {
     /// Takes the slot of the latest attempt, `run`, out of a gap that ends with it. That slot has run after all.
-    pub(super) fn remove_slot_of(&mut self, run: Option<&Record>) {
+    pub(in crate::job) fn remove_slot_of(&mut self, run: Option<&Record>) {
         let Some(run) = run else { return };
         let Some(index) = self.entries.iter().position(|entry| entry.last == run.slot()) else { return };
         let entry = &mut self.entries[index];
@@ -266,7 +266,7 @@ impl Gaps {
     }
 
     /// Drops the gaps after that time. They were recorded with a wrong clock, and would hide all gaps before them.
-    pub(super) fn drop_after(&mut self, horizon: Micros) {
+    pub(in crate::job) fn drop_after(&mut self, horizon: Micros) {
         self.entries.retain(|entry| entry.last <= horizon);
     }
 
@@ -274,7 +274,7 @@ impl Gaps {
     /// with a slot.
     ///
     /// Each slot gets the first of the causes that covers it, or else the fallback. `run` is the latest attempt.
-    pub(super) fn add(
+    pub(in crate::job) fn add(
         &mut self,
         schedule: &Schedule,
         slots: Range<Micros>,
@@ -337,7 +337,7 @@ impl Gaps {
 
     /// Keeps the cause of the present slot. The cause of the first machine stays, because machines with different
     /// causes would otherwise keep overwriting each other.
-    pub(super) fn keep_cause(&mut self, cause: Entry) {
+    pub(in crate::job) fn keep_cause(&mut self, cause: Entry) {
         let has_cause = self.stored_cause.as_ref().is_some_and(|stored| stored.first == cause.first);
         if !has_cause {
             self.stored_cause = Some(cause);
@@ -372,12 +372,12 @@ impl Gaps {
         earlier.iter_mut().find(|entry| entry.detail.is_some())
     }
 
-    pub(super) fn latest_reason(&self) -> Option<GapReason> {
+    pub(in crate::job) fn latest_reason(&self) -> Option<GapReason> {
         self.entries.last().map(|newest| GapReason::of_name(&newest.reason))
     }
 
     /// The gaps, the newest first. `run` is the latest attempt.
-    pub(super) fn into_list(mut self, run: Option<&Record>) -> Vec<Gap> {
+    pub(in crate::job) fn into_list(mut self, run: Option<&Record>) -> Vec<Gap> {
         self.remove_slot_of(run);
         self.entries.into_iter().rev().map(Entry::into_gap).collect()
     }

@@ -10,20 +10,21 @@ use std::time::{Duration, SystemTime};
 
 use super::account::Visit;
 use super::attempt::Attempt;
-use super::clock::{Clock, MAX_SKEW, micros};
-use super::companion::ReadFor;
-use super::gaps::GapReason;
-use super::history::Pages;
-use super::holder::SLOW_START;
 use super::next::{Next, NextAttempt, Skip};
 use super::obstacle::Obstacle;
-use super::pause::{Pause, PauseInfo, UNTIL_RESUMED};
-use super::plan::{Plan, repeat_in_outage};
-use super::state::{Record, SLOT_HAS_BEGUN, START_UNKNOWN, State, Timetable};
-use super::{retry, zone_data};
+use super::zone_data;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::system::host_name;
 use crate::client::guard::Guard;
+use crate::job::operator::retry;
+use crate::job::plan::{Plan, repeat_in_outage};
+use crate::job::stored::companion::ReadFor;
+use crate::job::stored::gaps::GapReason;
+use crate::job::stored::history::Pages;
+use crate::job::stored::holder::SLOW_START;
+use crate::job::stored::pause::{Pause, PauseInfo, UNTIL_RESUMED};
+use crate::job::stored::state::{Record, SLOT_HAS_BEGUN, START_UNKNOWN, State, Timetable};
+use crate::job::time::clock::{Clock, MAX_SKEW, micros};
 use crate::record::Micros;
 
 /// A caller that starts at most this long before a slot, and at most a tenth of the period, gets that slot.
@@ -64,7 +65,7 @@ pub(super) enum Decision<T> {
 /// One scheduled time of a job.
 #[derive(Debug)]
 pub struct Slot<'a> {
-    pub(super) plan: &'a Plan,
+    pub(in crate::job) plan: &'a Plan,
     /// The scheduled time.
     pub(super) at: Micros,
     /// The time of the slot after this one.
@@ -173,7 +174,7 @@ impl<'a> Slot<'a> {
     /// The time for which it can still begin: until the next slot, or until it is too late.
     ///
     /// If it is too late already, only the next slot counts, because a retry or a trigger may still begin.
-    pub(super) fn time_left(&self) -> Duration {
+    pub(in crate::job) fn time_left(&self) -> Duration {
         let until_too_late = self.plan.late.and_then(|late| late.checked_sub(self.clock.since(self.at)));
         match until_too_late {
             Some(until_too_late) => self.until_next().min(until_too_late),
@@ -431,12 +432,12 @@ impl<'a> Slot<'a> {
     ///
     /// It only reads.
     #[cfg(feature = "internals")]
-    pub async fn final_failure(&self, skipped: Skipped) -> Result<Option<super::info::RunInfo>> {
+    pub async fn final_failure(&self, skipped: Skipped) -> Result<Option<crate::job::stored::info::RunInfo>> {
         if skipped.skip != Skip::NoAttemptsLeft {
             return Ok(None);
         }
 
-        let observed = super::info::observe_run(&self.plan.client, &self.plan.key, *skipped.state).await?;
+        let observed = crate::job::stored::info::observe_run(&self.plan.client, &self.plan.key, *skipped.state).await?;
         let run = observed.and_then(|observed| observed.into_latest_run());
         Ok(run.filter(|run| run.cause().is_some() && !run.triggered))
     }

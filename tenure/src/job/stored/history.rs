@@ -43,7 +43,7 @@ pub struct History {
 }
 
 impl History {
-    pub(super) async fn read(client: &Client, key: &Key) -> Result<Option<Self>> {
+    pub(in crate::job) async fn read(client: &Client, key: &Key) -> Result<Option<Self>> {
         let Some(observed) = observe(client, key).await? else { return Ok(None) };
         let gaps = Companion::<Gaps>::read(client, key, Part::Gaps, ReadFor::Display).await?.data;
         let pages = Pages::read(client, key, ReadFor::Display).await?;
@@ -53,7 +53,7 @@ impl History {
 
     /// Puts the history together from its notes. `observed` has the job's state, and `failure` is from the note of the
     /// latest failure.
-    pub(super) fn of(observed: Observed, gaps: Gaps, pages: Pages, failure: Option<RunInfo>) -> Self {
+    pub(in crate::job) fn of(observed: Observed, gaps: Gaps, pages: Pages, failure: Option<RunInfo>) -> Self {
         let gaps = gaps.into_list(observed.state.run.as_ref());
         let mut runs = Vec::new();
         if let Some(latest) = observed.into_latest_run() {
@@ -172,7 +172,7 @@ impl From<Entry> for StoredEntry {
 
 /// The pages of a job, as they were last read or written. The default has read nothing yet.
 #[derive(Debug, Default)]
-pub(super) struct Pages {
+pub(in crate::job) struct Pages {
     /// In the order of their numbers. The last one may not exist yet.
     pages: Vec<Companion<Vec<Entry>>>,
 }
@@ -180,7 +180,7 @@ pub(super) struct Pages {
 impl Pages {
     /// Reads the pages up to the first one that is missing, because pages are created in order. It reads one at a time,
     /// because each parallel request would cost the process of a run another connection to Postgres.
-    pub(super) async fn read(client: &Client, key: &Key, purpose: ReadFor) -> Result<Self> {
+    pub(in crate::job) async fn read(client: &Client, key: &Key, purpose: ReadFor) -> Result<Self> {
         let mut pages = Vec::new();
         for number in 0..PAGES {
             let page = Companion::<Vec<Entry>>::read(client, key, Part::Page(number), purpose).await?;
@@ -207,7 +207,7 @@ impl Pages {
 
     /// Adds the attempt before ours, because our attempt is about to replace it in the job's state. Returns the pages,
     /// or the default if they could not be written. Only an outage of the whole store is an error.
-    pub(super) async fn add_previous(client: &Client, key: &Key, previous: &Record) -> Result<Self> {
+    pub(in crate::job) async fn add_previous(client: &Client, key: &Key, previous: &Record) -> Result<Self> {
         let add = || async {
             let mut pages = Self::default();
             let output = None;
@@ -220,7 +220,13 @@ impl Pages {
 
     /// Writes an attempt that no longer runs into a page, unless it is there. If it has failed, it also becomes the
     /// latest failure.
-    pub(super) async fn add(&mut self, client: &Client, key: &Key, run: &Record, output: Option<&str>) -> Result<()> {
+    pub(in crate::job) async fn add(
+        &mut self,
+        client: &Client,
+        key: &Key,
+        run: &Record,
+        output: Option<&str>,
+    ) -> Result<()> {
         // After a read, the list has at least one page.
         if self.pages.is_empty() {
             *self = Self::read(client, key, ReadFor::Decision).await?;
@@ -355,7 +361,7 @@ fn end_that_fits(entry: &Entry, output: &str) -> Option<String> {
 }
 
 /// The latest failure. It is written before its page, so no page has a later one.
-pub(super) async fn read_failure(client: &Client, key: &Key) -> Result<Option<RunInfo>> {
+pub(in crate::job) async fn read_failure(client: &Client, key: &Key) -> Result<Option<RunInfo>> {
     let stored = Companion::<Option<Failure>>::read(client, key, Part::Failure, ReadFor::Display).await?;
     let Some(Failure { entry, output }) = stored.data else { return Ok(None) };
     Ok(Some(RunInfo { output, ..RunInfo::of_past(entry.record()) }))

@@ -113,7 +113,7 @@ impl Schedule {
 
     /// Parses the text of a schedule as it is stored, such as `every 15m` or `30 1 * * * in Europe/Berlin`. `None` if
     /// this program cannot read it.
-    pub(super) fn of_text(text: &str) -> Option<Self> {
+    pub(in crate::job) fn of_text(text: &str) -> Option<Self> {
         let (when, zone) = match text.rsplit_once(" in ") {
             Some((when, zone)) => (when, Some(zone)),
             None => (text, None),
@@ -139,7 +139,7 @@ impl Schedule {
     }
 
     /// The text that is stored.
-    pub(super) fn as_str(&self) -> &str {
+    pub(in crate::job) fn as_str(&self) -> &str {
         &self.text
     }
 
@@ -191,30 +191,30 @@ impl Schedule {
     }
 
     /// The latest slot that is not after `time`.
-    pub(super) fn slot_at(&self, time: Micros) -> Result<Micros> {
+    pub(in crate::job) fn slot_at(&self, time: Micros) -> Result<Micros> {
         let (slot, _next) = self.around(time)?;
         Ok(slot)
     }
 
     /// The latest slot that is before `time`.
-    pub(super) fn slot_before(&self, time: Micros) -> Result<Micros> {
+    pub(in crate::job) fn slot_before(&self, time: Micros) -> Result<Micros> {
         self.slot_at(time.saturating_sub(1))
     }
 
     /// The first slot that is not before `time`.
-    pub(super) fn slot_at_or_after(&self, time: Micros) -> Result<Micros> {
+    pub(in crate::job) fn slot_at_or_after(&self, time: Micros) -> Result<Micros> {
         let (_slot_before, slot) = self.around(time.saturating_sub(1))?;
         Ok(slot)
     }
 
     /// The slot that is nearest to `time`, and the later one of two.
-    pub(super) fn nearest(&self, time: Micros) -> Result<Micros> {
+    pub(in crate::job) fn nearest(&self, time: Micros) -> Result<Micros> {
         let (slot, next) = self.around(time)?;
         Ok(if time.abs_diff(slot) < time.abs_diff(next) { slot } else { next })
     }
 
     /// The number of slots from `first` to `last`, both included. `None` if a calendar has too many of them to count.
-    pub(super) fn count(&self, first: Micros, last: Micros) -> Option<u64> {
+    pub(in crate::job) fn count(&self, first: Micros, last: Micros) -> Option<u64> {
         match &self.slots {
             Slots::Every(period) => {
                 let span = last.checked_sub(first)?;
@@ -236,7 +236,7 @@ impl Schedule {
     }
 
     /// Whether its slots depend on the data of a time zone.
-    pub(super) fn has_zone(&self) -> bool {
+    pub(in crate::job) fn has_zone(&self) -> bool {
         !matches!(self.slots, Slots::Every(_)) && !self.text.ends_with(" in UTC")
     }
 
@@ -250,7 +250,7 @@ impl Schedule {
     }
 
     /// Whether it only says how often the job runs. Then cron may start the job at any time within a period.
-    pub(super) fn is_period(&self) -> bool {
+    pub(in crate::job) fn is_period(&self) -> bool {
         self.text.starts_with("every ")
     }
 }

@@ -4,15 +4,18 @@
 
 use std::time::{Duration, SystemTime};
 
-use super::clock::Clock;
-use super::history::Pages;
-use super::info::RunInfo;
-use super::plan::{Plan, repeat_in_outage};
-use super::state::{MAX_TEXT, Record, State, shorten};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
 use crate::client::client::Client;
 use crate::client::info::to_system_time;
+use crate::job::plan::{Plan, repeat_in_outage};
+use crate::job::stored::history::Pages;
+use crate::job::stored::info::RunInfo;
+use crate::job::stored::state::{MAX_TEXT, Record, State, shorten};
+use crate::job::time::clock::Clock;
+
+/// Users filter their logs by this name, so it does not follow the module's path.
+const LOG_TARGET: &str = "tenure::job::attempt";
 
 /// How long the end of an attempt is written again while the store fails.
 const KEEP_WRITING_END_FOR: Duration = Duration::from_secs(30);
@@ -97,7 +100,10 @@ impl Attempt<'_> {
         match history.add(client, key, &run, output).await {
             Ok(()) => Ok(None),
             Err(error) => {
-                tracing::warn!(lock = key.as_str(), %error, "this attempt is not in the job's history");
+                tracing::warn!(
+                    target: LOG_TARGET, lock = key.as_str(), %error,
+                    "this attempt is not in the job's history"
+                );
                 Ok(Some(error))
             }
         }

@@ -2,18 +2,18 @@
 
 use std::time::Duration;
 
-use super::state::{Record, State};
-use super::{companion, holder};
 use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::client::client::Client;
+use crate::job::stored::state::{Record, State};
+use crate::job::stored::{companion, holder};
 
 /// How long a run may take to record its end, after it has seen that the job exists.
 const WAIT_FOR_LAST_WRITES: Duration = Duration::from_secs(2);
 
 /// Deletes the job from the store. If a run is just ending, this deletes the job a second time after that run has
 /// written.
-pub(super) async fn forget(client: &Client, key: &Key) -> Result<()> {
+pub(in crate::job) async fn forget(client: &Client, key: &Key) -> Result<()> {
     let job_exists = readable_state(client, key).await.is_some();
     if job_exists {
         // A machine may hold the job's lock, and be about to record an attempt. That would write the job again after we

@@ -17,10 +17,13 @@ use crate::client::guard::Guard;
 use crate::leader::panics::panicked;
 use crate::leader::work::{WorkError, with_causes};
 
+/// Users filter their logs by this name, so it does not follow the module's path.
+const LOG_TARGET: &str = "tenure::job::run";
+
 /// Makes the slot's next attempt, records its end unless `give_up_recording` completes first, and releases the lock.
 ///
 /// The guard itself enforces `max_hold`. This function only needs that limit for the text that explains a lost lock.
-pub(super) async fn make_attempt<F>(
+pub(in crate::job) async fn make_attempt<F>(
     slot: &Slot<'_>,
     guard: Guard,
     max_hold: Option<Duration>,
@@ -38,7 +41,10 @@ where
         }
     };
     if let Some(earlier) = attempt.interrupted() {
-        tracing::warn!(lock = guard.name(), attempt = earlier.attempt, host = earlier.host, "the job was interrupted");
+        tracing::warn!(
+            target: LOG_TARGET, lock = guard.name(), attempt = earlier.attempt, host = earlier.host,
+            "the job was interrupted"
+        );
     }
 
     // The work only gets a weak reference, so that it cannot keep the lock after its end.
@@ -55,7 +61,7 @@ where
 
     let error = end.cause(&guard, max_hold);
     if let Some(error) = &error {
-        tracing::warn!(lock = guard.name(), attempt = attempt.number(), %error, "the job failed");
+        tracing::warn!(target: LOG_TARGET, lock = guard.name(), attempt = attempt.number(), %error, "the job failed");
     }
 
     let recorded = tokio::select! {
@@ -64,7 +70,10 @@ where
         () = give_up_recording => Err("the store did not answer before the shutdown".to_owned()),
     };
     if let Err(error) = recorded {
-        tracing::warn!(lock = guard.name(), %error, "the job's result was not recorded, so it counts as interrupted");
+        tracing::warn!(
+            target: LOG_TARGET, lock = guard.name(), %error,
+            "the job's result was not recorded, so it counts as interrupted"
+        );
     }
 
     // `into_inner` fails if another thread is using the guard in `Run::is_held` at this moment. The lock is then
@@ -130,7 +139,7 @@ pub struct Run {
 
 impl Run {
     /// The scheduled time. It is the same on all machines and for all attempts, so it can name the result.
-    /// A [triggered](super::Job::trigger) run has the time of its start.
+    /// A [triggered](crate::job::Job::trigger) run has the time of its start.
     pub fn slot(&self) -> SystemTime {
         self.slot
     }
@@ -161,7 +170,7 @@ impl Run {
     }
 }
 
-/// What [`Job::run_once`](super::Job::run_once) did.
+/// What [`Job::run_once`](crate::job::Job::run_once) did.
 #[derive(Debug)]
 #[non_exhaustive]
 #[must_use = "the work may have failed"]

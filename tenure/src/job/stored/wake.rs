@@ -15,6 +15,9 @@ use crate::client::client::Client;
 use crate::leader::work::sleep_unless_closed;
 use crate::store::{Note, ask, attempt};
 
+/// Users filter their logs by this name, so it does not follow the module's path.
+const LOG_TARGET: &str = "tenure::job::wake";
+
 /// How often a client reads the note.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How many changes the note lists. After more than these between two reads, all schedulers wake.
@@ -40,14 +43,17 @@ fn listed_hash(job: &Key) -> u32 {
 }
 
 /// Tells the job's schedulers to read its state. The change itself is stored already, so an error is only logged.
-pub(super) async fn announce(client: &Client, key: &Key) {
+pub(in crate::job) async fn announce(client: &Client, key: &Key) {
     if let Err(error) = try_announce(client, key).await {
-        tracing::warn!(lock = key.as_str(), %error, "the job's machines may need a minute to notice");
+        tracing::warn!(
+            target: LOG_TARGET, lock = key.as_str(), %error,
+            "the job's machines may need a minute to notice"
+        );
     }
 }
 
 /// Puts the job at the front of the note's list, which wakes its schedulers.
-pub(super) async fn try_announce(client: &Client, key: &Key) -> Result<()> {
+pub(in crate::job) async fn try_announce(client: &Client, key: &Key) -> Result<()> {
     let store = &client.core.store;
     let mut stored = read_changes(client).await?;
     let give_up_at = store.env.now() + LONGEST_WRITE;
@@ -68,14 +74,14 @@ pub(super) async fn try_announce(client: &Client, key: &Key) -> Result<()> {
 
 /// Whether a sleeper wakes up when it cannot read the note.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum OnFailure {
+pub(in crate::job) enum OnFailure {
     Sleep,
     Wake,
 }
 
 /// Lets one scheduler sleep until its job is changed.
 #[derive(Debug, Default)]
-pub(super) struct Sleeper {
+pub(in crate::job) struct Sleeper {
     /// The version of the note that we saw last.
     seen: Option<u128>,
 }
@@ -83,7 +89,7 @@ pub(super) struct Sleeper {
 impl Sleeper {
     /// Sleeps for `pause`, but wakes early if the job is changed or the client is closed. With [`OnFailure::Wake`], it
     /// also wakes when its read of the note fails.
-    pub(super) async fn sleep(&mut self, client: &Client, key: &Key, pause: Duration, on_failure: OnFailure) {
+    pub(in crate::job) async fn sleep(&mut self, client: &Client, key: &Key, pause: Duration, on_failure: OnFailure) {
         let store = &client.core.store;
         let note_key = Part::Changes.key(&key_for_all_jobs());
         let read_failed = Notify::new();

@@ -1,20 +1,20 @@
-//! Decides which slots were missed or skipped, and why, and adds them to the job's [gaps](super::gaps).
+//! Decides which slots were missed or skipped, and why, and adds them to the job's [gaps](crate::job::stored::gaps).
 //!
 //! A slot gets the first cause that covers its time, or else a fallback. A cause needs evidence: the job's pause, its
 //! latest run, or an [obstacle](super::obstacle) that has kept a machine from starting it.
 
 use std::time::Duration;
 
-use super::clock::{Clock, MAX_SKEW};
-use super::companion::{Part, try_write_history};
-use super::gaps::{Entry, Fallback, GapReason, Gaps};
-use super::info::is_running;
 use super::obstacle::Obstacle;
-use super::pause::Pause;
-use super::plan::Plan;
-use super::schedule::Schedule;
-use super::state::State;
 use crate::base::error::Result;
+use crate::job::plan::Plan;
+use crate::job::stored::companion::{Part, try_write_history};
+use crate::job::stored::gaps::{Entry, Fallback, GapReason, Gaps};
+use crate::job::stored::info::is_running;
+use crate::job::stored::pause::Pause;
+use crate::job::stored::state::State;
+use crate::job::time::clock::{Clock, MAX_SKEW};
+use crate::job::time::schedule::Schedule;
 use crate::record::Micros;
 
 /// The detail for a slot that is too late, when the slot before it did not run either.

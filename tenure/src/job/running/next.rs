@@ -3,11 +3,11 @@
 use std::fmt;
 use std::ops::Range;
 
-use super::clock::Clock;
-use super::plan::Plan;
-use super::state::{MAX_RETRIES, Record, State, TRIGGERED};
 use super::zone_data;
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::job::plan::Plan;
+use crate::job::stored::state::{MAX_RETRIES, Record, State, TRIGGERED};
+use crate::job::time::clock::Clock;
 use crate::record::Micros;
 
 /// Why a machine does not run a slot.
@@ -20,9 +20,9 @@ pub enum Skip {
     NoAttemptsLeft,
     /// A later slot has begun.
     Superseded,
-    /// It is older than [`late`](super::Job::late) allows.
+    /// It is older than [`late`](crate::job::Job::late) allows.
     TooLate,
-    /// The job is [paused](super::Job::pause).
+    /// The job is [paused](crate::job::Job::pause).
     Paused,
 }
 

@@ -5,17 +5,17 @@
 
 use std::time::Duration;
 
-use super::clock::{Clock, MAX_SKEW};
-use super::companion::ReadFor;
-use super::history::History;
-use super::info::RunInfo;
-use super::pause::Pause;
 use super::retry::check_idle;
-use super::state::{MAX_ROUNDS, State, contended};
-use super::{holder, wake};
 use crate::base::error::{Error, ErrorKind, Result, invalid};
 use crate::base::key::Key;
 use crate::client::client::Client;
+use crate::job::stored::companion::ReadFor;
+use crate::job::stored::history::History;
+use crate::job::stored::info::RunInfo;
+use crate::job::stored::pause::Pause;
+use crate::job::stored::state::{MAX_ROUNDS, State, contended};
+use crate::job::stored::{holder, wake};
+use crate::job::time::clock::{Clock, MAX_SKEW};
 use crate::record::Micros;
 use crate::store::WallClock;
 
@@ -25,7 +25,7 @@ const WAIT_FOR_MACHINE: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(200);
 
 /// Stores the trigger, and waits until a machine has begun the run. If none does in time, it withdraws the trigger.
-pub(super) async fn trigger(client: &Client, key: &Key) -> Result<RunInfo> {
+pub(in crate::job) async fn trigger(client: &Client, key: &Key) -> Result<RunInfo> {
     let store = &client.core.store;
     let clock = Clock::of_store(client, key).await?;
     let mut state = State::read_existing(client, key).await?;
