@@ -49,6 +49,7 @@ impl Obstacle {
         // A job takes its lock alone, so there is normally at most one holder.
         let Some(holder) = holders.pop() else { return Ok(None) };
 
+        // A quorum gives a request a new id each time it tries that request again.
         let seen = SeenHolder { request: holder.id.without_attempt(), seen_at: asked_at };
         let detail = match (holder.pid, holder.host) {
             (Some(pid), Some(host)) => Some(format!("the process {pid} on {host:?}")),

@@ -297,6 +297,7 @@ impl<'a> Scheduler<'a> {
         }
 
         let is_new_job = stored.is_none();
+        // The first read sets this field, in `request_alert_check` below.
         let is_first_read = self.last_alert_check.is_none();
         let state = self.store_job(&slot, stored).await?;
         if is_new_job || is_first_read {

@@ -578,6 +578,7 @@ impl<'a> Slot<'a> {
     }
 
     /// How late in its period the caller has come. A daily job that cron starts at 03:00 is not overdue at 00:05.
+    /// We expect the same delay at the next slot.
     fn lag(&self) -> Duration {
         let lag = self.clock.since(self.at).saturating_sub(self.clock_behind);
         if self.plan.schedule.is_period() { lag } else { Duration::ZERO }

@@ -192,6 +192,7 @@ impl Entry {
             }
         }
 
+        // `last_time` need not be a slot, and the gap must not end before it begins.
         let last_slot = schedule.slot_at(last_time)?.max(first_slot);
         let slot_count = schedule.count(first_slot, last_slot);
         Ok(Self { first: first_slot, last: last_slot, slots: slot_count, ..cause.clone() })
