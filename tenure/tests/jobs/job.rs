@@ -35,6 +35,7 @@ async fn twenty_machines_with_different_clocks_run_each_of_sixty_slots_once_and_
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "ci, weight 4: it needs much CPU time"]
 async fn crashes_and_outages_cause_no_overlap_and_no_more_starts_than_attempts() {
     for seed in 0..3 {
         let (world, log) = (World::new(seed), Starts::new());

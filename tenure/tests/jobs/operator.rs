@@ -11,6 +11,7 @@ use crate::support::{Starts, fail, history, info, minutely, once, schedule, work
 use crate::world::{Fault, World, second, secs, sleep};
 
 #[tokio::test(start_paused = true)]
+#[ignore = "ci, weight 4: it needs much CPU time"]
 async fn schedulers_make_exactly_one_more_attempt_for_each_retry() {
     for (attempts, failures, regular) in [(1, 0, 1), (1, 9, 1), (3, 9, 3), (3, 0, 1)] {
         let (world, log) = (World::new(1), Starts::new());
@@ -68,6 +69,7 @@ async fn a_retry_whose_reply_is_lost_allows_one_attempt_however_often_it_is_repe
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "ci, weight 4: it needs much CPU time"]
 async fn a_retry_starts_a_job_that_waits_for_its_first_slot_and_follows_the_last_of_1000_attempts() {
     let (world, log) = (World::new(1), Starts::new());
     let job = world.client().job("x").every(secs(43_200)).attempts(1_000);

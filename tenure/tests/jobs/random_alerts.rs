@@ -22,6 +22,7 @@ const OUTAGES: [Fault; 3] = [Fault::Refuse, Fault::Hang, Fault::RefuseWrites];
 const TRIES: usize = 5;
 
 #[test]
+#[ignore = "ci, weight 4: it needs much CPU time"]
 fn the_alerts_are_exactly_the_failures_and_the_missed_slots_and_each_cause_is_true() {
     seeds(12, async |seed| {
         let (start, periods) =
@@ -47,6 +48,7 @@ fn a_slot_that_is_missed_after_a_triggered_run_raises_its_own_alert() {
 }
 
 #[test]
+#[ignore = "ci, weight 4: it needs much CPU time"]
 fn a_machine_with_a_broken_hook_leaves_tries_to_the_others() {
     each_trouble(Start::Scheduler, &[Trouble::Failure, Trouble::Crash, Trouble::HeldLock], Hook::BrokenOnOneMachine);
 }

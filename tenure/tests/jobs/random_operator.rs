@@ -17,6 +17,7 @@ const PERIODS: [u64; 2] = [20, 60];
 const ATTEMPTS: u32 = 2;
 
 #[test]
+#[ignore = "ci, weight 4: it needs much CPU time"]
 fn no_slot_starts_too_often_and_none_vanishes_under_a_random_operator() {
     seeds(10, async |seed| {
         let mut site = Site::open(seed).await;

@@ -46,6 +46,7 @@ async fn one_store_more_takes_its_share_from_all_and_nothing_else_moves() {
 
 /// It fails if a key that moves has only one home at a time, or if the new home does not get the holds.
 #[test]
+#[ignore = "ci, weight 4: it needs much CPU time"]
 fn holds_stay_and_do_not_overlap_while_their_keys_move() {
     seeds(2, |seed| async move {
         let (nodes, history) = (nodes(4), History::default());

@@ -44,7 +44,7 @@
 //!
 //! `bugs/` has bugs that the simulation must find. `cargo xtask simulate --bugs` plants one after the other.
 //!
-//! Tier: quick, weight 2.
+//! Tier: ci, weight 16. It uses all processors.
 
 #![allow(missing_docs, reason = "a test")]
 #![allow(clippy::disallowed_methods, reason = "tests have their time and their tasks from tokio")]

@@ -424,7 +424,7 @@ fn tier(store: &str, promise: &str) -> &'static str {
     match store.split_once('_') {
         Some(("redis" | "postgres" | "sentinel", _)) => "ci",
         // On these stores, the crowd would starve the other checks. Its weight gives it a process and servers of its own.
-        _ if is_crowd && store == "etcd" => "quick, weight 4",
+        _ if is_crowd && store == "etcd" => "ci, weight 4",
         _ if is_crowd && store == "kubernetes" => "kubernetes, weight 12",
         _ if store == "kubernetes" => "kubernetes",
         _ => "quick",

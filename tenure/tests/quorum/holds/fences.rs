@@ -20,6 +20,7 @@ fn reader(n: u128, fence: u64) -> Op {
 /// It fails if a client proposes the latest fence of the nodes alone, if a node grants its last fence again, or if the client does
 /// not need a majority for one fence.
 #[test]
+#[ignore = "ci, weight 4: it needs much CPU time"]
 fn fences_rise_whatever_the_clients_clocks_say() {
     seeds(30, |seed| async move {
         let (nodes, history) = (nodes(5), History::default());
@@ -105,6 +106,7 @@ async fn an_old_fence_is_not_granted_after_a_later_one_that_nodes_forgot() {
 
 /// It fails if the readers refuse each other's fences without end.
 #[test]
+#[ignore = "ci, weight 4: it needs much CPU time"]
 fn readers_that_come_at_once_all_get_the_lock() {
     seeds(10, |seed| async move {
         let (nodes, history) = (nodes(5), History::default());
@@ -196,6 +198,7 @@ fn a_node_that_lost_its_data_learns_the_last_fence_from_others() {
 
 /// Nodes restart with nothing or with old data, and their clocks jump.
 #[test]
+#[ignore = "ci, weight 4: it needs much CPU time"]
 fn fences_rise_through_restarts() {
     seeds(30, |seed| async move {
         let (nodes, history) = (nodes(5), History::default());

@@ -23,6 +23,7 @@ async fn far_away(nodes: &[Node], seed: u64) -> Peer {
 /// It fails if the client proposes a new fence although a node has named the owner's, or if it does not wait for a slow node that
 /// knows the owner.
 #[test]
+#[ignore = "ci, weight 4: it needs much CPU time"]
 fn an_owner_gets_one_fence_whichever_nodes_are_slow_or_down() {
     seeds(600, |seed| async move {
         let nodes = nodes(5);

@@ -65,6 +65,7 @@ async fn drop_and_end(polls: usize, begin: Option<Change>, change: Change) -> &'
 }
 
 #[test]
+#[ignore = "ci, weight 4: it needs much CPU time"]
 fn a_change_that_stopped_anywhere_can_be_finished_or_undone_by_another_client() {
     let replace: Change = |quorum| quorum.change_members(&["node-3", "node-1", "node-2"], |_| ()).boxed();
     let changes: [(Option<Change>, Change); 6] = [

@@ -34,6 +34,7 @@ fn change_all(client: &Peer) -> tokio::task::JoinHandle<()> {
 
 /// It fails without the step in which both the old and the new members decide, or if renewals do not ask the new members.
 #[test]
+#[ignore = "ci, weight 4: it needs much CPU time"]
 fn holds_survive_and_nothing_overlaps_while_many_contend() {
     seeds(1, |seed| async move {
         let (nodes, history) = (nodes(6), History::default());

@@ -165,6 +165,7 @@ async fn the_health_of_each_node_is_reported() {
 
 /// The pause after a failure grows up to 2 s. It ends when the node answers.
 #[test]
+#[ignore = "ci, weight 4: it needs much CPU time"]
 fn after_a_failure_a_node_is_left_alone_and_then_asked_by_one_request() {
     seeds(3, |seed| async move {
         let nodes = nodes(5);

@@ -63,6 +63,7 @@ fn two_clients_with_half_of_the_votes_each_do_not_block_each_other() {
 
 /// It fails if waiters vote against each other all the time, or if only chance decides who is next.
 #[test]
+#[ignore = "ci, weight 4: it needs much CPU time"]
 fn each_client_gets_its_share_in_a_few_rounds_of_voting() {
     for contenders in [1, 2, 8, 32] {
         seeds(1, |seed| async move {

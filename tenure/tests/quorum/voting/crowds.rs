@@ -47,6 +47,7 @@ async fn operations(is_ring: bool, clients: u64) -> usize {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "ci, weight 4: it needs much CPU time"]
 async fn ten_times_the_waiting_clients_are_about_ten_times_the_work() {
     for is_ring in [false, true] {
         let (few, many) = (operations(is_ring, 20).await, operations(is_ring, 200).await);
@@ -56,6 +57,7 @@ async fn ten_times_the_waiting_clients_are_about_ten_times_the_work() {
 
 /// A burst of requests makes some clients miss an answer of the home, and they queue at the next node.
 #[test]
+#[ignore = "ci, weight 4: it needs much CPU time"]
 fn clients_that_missed_the_home_return_to_its_queue() {
     seeds(5, |seed| async move {
         let (nodes, history) = (nodes(3), History::default());
@@ -88,6 +90,7 @@ fn clients_that_missed_the_home_return_to_its_queue() {
 }
 
 #[test]
+#[ignore = "ci, weight 4: it needs much CPU time"]
 fn readers_and_free_permits_are_never_refused_however_far_away_they_are() {
     seeds(4, |seed| async move {
         let (nodes, history) = (nodes(3 + seed as usize / 3 * 2), History::default());
@@ -205,6 +208,7 @@ async fn the_releases_of_a_crowd_of_queued_waiters_make_no_renewal_fail() {
 
 /// Each node needs a millisecond for each request, so the flood is more than the nodes can answer within the shorter timeout.
 #[tokio::test(start_paused = true)]
+#[ignore = "ci, weight 4: it needs much CPU time"]
 async fn holders_and_a_flood_of_requests_outlast_a_pause_of_all_nodes() {
     for node_timeout in [secs(2), LIMIT] {
         let nodes = nodes(3);
