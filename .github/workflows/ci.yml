@@ -1,0 +1,30 @@
+# This workflow passes actionlint, but has not run on GitHub yet. All checks are in .ci/run.
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+jobs:
+  ci:
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    container:
+      # .ci/run installs Debian's packages. The version of Rust is fixed, because each one adds lints to clippy.
+      image: rust:1.95-bookworm
+      # The tests need an init that reaps orphans, the right to mount, and room in /dev/shm for Redis's files.
+      options: --init --privileged --shm-size 2g
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: rustup component add clippy rustfmt
+      - run: apt-get update && apt-get install --yes --no-install-recommends python3-venv
+      - run: .ci/run
