@@ -22,6 +22,7 @@ use std::task::{Context, Waker};
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::task::JoinHandle;
@@ -263,7 +264,7 @@ const SIMULATED_EPOCH: Micros = 1_735_689_600_000_000;
 /// Spawns a task on the runtime of the caller, or on the one of [`block_on`]. `None` if there is neither. Work that a
 /// hold depends on needs an `Executor` instead. The task logs to the caller's subscriber.
 pub fn spawn(future: impl Future<Output = ()> + Send + 'static) -> Option<JoinHandle<()>> {
-    Some(runtime()?.spawn(Trace::with_current_subscriber(future)))
+    Executor::Caller.spawn(future)
 }
 
 /// The runtime on which [`spawn`] spawns.
@@ -283,11 +284,14 @@ pub(crate) fn runtime_id() -> Option<tokio::runtime::Id> {
 /// Polls `future` once in the caller, and spawns it if it has not ended by then. So a request is sent before this
 /// returns, and no thread has to wake up for it.
 pub(crate) fn poll_once_and_spawn(future: impl Future<Output = ()> + Send + 'static) {
-    let mut future = Box::pin(future);
+    poll_once_and_spawn_boxed(Box::pin(future));
+}
+
+fn poll_once_and_spawn_boxed(mut future: BoxFuture<'static, ()>) {
     // The first poll needs no waker, because the runtime polls each new task.
     let first_poll = future.as_mut().poll(&mut Context::from_waker(Waker::noop()));
     if first_poll.is_pending() {
-        spawn(future);
+        Executor::Caller.spawn_boxed(future);
     }
 }
 
@@ -330,7 +334,10 @@ static BLOCK_ON_RUNTIME: PerProcess<OnceLock<Runtime>> = PerProcess::new();
 ///
 /// In async code, whose thread it would block, and if the operating system refuses to start the thread.
 pub fn block_on<F: IntoFuture>(future: F) -> F::Output {
-    block_on_runtime().block_on(future.into_future())
+    let runtime = block_on_runtime();
+    let mut output = None;
+    runtime.block_on(future.into_future().map(|value| output = Some(value)).boxed_local());
+    output.expect("the future has ended")
 }
 
 fn block_on_runtime() -> &'static Runtime {
@@ -350,6 +357,7 @@ fn build_runtime(builder: &mut Builder, thread_name: &str) -> std::io::Result<Ru
 
 /// Spawns a thread, for blocking work.
 pub fn spawn_thread(name: &str, run: impl FnOnce() + Send + 'static) -> std::io::Result<()> {
+    let run: Box<dyn FnOnce() + Send> = Box::new(run);
     std::thread::Builder::new().name(name.to_owned()).spawn(run).map(drop)
 }
 

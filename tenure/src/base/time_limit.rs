@@ -139,7 +139,7 @@ pub(crate) struct LateAnswerWaiter(Mutex<Option<JoinHandle<()>>>);
 impl LateAnswerWaiter {
     /// Spawns a task that waits for `answer`, for [`LONGEST_ANSWER`] at most. If the task for an earlier answer is
     /// still running, it drops `answer` instead.
-    pub(crate) fn wait_in_background(&self, env: &Env, executor: Executor, answer: impl Future + Send + 'static) {
+    pub(crate) fn wait_in_background(&self, env: &Env, executor: Executor, answer: BoxFuture<'static, ()>) {
         let mut task = self.0.lock();
         let is_idle = task.as_ref().is_none_or(JoinHandle::is_finished);
         if is_idle {

@@ -7,12 +7,13 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::{Duration, SystemTime};
 
-use futures_util::future::{join_all, select_all};
+use futures_util::future::select_all;
 use tracing::Span;
 
 use crate::acquire::held_lock::HeldLock;
 use crate::base::env::Trace;
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::join::join_all;
 use crate::base::key::Key;
 use crate::base::loss::Loss;
 use crate::hold::hold::HoldState;

@@ -3,16 +3,16 @@
 //! A caller that waits takes the locks in the order of their names. So two clients that want some of the same locks
 //! never wait for each other.
 
-use std::collections::BTreeSet;
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
-
-use futures_util::future::join_all;
 
 use crate::acquire::ClientCore;
 #[cfg(doc)]
 use crate::base::error::ErrorKind;
 use crate::base::error::{Result, invalid};
+use crate::base::join::join_all;
+use crate::base::sort;
 use crate::client::client::Client;
 use crate::client::guard::{Guard, Guards};
 use crate::client::lock::Lock;
@@ -142,7 +142,7 @@ pub(crate) async fn lock_all(client: &Arc<ClientCore>, locks: &[Lock], timeout: 
     let time_left = || give_up_at.map(|give_up_at| give_up_at - env.now());
 
     let mut wanted: Vec<Wanted> = locks.iter().enumerate().map(|(position, lock)| Wanted { position, lock }).collect();
-    wanted.sort_by_key(|wanted| wanted.lock.name());
+    sort::by_key(&mut wanted, |wanted| wanted.lock.name());
 
     // `acquired[i]` is the guard of `wanted[i]`.
     let mut acquired: Vec<Acquired> = Vec::new();
@@ -164,12 +164,12 @@ pub(crate) async fn lock_all(client: &Arc<ClientCore>, locks: &[Lock], timeout: 
         }
     }
 
-    acquired.sort_by_key(|acquired| acquired.position);
+    sort::by_key(&mut acquired, |acquired| acquired.position);
     Ok(Guards(acquired.into_iter().map(|acquired| acquired.guard).collect()))
 }
 
 fn check_names_and_client(client: &Arc<ClientCore>, locks: &[Lock]) -> Result<()> {
-    let mut names = BTreeSet::new();
+    let mut names = HashSet::new();
     for lock in locks {
         let is_new_name = names.insert(lock.name());
         if !is_new_name {

@@ -25,6 +25,8 @@ use std::future::Future;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
+use futures_util::FutureExt;
+
 use self::passing::{LONGEST_PASSING, LONGEST_UNNOTIFIED_PASSING};
 use self::releases_under_way::ReleasesUnderWay;
 use self::schedule::{Handled, Running, Schedule};
@@ -333,7 +335,7 @@ impl Holds {
         if let Some(runtime) = executor.runtime() {
             // The task serves the whole client, so it must not inherit the caller's `tracing` subscriber, as it would
             // with `env::spawn`.
-            let handle = runtime.spawn(task::run(self.clone()));
+            let handle = runtime.spawn(task::run(self.clone()).boxed());
             schedule.task = Some(Running { handle, executor, runtime });
         }
     }

@@ -50,8 +50,9 @@ pub(super) fn metadata(
     }
 
     let candidate = Candidate { process: Meta::of_this_process(purpose), leader: true, address };
-    let details = details.iter().cloned().collect();
-    Ok(serde_json::to_vec(&Detailed { candidate, details }).expect("text and numbers can be encoded"))
+    let mut detailed = Detailed { candidate, details: BTreeMap::new() };
+    detailed.details.extend(details.iter().cloned());
+    Ok(serde_json::to_vec(&detailed).expect("text and numbers can be encoded"))
 }
 
 /// The candidate that leads. Anybody who can write to the store can have written this.

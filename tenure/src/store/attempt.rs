@@ -224,7 +224,7 @@ impl<T: Send + 'static> Ending<T> {
                 // `record_overdue` makes the error ambiguous if and only if the attempt counts.
                 let counts_for_health = error.is_ambiguous();
                 if counts_for_health {
-                    store.late_answer_waiter.wait_in_background(&store.env, store.executor(), late);
+                    store.late_answer_waiter.wait_in_background(&store.env, store.executor(), late.map(drop).boxed());
                 }
                 Err(error)
             }

@@ -119,7 +119,7 @@ fn new_queue_sender(runtime: &Handle) -> UnboundedSender<Runnable> {
     static QUEUE: PerProcess<OnceLock<UnboundedSender<Runnable>>> = PerProcess::new();
     let start = || {
         let (sender, receiver) = unbounded_channel();
-        runtime.spawn(take_steps(receiver));
+        runtime.spawn(take_steps(receiver).boxed());
         sender
     };
     QUEUE.get().get_or_init(start).clone()

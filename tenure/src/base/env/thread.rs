@@ -16,6 +16,7 @@ use std::sync::OnceLock;
 use std::sync::mpsc::{SyncSender, sync_channel};
 
 use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::JoinHandle;
@@ -65,6 +66,10 @@ impl Executor {
 
     /// Spawns a task, which logs to the caller's subscriber. `None` without a [runtime](Self::runtime).
     pub(crate) fn spawn(self, future: impl Future<Output = ()> + Send + 'static) -> Option<JoinHandle<()>> {
+        self.spawn_boxed(Box::pin(future))
+    }
+
+    pub(super) fn spawn_boxed(self, future: BoxFuture<'static, ()>) -> Option<JoinHandle<()>> {
         Some(self.runtime()?.spawn(Trace::with_current_subscriber(future)))
     }
 
@@ -95,16 +100,13 @@ impl Executor {
     ///
     /// Dropping the future drops the work.
     #[cfg_attr(not(any(feature = "redis", feature = "postgres", feature = "etcd")), allow(dead_code))]
-    pub(crate) async fn run<T: Send + 'static>(
-        self,
-        work: impl Future<Output = Result<T>> + Send + 'static,
-    ) -> Result<T> {
+    pub(crate) async fn run<T: Send + 'static>(self, work: BoxFuture<'static, Result<T>>) -> Result<T> {
         if self == Self::Caller || IS_OWN_THREAD.get() {
             return work.await;
         }
 
         let (task, result) = split_into_task_and_result(Trace::with_current_subscriber(work));
-        own_runtime()?.spawn(task);
+        own_runtime()?.spawn(task.boxed());
         result.await
     }
 }
@@ -279,9 +281,12 @@ pub(crate) fn log(level: Level, write: impl FnOnce() + Send + 'static) {
     // A line that is filtered out writes nothing, so it cannot block.
     if !IS_OWN_THREAD.get() || is_filtered_out(level) {
         write();
-        return;
+    } else {
+        queue_line(Box::new(write));
     }
+}
 
+fn queue_line(write: Line) {
     let span = Trace::of_current_span();
     let Some(queue) = LOG_QUEUE.get().get_or_init(start_log_thread) else {
         write();

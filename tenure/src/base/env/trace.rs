@@ -130,9 +130,12 @@ impl Trace {
     /// Calls `work` within the span. The work may be the program's, so its events still go to the subscriber of this
     /// thread.
     pub(crate) fn in_span<T>(&self, work: impl FnOnce() -> T) -> T {
-        let Some(span) = self.span() else { return work() };
-        let _in_span = InSpan { trace: self, entered: Some(span.enter()) };
+        let _in_span = self.enter_span();
         work()
+    }
+
+    fn enter_span(&self) -> Option<InSpan<'_>> {
+        Some(InSpan { trace: self, entered: Some(self.span()?.enter()) })
     }
 
     /// Polls and drops `future` within the span. The events of `future` still go to the subscriber of the thread that
@@ -202,15 +205,7 @@ pin_project_lite::pin_project! {
     impl<F> PinnedDrop for Traced<F> {
         fn drop(this: Pin<&mut Self>) {
             let mut this = this.project();
-            let kind = *this.kind;
-            let trace: &Trace = this.trace;
-            let drop_future = || this.future.set(None);
-            let dropped = catch_unwind(AssertUnwindSafe(|| within_trace(trace, kind, drop_future)));
-
-            // Our own tasks may be run by `async_task`, which aborts the process if the drop of a task panics.
-            if let Err(panic) = dropped && kind == FutureKind::OfProgram {
-                resume_unwind(panic);
-            }
+            drop_within_trace(this.trace, *this.kind, &mut || this.future.set(None));
         }
     }
 }
@@ -221,14 +216,37 @@ impl<F: Future> Future for Traced<F> {
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
         let this = self.project();
         let future = this.future.as_pin_mut().expect("only `drop` removes it");
-        within_trace(this.trace, *this.kind, || future.poll(context))
+        let _within = WithinTrace::enter(this.trace, *this.kind);
+        future.poll(context)
     }
 }
 
-/// Calls `work`, which polls or drops a future of that kind.
-fn within_trace<T>(trace: &Trace, kind: FutureKind, work: impl FnOnce() -> T) -> T {
-    match kind {
-        FutureKind::TaskOfTenure => trace.in_scope(work),
-        FutureKind::OfProgram => trace.in_span(work),
+fn drop_within_trace(trace: &Trace, kind: FutureKind, drop_future: &mut dyn FnMut()) {
+    let dropped = catch_unwind(AssertUnwindSafe(|| {
+        let _within = WithinTrace::enter(trace, kind);
+        drop_future();
+    }));
+
+    // Our own tasks may be run by `async_task`, which aborts the process if the drop of a task panics.
+    if let Err(panic) = dropped
+        && kind == FutureKind::OfProgram
+    {
+        resume_unwind(panic);
+    }
+}
+
+/// Lives while a future is polled or dropped. The fields drop in order, so the span is left first.
+struct WithinTrace<'a> {
+    _in_span: Option<InSpan<'a>>,
+    _default: Option<DefaultGuard>,
+}
+
+impl<'a> WithinTrace<'a> {
+    fn enter(trace: &'a Trace, kind: FutureKind) -> Self {
+        let default = match kind {
+            FutureKind::TaskOfTenure => trace.make_default(),
+            FutureKind::OfProgram => None,
+        };
+        Self { _in_span: trace.enter_span(), _default: default }
     }
 }

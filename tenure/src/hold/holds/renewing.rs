@@ -13,8 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use futures_util::FutureExt;
-use futures_util::future::Either;
+use futures_util::future::{BoxFuture, Either};
 
 use super::{BATCH, Holds};
 use crate::base::backoff::Backoff;
@@ -82,40 +81,43 @@ pub(crate) async fn refresh(holds: &Arc<Holds>, hold: &Arc<SharedHold>) -> Resul
     let limit = store.health.grown_limit(hold.terms.op_timeout, store.env.now());
     let attempt = begin(holds, hold, RenewalKind::Manual);
     let batch = vec![Renewal { attempt, hold: hold.clone() }];
-    store.start(renew(holds.clone(), batch, limit).boxed()).await
+    store.start(renew(holds.clone(), batch, limit)).await
 }
 
 /// Sends a batch, and gives each of its holds the result. `limit` is the time limit for the answer.
-async fn renew(holds: Arc<Holds>, batch: Vec<Renewal>, limit: Duration) -> Result<()> {
-    let store = &holds.store;
-    // Renewals never wait for room, so they need no key, and the whole batch is sent.
-    let plan = Plan { purpose: Purpose::Renewal, key: None, operations: batch.len(), limit };
-    let send = |_allowed_count| call_store(store, &batch);
+fn renew(holds: Arc<Holds>, batch: Vec<Renewal>, limit: Duration) -> BoxFuture<'static, Result<()>> {
+    Box::pin(async move {
+        let store = &holds.store;
+        // Renewals never wait for room, so they need no key, and the whole batch is sent.
+        let plan = Plan { purpose: Purpose::Renewal, key: None, operations: batch.len(), limit };
+        let send = |_allowed_count| call_store(store, &batch);
 
-    match attempt::carry_out(store, plan, send).await {
-        Ending::Answered(answer) => {
-            if answer.first_send_error.is_some() {
-                count_as_sent_twice(&holds, &batch);
+        match attempt::carry_out(store, plan, send).await {
+            Ending::Answered(answer) => {
+                if answer.first_send_error.is_some() {
+                    count_as_sent_twice(&holds, &batch);
+                }
+                for (renewal, reply) in batch.iter().zip(answer.value) {
+                    handle_reply(&holds, &renewal.hold, renewal.attempt, &reply);
+                }
+                Ok(())
             }
-            for (renewal, reply) in batch.iter().zip(answer.value) {
-                handle_reply(&holds, &renewal.hold, renewal.attempt, &reply);
+            Ending::Failed(error) => {
+                fail_all(&holds, &batch, &error);
+                Err(error)
             }
-            Ok(())
-        }
-        Ending::Failed(error) => {
-            fail_all(&holds, &batch, &error);
-            Err(error)
-        }
-        Ending::Overdue { error, late } => {
-            fail_all(&holds, &batch, &error);
-            // The holds now plan their retries. But the late answer could still extend them, so a task waits for it.
-            if batch.iter().any(Renewal::may_await_late_answer) {
-                let overdue = Overdue::new(batch);
-                store.executor().spawn(overdue.use_late_answer(holds.clone(), late, limit));
+            Ending::Overdue { error, late } => {
+                fail_all(&holds, &batch, &error);
+                // The holds now plan their retries. But the late answer could still extend them, so a task waits for
+                // it.
+                if batch.iter().any(Renewal::may_await_late_answer) {
+                    let overdue = Overdue::new(batch);
+                    store.executor().spawn(overdue.use_late_answer(holds.clone(), late, limit));
+                }
+                Err(error)
             }
-            Err(error)
         }
-    }
+    })
 }
 
 fn call_store(store: &ClientStore, batch: &[Renewal]) -> impl Future<Output = Result<Replies>> + use<> {

@@ -193,7 +193,7 @@ impl Store for Etcd {
             let operation = Operation::new(&connection, &inbox, &key).await?;
             operation.apply(&op).boxed().await
         };
-        self.0.connection.executor.run(work).await
+        self.0.connection.executor.run(Box::pin(work)).await
     }
 
     async fn read(&self, key: &Key) -> Result<Snapshot> {

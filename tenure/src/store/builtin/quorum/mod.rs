@@ -36,7 +36,6 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Wea
 use std::time::Duration;
 
 use async_trait::async_trait;
-use futures_util::future::join_all;
 
 use self::locks::background::Background;
 use self::locks::requests::Requests;
@@ -49,6 +48,7 @@ use self::voters::{Group, PERMITS_OF_MUTEX, Voters, preference, votes_needed, we
 use crate::base::env::{Env, Executor};
 use crate::base::error::{Cause, Error, ErrorKind, Result};
 use crate::base::health::NodeHealth;
+use crate::base::join::join_all;
 use crate::base::key::Key;
 use crate::base::sync::Mutex;
 use crate::record::{Micros, Notification, Op, Reply, RequestId};
@@ -242,10 +242,10 @@ impl Inner {
     }
 
     /// Asks one node, and waits for its answer no longer than [its time limit](Self::time_limit).
-    async fn query<T, F: Future<Output = Result<T>>>(
+    async fn query<T: Send, F: Future<Output = Result<T>> + Send>(
         &self,
         node: usize,
-        query: impl FnOnce(Arc<dyn Store>) -> F,
+        query: impl FnOnce(Arc<dyn Store>) -> F + Send,
     ) -> Result<T> {
         self.node(node).query(&self.env, self.time_limit(node), query).await
     }

@@ -25,6 +25,8 @@ use crate::base::time_limit::{self, LateAnswerWaiter, Timed};
 use crate::record::{Micros, micros};
 use crate::store::shared::{Hub, Store};
 
+type Query<'a, T> = Box<dyn FnOnce(Arc<dyn Store>) -> BoxFuture<'a, Result<T>> + Send + 'a>;
+
 /// Opens the store of a node by the node's name.
 pub(super) type Opener = Arc<dyn Fn(String) -> BoxFuture<'static, Result<Arc<dyn Store>>> + Send + Sync>;
 
@@ -161,23 +163,32 @@ impl Node {
 
     /// Asks the node, and waits for the answer no longer than `limit`. A failure begins a rest, during which this fails
     /// at once.
-    ///
-    /// This function is compiled anew for each caller, so it leaves the common steps to other functions.
-    pub(super) async fn query<T, F: Future<Output = Result<T>>>(
-        self: &Arc<Self>,
-        env: &Env,
+    pub(super) fn query<'a, T: Send + 'a, F: Future<Output = Result<T>> + Send + 'a>(
+        self: &'a Arc<Self>,
+        env: &'a Env,
         limit: Duration,
-        query: impl FnOnce(Arc<dyn Store>) -> F,
-    ) -> Result<T> {
-        let sent = self.begin_query(env, limit)?;
-        let open_and_ask = async {
-            let store = self.open().await?;
-            query(store).await
-        };
-        match env.timeout(limit, open_and_ask).await {
-            Some(answer) => self.end_query(env, sent, answer),
-            None => Err(self.record_failure(env, sent, no_answer_error(limit))),
-        }
+        query: impl FnOnce(Arc<dyn Store>) -> F + Send + 'a,
+    ) -> BoxFuture<'a, Result<T>> {
+        self.query_boxed(env, limit, Box::new(|store| Box::pin(query(store))))
+    }
+
+    fn query_boxed<'a, T: Send + 'a>(
+        self: &'a Arc<Self>,
+        env: &'a Env,
+        limit: Duration,
+        query: Query<'a, T>,
+    ) -> BoxFuture<'a, Result<T>> {
+        Box::pin(async move {
+            let sent = self.begin_query(env, limit)?;
+            let open_and_ask = async {
+                let store = self.open().await?;
+                query(store).await
+            };
+            match env.timeout(limit, open_and_ask).await {
+                Some(answer) => self.end_query(env, sent, answer),
+                None => Err(self.record_failure(env, sent, no_answer_error(limit))),
+            }
+        })
     }
 
     /// Like [`query`](Self::query), with two differences. `limit` is called again during the wait, and may return a
@@ -186,10 +197,10 @@ impl Node {
         self: &Arc<Self>,
         env: &Env,
         limit: impl Fn() -> Duration,
-        ask: impl FnOnce(Arc<dyn Store>) -> BoxFuture<'static, Result<T>>,
+        ask: impl FnOnce(Arc<dyn Store>) -> BoxFuture<'static, Result<T>> + Send,
     ) -> Result<T> {
         let Some(store) = self.store() else {
-            return Box::pin(self.query(env, limit(), ask)).await;
+            return self.query(env, limit(), ask).await;
         };
 
         let sent = self.begin_query(env, limit())?;
@@ -217,11 +228,12 @@ impl Node {
     fn await_late_answer<T>(self: &Arc<Self>, env: &Env, answer: impl Future<Output = Result<T>> + Send + 'static) {
         let node = self.clone();
         let clock = env.clone();
-        self.late_answer_waiter.wait_in_background(env, self.executor, async move {
+        let record_answer = async move {
             if answer.await.is_ok() {
                 node.record_late_answer(clock.now());
             }
-        });
+        };
+        self.late_answer_waiter.wait_in_background(env, self.executor, Box::pin(record_answer));
     }
 
     /// Returns the time at which the query is sent, or an error while the node rests. After a rest, it begins the

@@ -165,7 +165,8 @@ impl Inner {
             let answers =
                 self.ask_all(voters, |store| async move { note_store_of(&*store)?.raise(key, written).await }).await;
             let answers = answers.map_err(|error| partly_written_error("the note may not be stored", error))?;
-            let stored = NotesByNode::from_iter(answers);
+            let mut stored = NotesByNode::new();
+            stored.extend(answers);
 
             // If a node has a higher note, the next round writes that one.
             if let Some(highest) = highest(&stored) {
@@ -274,12 +275,14 @@ impl Inner {
         Ok(())
     }
 
-    async fn copy_note(&self, key: Key, from: Vec<usize>, after: &View) -> Result<()> {
-        let found = self.notes_at(&all_of(from), &key).await?;
-        if let Some(note) = highest(&found) {
-            self.raise_at(&self.mutex_voters(after, &key), &key, note.clone()).await?;
-        }
-        Ok(())
+    fn copy_note<'a>(&'a self, key: Key, from: Vec<usize>, after: &'a View) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let found = self.notes_at(&all_of(from), &key).await?;
+            if let Some(note) = highest(&found) {
+                self.raise_at(&self.mutex_voters(after, &key), &key, note.clone()).await?;
+            }
+            Ok(())
+        })
     }
 }
 
@@ -304,7 +307,9 @@ fn note_store_of(store: &dyn Store) -> Result<&dyn NoteStore> {
 
 /// Leaves out the nodes that answered that they have no note.
 fn existing_notes(answers: Vec<(usize, Option<Note>)>) -> NotesByNode {
-    answers.into_iter().filter_map(|(node, note)| Some((node, note?))).collect()
+    let mut notes = NotesByNode::new();
+    notes.extend(answers.into_iter().filter_map(|(node, note)| Some((node, note?))));
+    notes
 }
 
 /// The note with the highest version. Among rivals with that version, it is the one that most nodes have.

@@ -48,11 +48,11 @@ impl Replicas {
 
 impl Inner {
     /// Asks the node's replica. If there is none, or it fails, this asks the node itself.
-    pub(super) async fn query_replica_or_node<T, F: Future<Output = Result<T>>>(
+    pub(super) async fn query_replica_or_node<T: Send, F: Future<Output = Result<T>> + Send>(
         &self,
         node: usize,
         limit: Duration,
-        query: impl Fn(Arc<dyn Store>) -> F,
+        query: impl Fn(Arc<dyn Store>) -> F + Send + Sync,
     ) -> Result<T> {
         if let Some(replica) = self.replica(node).await {
             let result_in_time = self.env.timeout(limit, query(replica)).await;

@@ -130,7 +130,7 @@ fn parse(text: &str) -> Result<(QuorumBuilder, UrlOf)> {
                 names.len()
             )));
         }
-        builder.weights = names.iter().cloned().zip(weights).collect();
+        builder.weights.extend(names.iter().cloned().zip(weights));
     }
 
     let node_urls = names.iter().map(|name| NodeUrl::parse(&url_of(name))).collect::<Result<Vec<_>>>()?;

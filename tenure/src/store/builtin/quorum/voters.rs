@@ -43,7 +43,11 @@ impl Voters {
 
     /// Whether enough nodes of each group agree.
     pub fn agree(&self, agrees: impl Fn(usize) -> bool) -> bool {
-        self.groups().iter().all(|group| group.count(&agrees) >= group.votes)
+        self.agree_by(&agrees)
+    }
+
+    fn agree_by(&self, agrees: &dyn Fn(usize) -> bool) -> bool {
+        self.groups().iter().all(|group| group.count(agrees) >= group.votes)
     }
 
     /// The largest value that enough nodes of each group have at least; `None` where too few have one.

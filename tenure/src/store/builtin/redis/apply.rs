@@ -9,7 +9,6 @@
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering::Relaxed;
 
-use futures_util::future::join_all;
 use redis::{Cmd, Value};
 
 use super::connection::join::{self, Part};
@@ -21,6 +20,7 @@ use super::topologies::Servers;
 use super::topologies::server::{Joining, Ready};
 use super::{Inner, Redis, errors};
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::join::join_all;
 use crate::base::key::Key;
 use crate::base::time_limit::under_same_timer;
 use crate::record::{Op, Outcome, Reply};
@@ -248,7 +248,7 @@ impl Redis {
 
         // The executor's thread also writes to the sockets, and it cannot write while it polls `apply_each`. So all
         // operations are queued before the first one is written, and they can be joined.
-        match self.0.executor.run(apply_each).await {
+        match self.0.executor.run(Box::pin(apply_each)).await {
             Ok(replies) => replies,
             Err(error) => vec![Err(error); ops.len()],
         }

@@ -1,5 +1,7 @@
 //! Stores each note as a string without an expiry: `n:`, the version in 32 hex digits, a space, and the value.
 
+use std::collections::BTreeSet;
+
 use async_trait::async_trait;
 use futures_util::future::try_join_all;
 use redis::{Cmd, Value};
@@ -53,7 +55,8 @@ impl NoteStore for Redis {
             self.0.servers.look_for_new_master();
         }
 
-        let redis_keys = found?.into_iter().flatten().collect();
+        let mut redis_keys = BTreeSet::new();
+        redis_keys.extend(found?.into_iter().flatten());
         Ok(note_keys.decode_all(redis_keys))
     }
 

@@ -1,6 +1,6 @@
 //! Checks the servers when a store is opened: their version, their role, and the rights of the user.
 
-use futures_util::future::join_all;
+use futures_util::future::BoxFuture;
 use redis::{Cmd, Value};
 
 use super::connection::transport::Transport;
@@ -12,6 +12,7 @@ use super::topologies::server::ServerConnection;
 use super::url::Config;
 use super::{errors, scripts};
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::join::join_all;
 use crate::base::key::Key;
 
 // Arguments for the writes that only test a right.
@@ -264,8 +265,8 @@ impl Transport for AnyRole<'_> {
         self.0.server()
     }
 
-    async fn send(&self, commands: &[Cmd]) -> Result<Vec<Value>> {
-        self.0.send(commands).await
+    fn send<'a>(&'a self, commands: &'a [Cmd]) -> BoxFuture<'a, Result<Vec<Value>>> {
+        self.0.send(commands)
     }
 }
 

@@ -4,6 +4,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
+
 use crate::base::env::{Env, Executor};
 use crate::base::error::Result;
 use crate::base::health::Health;
@@ -60,7 +62,7 @@ impl KnownServer {
             Timed::InTime(result) => Some(result),
             Timed::Overdue(late) => {
                 // The late attempt records how long it took, so that the next one gets a longer limit.
-                self.late_answer_waiter.wait_in_background(&env, Executor::OwnThread, late);
+                self.late_answer_waiter.wait_in_background(&env, Executor::OwnThread, late.map(drop).boxed());
                 None
             }
         }

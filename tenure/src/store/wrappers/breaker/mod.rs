@@ -22,14 +22,15 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use futures_util::future::join_all;
 
 use self::circuit::{Circuit, Pass};
 use crate::base::duration::check_range;
 use crate::base::env::Env;
 use crate::base::error::{Error, ErrorKind, Result, invalid};
 use crate::base::health::NodeHealth;
+use crate::base::join::join_all;
 use crate::base::key::Key;
+use crate::base::sort;
 use crate::base::sync::{Mutex, MutexGuard};
 use crate::record::{Notification, Op, Reply, RequestId};
 use crate::store::shared::{
@@ -119,11 +120,11 @@ impl Inner {
 
     /// Sends the items in one batch for each node and [`Pass`], each batch through the circuit of its node.
     /// `key_and_pass` returns the lock and the pass of an item. The replies have the order of the items.
-    async fn send_many_through_circuits<I: Clone, T: Clone, F: Future<Output = Vec<Result<T>>>>(
+    async fn send_many_through_circuits<I: Clone + Send, T: Clone + Send, F: Future<Output = Vec<Result<T>>> + Send>(
         &self,
         items: &[I],
         key_and_pass: fn(&I) -> (&Key, Pass),
-        send: impl Fn(Vec<I>) -> F,
+        send: impl Fn(Vec<I>) -> F + Sync,
     ) -> Vec<Result<T>> {
         let batches = self.positions_by_batch(items, key_and_pass);
         let mut requests = Vec::new();
@@ -138,8 +139,9 @@ impl Inner {
         let replies = join_all(requests).await.into_iter().flatten();
 
         let positions = batches.iter().flatten();
-        let by_position: BTreeMap<&usize, Result<T>> = positions.zip(replies).collect();
-        by_position.into_values().collect()
+        let mut by_position: Vec<(&usize, Result<T>)> = positions.zip(replies).collect();
+        sort::by_key(&mut by_position, |(position, _)| *position);
+        by_position.into_iter().map(|(_, reply)| reply).collect()
     }
 
     /// Divides the items into one batch for each node and [`Pass`], and returns the positions of the items of each
@@ -155,7 +157,7 @@ impl Inner {
         let mut batches: Vec<Vec<usize>> = by_node_and_pass.into_values().collect();
         // The batches are sent in the order of their first items. Otherwise the answer to a later `Renew` could close
         // an open circuit, and let an earlier `Acquire` pass that should have failed fast.
-        batches.sort_unstable();
+        sort::by_key(&mut batches, |positions| positions[0]);
         batches
     }
 

@@ -247,7 +247,7 @@ impl Connector {
             let tls = self.tls(mode).await?;
             // A socket belongs to the runtime that has opened it, so tenure's own thread has to open it.
             let opening = async move { Ok(Session::open(&config, tls).await) };
-            let failure = match Executor::OwnThread.run(opening).await? {
+            let failure = match Executor::OwnThread.run(Box::pin(opening)).await? {
                 Ok(session) => return Ok(session),
                 Err(failure) => failure,
             };

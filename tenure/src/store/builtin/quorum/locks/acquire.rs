@@ -13,14 +13,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use futures_util::future::join_all;
-
 use super::requests::{State, longest_stay_of};
 use super::round::{Bid, DEFERRAL};
 use super::votes::{Ballot, Decision, is_remembered};
 use crate::base::backoff::Backoff;
 use crate::base::error::{Error, Result, invalid};
+use crate::base::join::join_all;
 use crate::base::key::Key;
+use crate::base::sort;
 use crate::record::{Acquire, Inbox, Micros, Op, Outcome, Refusal, Reply, micros};
 use crate::store::builtin::quorum::node::error_with_reasons;
 use crate::store::builtin::quorum::{Inner, unavailable};
@@ -414,7 +414,7 @@ impl Inner {
         // A home grants the lock to a waiter under a fence from its own clock. If that clock is far ahead, later fences
         // would be lower once the nodes have forgotten this one. So such nodes come last.
         let has_clock_ahead = |node: &usize| view.with_clock_ahead.contains(node);
-        candidates.sort_by_key(has_clock_ahead);
+        sort::by_key(&mut candidates, has_clock_ahead);
         candidates.into_iter().find(|node| self.node(*node).is_well() && self.has_vote_at(*node, now))
     }
 }

@@ -1,14 +1,15 @@
 //! Asking all voters the same question, and waiting until enough of them have answered.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 
 use super::ask::BRIEF_WAIT;
 use crate::base::error::{Error, Result};
+use crate::base::sort;
 use crate::store::builtin::quorum::Inner;
 use crate::store::builtin::quorum::node::too_few_error;
 use crate::store::builtin::quorum::voters::Voters;
@@ -22,39 +23,54 @@ pub(crate) struct Gathered<T> {
     pub(crate) error: Option<Error>,
 }
 
+/// Asks the node that `N` stands for. As a trait object, it lets all questions with one type of answer share their
+/// code.
+type Question<'a, N, T> = dyn Fn(N) -> BoxFuture<'a, Result<T>> + Send + Sync + 'a;
+
 impl Inner {
     /// Asks all voters, and returns each answer with the number of its node. It fails if too few nodes answer.
-    pub(crate) async fn ask_all<T, F: Future<Output = Result<T>>>(
-        &self,
-        voters: &Voters,
-        query: impl Fn(Arc<dyn Store>) -> F,
-    ) -> Result<Vec<(usize, T)>> {
-        self.ask_all_with_min_timeout(self.node_timeout, voters, query).await
+    pub(crate) fn ask_all<'a, T: Send + 'a, F: Future<Output = Result<T>> + Send + 'a>(
+        &'a self,
+        voters: &'a Voters,
+        query: impl Fn(Arc<dyn Store>) -> F + Send + Sync + 'a,
+    ) -> BoxFuture<'a, Result<Vec<(usize, T)>>> {
+        self.ask_all_with_min_timeout(self.node_timeout, voters, query)
     }
 
     /// Like [`ask_all`](Self::ask_all), but each node gets at least the time `min_timeout`, even if its usual limit is
     /// shorter.
-    pub(crate) async fn ask_all_with_min_timeout<T, F: Future<Output = Result<T>>>(
-        &self,
+    pub(crate) fn ask_all_with_min_timeout<'a, T: Send + 'a, F: Future<Output = Result<T>> + Send + 'a>(
+        &'a self,
         min_timeout: Duration,
-        voters: &Voters,
-        query: impl Fn(Arc<dyn Store>) -> F,
-    ) -> Result<Vec<(usize, T)>> {
-        let query = &query;
-        let ask = |node| async move {
-            let limit = min_timeout.max(self.time_limit(node));
-            self.node(node).query(&self.env, limit, query).await
-        };
-        self.gather(voters, ask).await
+        voters: &'a Voters,
+        query: impl Fn(Arc<dyn Store>) -> F + Send + Sync + 'a,
+    ) -> BoxFuture<'a, Result<Vec<(usize, T)>>> {
+        self.ask_all_boxed(min_timeout, voters, Box::new(move |store| Box::pin(query(store))))
+    }
+
+    fn ask_all_boxed<'a, T: Send + 'a>(
+        &'a self,
+        min_timeout: Duration,
+        voters: &'a Voters,
+        query: Box<Question<'a, Arc<dyn Store>, T>>,
+    ) -> BoxFuture<'a, Result<Vec<(usize, T)>>> {
+        Box::pin(async move {
+            let query = &query;
+            let ask = |node| async move {
+                let limit = min_timeout.max(self.time_limit(node));
+                self.node(node).query(&self.env, limit, query).await
+            };
+            self.gather(voters, ask).await
+        })
     }
 
     /// Like [`ask_all`](Self::ask_all), for any way to ask a node. `ask` must have a time limit of its own.
-    pub(super) async fn gather<T, F: Future<Output = Result<T>>>(
+    pub(super) async fn gather<T: Send, F: Future<Output = Result<T>> + Send>(
         &self,
         voters: &Voters,
-        ask: impl Fn(usize) -> F,
+        ask: impl Fn(usize) -> F + Send + Sync,
     ) -> Result<Vec<(usize, T)>> {
-        let gathered = self.gather_even_too_few(voters, ask).await;
+        let gathered = self.gather_even_too_few(voters, Box::new(|node| Box::pin(ask(node)))).await;
         match gathered.error {
             Some(error) => Err(error),
             None => Ok(gathered.answers),
@@ -62,45 +78,48 @@ impl Inner {
     }
 
     /// Like [`gather`](Self::gather), but it also returns the answers if they are too few.
-    pub(crate) async fn gather_even_too_few<T, F: Future<Output = Result<T>>>(
-        &self,
-        voters: &Voters,
-        ask: impl Fn(usize) -> F,
-    ) -> Gathered<T> {
-        let nodes = voters.nodes();
-        let mut well_and_pending: BTreeSet<usize> =
-            nodes.iter().copied().filter(|node| self.node(*node).is_well()).collect();
-        let mut pending = FuturesUnordered::new();
-        for node in nodes {
-            let answer = ask(node);
-            pending.push(async move { (node, answer.await) });
-        }
-
-        let mut answers = Vec::new();
-        let mut errors = Vec::new();
-        loop {
-            let next = if are_enough(voters, &answers) {
-                // The remaining answers are optional. Nodes that failed lately are probably still down, so we wait only
-                // briefly for them. A node that is well is worth waiting for. The usual time limit of its request is
-                // `node_timeout`. We wait twice as long, so that we get either its answer or its error.
-                let only_failed_nodes_are_left = well_and_pending.is_empty();
-                let limit = if only_failed_nodes_are_left { BRIEF_WAIT } else { 2 * self.node_timeout };
-                self.env.timeout(limit, pending.next()).await.flatten()
-            } else {
-                pending.next().await
-            };
-
-            let Some((node, answer)) = next else { break };
-            well_and_pending.remove(&node);
-            match answer {
-                Ok(answer) => answers.push((node, answer)),
-                Err(error) => errors.push((node, error)),
+    pub(crate) fn gather_even_too_few<'a, T: Send + 'a>(
+        &'a self,
+        voters: &'a Voters,
+        ask: Box<Question<'a, usize, T>>,
+    ) -> BoxFuture<'a, Gathered<T>> {
+        Box::pin(async move {
+            let nodes = voters.nodes();
+            let mut well_and_pending: Vec<usize> =
+                nodes.iter().copied().filter(|node| self.node(*node).is_well()).collect();
+            let mut pending = FuturesUnordered::new();
+            for node in nodes {
+                let answer = ask(node);
+                pending.push(async move { (node, answer.await) });
             }
-        }
 
-        answers.sort_by_key(|(node, _)| *node);
-        let error = if are_enough(voters, &answers) { None } else { Some(too_few_error("answered", voters, &errors)) };
-        Gathered { answers, error }
+            let mut answers = Vec::new();
+            let mut errors = Vec::new();
+            loop {
+                let next = if are_enough(voters, &answers) {
+                    // The remaining answers are optional. Nodes that failed lately are probably still down, so we wait
+                    // only briefly for them. A node that is well is worth waiting for. The usual time limit of its
+                    // request is `node_timeout`. We wait twice as long, so that we get either its answer or its error.
+                    let only_failed_nodes_are_left = well_and_pending.is_empty();
+                    let limit = if only_failed_nodes_are_left { BRIEF_WAIT } else { 2 * self.node_timeout };
+                    self.env.timeout(limit, pending.next()).await.flatten()
+                } else {
+                    pending.next().await
+                };
+
+                let Some((node, answer)) = next else { break };
+                well_and_pending.retain(|other| *other != node);
+                match answer {
+                    Ok(answer) => answers.push((node, answer)),
+                    Err(error) => errors.push((node, error)),
+                }
+            }
+
+            sort::by_key(&mut answers, |(node, _)| *node);
+            let error =
+                if are_enough(voters, &answers) { None } else { Some(too_few_error("answered", voters, &errors)) };
+            Gathered { answers, error }
+        })
     }
 }
 

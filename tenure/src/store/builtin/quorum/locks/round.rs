@@ -3,16 +3,14 @@
 //! At first a round asks only as many nodes as are enough if all agree. It asks the others as soon as one of the first
 //! does not agree or is slow.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-
-use futures_util::future::join_all;
 
 use super::ask::{Pending, SLOW_AFTER};
 use super::requests::State;
 use super::votes::{BUSY_FOR_A_MOMENT, Ballot, Decision, Round, Vote, is_at_owner_limit};
 use crate::base::error::{Error, Result};
+use crate::base::join::join_all;
 use crate::record::{Acquire, Micros, Op, Outcome, Renew, Reply};
 use crate::store::builtin::quorum::node::Trust;
 use crate::store::builtin::quorum::{Inner, unavailable};
@@ -242,12 +240,13 @@ impl Inner {
             let fence_at_node = self.fence_at(ballot, node).await?;
             Some((node, fence_at_node))
         });
-        let answers: BTreeMap<usize, FenceAtNode> = join_all(reads).await.into_iter().flatten().collect();
+        let answers: Vec<(usize, FenceAtNode)> = join_all(reads).await.into_iter().flatten().collect();
+        let answer_of = |node: usize| answers.iter().find(|(other, _)| *other == node).map(|(_, answer)| answer);
 
         let remembers =
-            |node: usize| has_reliably_granted(node) || answers.get(&node).is_some_and(|answer| answer.is_reliable);
-        let remembers_or_is_silent = |node: usize| remembers(node) || !answers.contains_key(&node);
-        let reliable_answers = answers.values().filter(|answer| answer.is_reliable);
+            |node: usize| has_reliably_granted(node) || answer_of(node).is_some_and(|answer| answer.is_reliable);
+        let remembers_or_is_silent = |node: usize| remembers(node) || answer_of(node).is_none();
+        let reliable_answers = answers.iter().map(|(_, answer)| answer).filter(|answer| answer.is_reliable);
         let latest_known = reliable_answers.map(|answer| answer.last_fence).max().unwrap_or(0);
 
         // Another client may have got a later fence with the usual number of votes. So we cannot use `ballot.voters`

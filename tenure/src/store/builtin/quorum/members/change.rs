@@ -16,17 +16,18 @@
 //! groups are written. Safety does not depend on that lock: before a change writes anything, the nodes promise to take
 //! no earlier epoch. So they refuse a change that was held up while another one began.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::BoxFuture;
 use serde::Serialize;
 
 use super::View;
 use super::stored::{Membership, change_lock_key, members_key, op_to_remove_entry};
 use crate::base::error::{Error, Result, invalid};
+use crate::base::join::join_all;
 use crate::record::{Acquire, Op, Outcome, Permits, Release, RequestId};
 use crate::store::builtin::quorum::node::error_with_reasons;
 use crate::store::builtin::quorum::voters::Voters;
@@ -134,7 +135,7 @@ impl Quorum {
         if names.is_empty() {
             return Err(invalid("the last member cannot be removed: a quorum needs at least one"));
         }
-        let distinct_names = names.iter().collect::<BTreeSet<_>>().len();
+        let distinct_names = names.iter().copied().collect::<HashSet<_>>().len();
         if distinct_names < names.len() {
             return Err(invalid("a member is named twice. It must not vote twice"));
         }

@@ -32,7 +32,8 @@ pub(super) fn read(entry: &Entry) -> Option<Parts> {
         return None;
     }
 
-    let weights = groups.iter().flatten().map(|member| (member.name.clone(), member.weight)).collect();
+    let mut weights = BTreeMap::new();
+    weights.extend(groups.iter().flatten().map(|member| (member.name.clone(), member.weight)));
     let names_of = |group: Vec<Member>| group.into_iter().map(|member| member.name).collect();
     Some(Parts { epoch, groups: groups.into_iter().map(names_of).collect(), weights })
 }

@@ -24,7 +24,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{BoxFuture, join_all, try_join};
+use futures_util::future::{BoxFuture, try_join};
 use tokio::sync::oneshot;
 use tracing::Level;
 
@@ -34,6 +34,7 @@ use super::voters::{Group, Voters, majority_of};
 use super::{Inner, Quorum, unavailable, write_lock};
 use crate::base::env::{self, Moment};
 use crate::base::error::{Error, ErrorKind, Result, invalid};
+use crate::base::join::join_all;
 use crate::base::key::Key;
 use crate::record::{Acquire, Entry, Micros, Op, micros};
 use crate::store::shared::{Snapshot, Store};
@@ -353,7 +354,8 @@ impl Inner {
     async fn ask_for_members(&self, mut view: Arc<View>) -> Result<Arc<View>> {
         loop {
             let asked_at = self.env.now();
-            let gathered = self.gather_even_too_few(&view.majority(), |node| self.own_records_at(node)).await;
+            let gathered =
+                self.gather_even_too_few(&view.majority(), Box::new(|node| Box::pin(self.own_records_at(node)))).await;
             let mut members_records = Vec::new();
             let mut options_records = Vec::new();
             for (node, records) in gathered.answers {

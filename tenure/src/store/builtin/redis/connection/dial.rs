@@ -30,7 +30,7 @@ pub(crate) fn connect(config: &Config, env: &Env, on_event: OnEvent) -> BoxFutur
     let env = env.clone();
     // A socket only works while the runtime that has opened it runs. So we open it on tenure's own thread, not on the
     // caller's runtime.
-    Box::pin(Executor::OwnThread.run(async move {
+    let connecting = async move {
         let limit = config.connect_timeout;
         let password = read_password(&config, &env).await?;
         let timeout_error = errors::unreachable(&config, io::Error::from(io::ErrorKind::TimedOut));
@@ -38,7 +38,8 @@ pub(crate) fn connect(config: &Config, env: &Env, on_event: OnEvent) -> BoxFutur
         let server = KnownServer::find_or_create(&config.server);
         let attempt = Box::pin(open_and_log_in(config, env, password, on_event));
         server.connect(limit, attempt).await.unwrap_or(Err(timeout_error))
-    }))
+    };
+    Box::pin(Executor::OwnThread.run(Box::pin(connecting)))
 }
 
 /// The password, if there is one. It may come from a file, or from a function of the program.
@@ -236,24 +237,26 @@ async fn send_greeting(
     Err(errors::unreachable(config, socket.tls_error().unwrap_or(socket_error)))
 }
 
-async fn open_stream(config: &Config, env: &Env) -> Result<Box<dyn Stream>> {
-    let to_error = |error| errors::unreachable(config, error);
-    let (host, port) = match config.address()? {
-        #[cfg(unix)]
-        ConnectionAddr::Unix(path) => {
-            return Ok(Box::new(tokio::net::UnixStream::connect(path).await.map_err(to_error)?));
-        }
-        ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. } => (host, *port),
-        // This is the address of a Unix socket on a system that has none.
-        _ => return Err(net::no_unix_sockets("redis://host:port")),
-    };
+fn open_stream<'a>(config: &'a Config, env: &'a Env) -> BoxFuture<'a, Result<Box<dyn Stream>>> {
+    Box::pin(async move {
+        let to_error = |error| errors::unreachable(config, error);
+        let (host, port) = match config.address()? {
+            #[cfg(unix)]
+            ConnectionAddr::Unix(path) => {
+                return Ok(Box::new(tokio::net::UnixStream::connect(path).await.map_err(to_error)?) as Box<dyn Stream>);
+            }
+            ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. } => (host, *port),
+            // This is the address of a Unix socket on a system that has none.
+            _ => return Err(net::no_unix_sockets("redis://host:port")),
+        };
 
-    let stream = net::dial::tcp(env, host, port).await.map_err(to_error)?;
-    // The operating system then notices if the server's host is gone.
-    system::keep_alive(&stream, config.response_timeout);
+        let stream = net::dial::tcp(env, host, port).await.map_err(to_error)?;
+        // The operating system then notices if the server's host is gone.
+        system::keep_alive(&stream, config.response_timeout);
 
-    let Some(tls) = &config.tls else { return Ok(Box::new(stream)) };
-    let connector = TlsConnector::from(Arc::new(tls.load_config().await?));
-    let name_in_certificate = tls.server_name_for(host)?;
-    Ok(Box::new(connector.connect(name_in_certificate, stream).await.map_err(to_error)?))
+        let Some(tls) = &config.tls else { return Ok(Box::new(stream) as Box<dyn Stream>) };
+        let connector = TlsConnector::from(Arc::new(tls.load_config().await?));
+        let name_in_certificate = tls.server_name_for(host)?;
+        Ok(Box::new(connector.connect(name_in_certificate, stream).await.map_err(to_error)?))
+    })
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use futures_util::future::BoxFuture;
 use redis::{Cmd, Value};
 
 use crate::base::error::{Error, ErrorKind, Result};
@@ -18,11 +19,11 @@ pub(crate) trait Transport: Send + Sync {
     /// # Errors
     ///
     /// [`ErrorKind::NoReply`] if the server may have run the commands. After any other error it has not.
-    fn send(&self, commands: &[Cmd]) -> impl Future<Output = Result<Vec<Value>>> + Send;
+    fn send<'a>(&'a self, commands: &'a [Cmd]) -> BoxFuture<'a, Result<Vec<Value>>>;
 
     /// The same for commands that only a master may carry out.
     fn write(&self, commands: &[Cmd]) -> impl Future<Output = Result<Vec<Value>>> + Send {
-        self.send(commands)
+        async { self.send(commands).await }
     }
 
     /// Sends one command.

@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{FutureExt, join_all};
+use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use redis::{Cmd, ServerError, Value};
 use tokio::task::JoinHandle;
@@ -33,6 +33,7 @@ use crate::base::env;
 use crate::base::env::Env;
 use crate::base::env::{Executor, Moment};
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::join::join_all;
 use crate::base::sync::Mutex;
 use crate::store::builtin::redis::connection::transport::Transport;
 use crate::store::builtin::redis::keys::{SLOTS, slot_of};
@@ -401,7 +402,8 @@ impl Cluster {
                 master.connection.subscribe();
             }
         }
-        map.masters = masters.into_iter().map(|master| (master.address.clone(), master)).collect();
+        map.masters.clear();
+        map.masters.extend(masters.into_iter().map(|master| (master.address.clone(), master)));
 
         // A master that was frozen answers its old commands before it learns of the failover, and then drops those
         // writes.
@@ -469,11 +471,13 @@ impl Transport for Asking<'_> {
         self.0.server()
     }
 
-    async fn send(&self, commands: &[Cmd]) -> Result<Vec<Value>> {
-        let pairs: Vec<Cmd> = commands.iter().flat_map(|command| [redis::cmd("ASKING"), command.clone()]).collect();
-        let replies = self.0.send(&pairs).await?;
-        // The first reply of each pair is that of `ASKING`.
-        Ok(replies.into_iter().skip(1).step_by(2).collect())
+    fn send<'a>(&'a self, commands: &'a [Cmd]) -> BoxFuture<'a, Result<Vec<Value>>> {
+        Box::pin(async move {
+            let pairs: Vec<Cmd> = commands.iter().flat_map(|command| [redis::cmd("ASKING"), command.clone()]).collect();
+            let replies = self.0.send(&pairs).await?;
+            // The first reply of each pair is that of `ASKING`.
+            Ok(replies.into_iter().skip(1).step_by(2).collect())
+        })
     }
 }
 

@@ -18,13 +18,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use redis::{Cmd, Value};
 use tokio::sync::watch;
 
 use crate::base::env::Env;
 use crate::base::error::{Cause, Error, ErrorKind, Result};
+use crate::base::join::join_all;
 use crate::base::sync::Mutex;
 use crate::store::builtin::redis::connection::dial;
 use crate::store::builtin::redis::connection::socket::{Event, OnEvent, Socket};

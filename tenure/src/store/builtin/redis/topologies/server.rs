@@ -303,14 +303,16 @@ impl Transport for ServerConnection {
         &self.0.config.server
     }
 
-    async fn send(&self, commands: &[Cmd]) -> Result<Vec<Value>> {
-        self.0.process.check_not_forked()?;
-        if let Some(connection) = self.0.user_connection.as_deref() {
-            return self.send_on(Route::UserConnection(connection), commands).await;
-        }
+    fn send<'a>(&'a self, commands: &'a [Cmd]) -> BoxFuture<'a, Result<Vec<Value>>> {
+        Box::pin(async move {
+            self.0.process.check_not_forked()?;
+            if let Some(connection) = self.0.user_connection.as_deref() {
+                return self.send_on(Route::UserConnection(connection), commands).await;
+            }
 
-        let session = self.0.session().await?;
-        self.unless_replaced(&session, self.send_on(Route::Session(&session), commands)).await
+            let session = self.0.session().await?;
+            self.unless_replaced(&session, self.send_on(Route::Session(&session), commands)).await
+        })
     }
 
     /// Sends commands that need the master: writes, and reads that a replica must not answer.

@@ -70,52 +70,54 @@ impl SessionAttempt {
     }
 
     /// Opens a session, and checks that it leads to the right server.
-    pub(super) async fn connect(&self) -> Result<Session> {
-        let has_ended = Arc::new(watch::Sender::new(false));
-        let on_event = self.event_reporter(has_ended.clone());
-        let address_from_sentinels = self.target.address_from_sentinels().await?;
-        let config = match &address_from_sentinels {
-            Some(address) => self.config.at(address),
-            None => self.config.clone(),
-        };
+    pub(super) fn connect(&self) -> BoxFuture<'_, Result<Session>> {
+        Box::pin(async move {
+            let has_ended = Arc::new(watch::Sender::new(false));
+            let on_event = self.event_reporter(has_ended.clone());
+            let address_from_sentinels = self.target.address_from_sentinels().await?;
+            let config = match &address_from_sentinels {
+                Some(address) => self.config.at(address),
+                None => self.config.clone(),
+            };
 
-        // The server tells its role when we connect. `Role::new` below needs to know how old that answer is.
-        let asked_at = self.env.now();
-        let (socket, identity) = dial::connect(&config, &self.env, on_event).await?;
-        identity.check_can_store_locks(&config.server)?;
+            // The server tells its role when we connect. `Role::new` below needs to know how old that answer is.
+            let asked_at = self.env.now();
+            let (socket, identity) = dial::connect(&config, &self.env, on_event).await?;
+            identity.check_can_store_locks(&config.server)?;
 
-        let mut questions = vec![Role::read_only_question()];
-        questions.extend(ServerRun::questions(self.marker_key.as_deref()));
-        let answers = socket.send(&questions).await.map_err(|error| errors::unreachable(&config, error))?;
-        let read_only_setting = &answers[0];
-        let run = ServerRun::of(&config.server, &answers[1..])?;
+            let mut questions = vec![Role::read_only_question()];
+            questions.extend(ServerRun::questions(self.marker_key.as_deref()));
+            let answers = socket.send(&questions).await.map_err(|error| errors::unreachable(&config, error))?;
+            let read_only_setting = &answers[0];
+            let run = ServerRun::of(&config.server, &answers[1..])?;
 
-        if let Target::Node(cluster) = &*self.target {
-            Box::pin(cluster.check(&config, &socket)).await?;
-        } else {
-            // The store has chosen its key names for the server as it was in the first session.
-            let first_identity = self.first_identity.get_or_init(|| identity.clone());
-            identity.check_has_joined_no_cluster(first_identity, &config.server)?;
-        }
+            if let Target::Node(cluster) = &*self.target {
+                Box::pin(cluster.check(&config, &socket)).await?;
+            } else {
+                // The store has chosen its key names for the server as it was in the first session.
+                let first_identity = self.first_identity.get_or_init(|| identity.clone());
+                identity.check_has_joined_no_cluster(first_identity, &config.server)?;
+            }
 
-        let role = Mutex::new(Role::new(&identity, read_only_setting, asked_at));
-        if let Some(address) = address_from_sentinels {
-            self.target.check_role(&self.config, &address, &identity)?;
-            self.watch_for_failover(address, &has_ended);
-        }
+            let role = Mutex::new(Role::new(&identity, read_only_setting, asked_at));
+            if let Some(address) = address_from_sentinels {
+                self.target.check_role(&self.config, &address, &identity)?;
+                self.watch_for_failover(address, &has_ended);
+            }
 
-        let conditional_delete = ConditionalDelete::for_server(&identity);
-        Ok(Session {
-            id: self.id,
-            socket,
-            identity,
-            role,
-            run,
-            conditional_delete,
-            has_written: AtomicBool::new(false),
-            lacks_a_right: AtomicBool::new(false),
-            is_replaced: watch::Sender::new(false),
-            has_ended,
+            let conditional_delete = ConditionalDelete::for_server(&identity);
+            Ok(Session {
+                id: self.id,
+                socket,
+                identity,
+                role,
+                run,
+                conditional_delete,
+                has_written: AtomicBool::new(false),
+                lacks_a_right: AtomicBool::new(false),
+                is_replaced: watch::Sender::new(false),
+                has_ended,
+            })
         })
     }
 
