@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, FutureExt};
 
 use crate::base::error::Result;
 use crate::base::key::Key;
@@ -15,6 +15,9 @@ use crate::store::shared::{Snapshot, Store};
 
 /// A listing may take this many times as long as one answer.
 const LISTING_LIMIT_FACTOR: u32 = 10;
+
+type Operation<T> = Arc<dyn for<'a> Fn(&'a dyn Store, &'a Key) -> BoxFuture<'a, Result<T>> + Send + Sync>;
+type Sender<T> = Box<dyn Fn(Arc<dyn Store>) -> BoxFuture<'static, Result<T>> + Send + Sync>;
 
 /// Carries out one attempt on the executor. It may call `send` several times. If no answer comes within `limit`, the
 /// result is an error.
@@ -95,20 +98,27 @@ pub(crate) fn read_or_write<'a, T: Send + 'static>(
     limit: Duration,
     operation: impl for<'b> Fn(&'b dyn Store, &'b Key) -> BoxFuture<'b, Result<T>> + Send + Sync + 'static,
 ) -> BoxFuture<'a, Result<T>> {
-    // A late answer may be awaited after this call has ended, so each future owns its key and operation.
-    let key_and_operation = Arc::new((key.clone(), operation));
-    let send = move |inner: Arc<dyn Store>| {
-        let key_and_operation = key_and_operation.clone();
-        async move {
-            let (key, operation) = &*key_and_operation;
-            operation(&*inner, key).await
-        }
-    };
+    answer_to(store, purpose, Some(key), limit, sender_of(key.clone(), Arc::new(operation)))
+}
 
-    Box::pin(async move {
-        let answer = one_attempt(store, purpose, Some(key), limit, send).await?;
-        Ok(answer.value)
+/// A late answer may be awaited after the call has ended, so each future owns its key and operation.
+fn sender_of<T: 'static>(key: Key, operation: Operation<T>) -> Sender<T> {
+    Box::new(move |inner| {
+        let key = key.clone();
+        let operation = operation.clone();
+        Box::pin(async move { operation(&*inner, &key).await })
     })
+}
+
+/// The boxes let all operations with one type of result share one copy of [`one_attempt`].
+fn answer_to<'a, T: Send + 'static>(
+    store: &'a Arc<ClientStore>,
+    purpose: Purpose,
+    key: Option<&'a Key>,
+    limit: Duration,
+    send: Sender<T>,
+) -> BoxFuture<'a, Result<T>> {
+    Box::pin(async move { Ok(one_attempt(store, purpose, key, limit, send).await?.value) })
 }
 
 /// Lists names, or reads many records. That may take [several times](LISTING_LIMIT_FACTOR) as long as `limit`.
@@ -122,8 +132,7 @@ where
     F: Future<Output = Result<T>> + Send + 'static,
 {
     // Our limit covers only the whole listing, so the store has to limit each round trip.
-    let send = move |inner| under_limits_of_store(list_from(inner));
+    let send = move |inner| under_limits_of_store(list_from(inner)).boxed();
     let no_key = None;
-    let answer = one_attempt(store, Purpose::Listing, no_key, LISTING_LIMIT_FACTOR * limit, send).await?;
-    Ok(answer.value)
+    answer_to(store, Purpose::Listing, no_key, LISTING_LIMIT_FACTOR * limit, Box::new(send)).await
 }

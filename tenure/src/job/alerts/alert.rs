@@ -7,6 +7,7 @@ use std::time::SystemTime;
 use serde::{Deserialize, Serialize};
 
 use crate::base::key::Key;
+use crate::base::sort;
 use crate::job::stored::gaps::{Gap, GapReason};
 use crate::job::stored::history::History;
 use crate::job::stored::info::{RunInfo, RunResult};
@@ -60,7 +61,7 @@ impl Alert {
             all.push(Self::overdue(key, attempts, run.slot, id, cause));
         }
 
-        all.sort_by_key(|alert| alert.id);
+        sort::by_key(&mut all, |alert| alert.id);
         all
     }
 

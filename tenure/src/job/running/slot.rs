@@ -8,6 +8,8 @@
 use std::convert::Infallible;
 use std::time::{Duration, SystemTime};
 
+use futures_util::future::BoxFuture;
+
 use super::account::Visit;
 use super::attempt::Attempt;
 use super::next::{Next, NextAttempt, Skip};
@@ -343,41 +345,46 @@ impl<'a> Slot<'a> {
     /// Decides whether the slot is to be run, and records the slots that will not run as gaps. If the slot is skipped
     /// because of a pause or because it is too late, this also changes the stored state, so that the slot does not make
     /// the job overdue.
-    pub(super) async fn decide_and_record_gaps(&self, state: &State) -> Result<Decision<NextAttempt>> {
-        let period = self.at..self.next;
-        let verdict = if self.is_triggered {
-            Next::for_trigger(self.plan, state, period, &self.clock)?
-        } else {
-            Next::for_slot(self.plan, state, period, &self.clock)?
-        };
-        let is_late = match verdict {
-            Next::Begin(_) => false,
-            // A late slot is skipped too, but only after its gap has been recorded.
-            Next::Skip(Skip::TooLate) => true,
-            // The slot or a later one has run, or the trigger has expired. That leaves no gap to record.
-            Next::Skip(skip) => return Ok(Decision::Skip(Skipped::new(skip, state))),
-        };
+    pub(super) fn decide_and_record_gaps<'b>(
+        &'b self,
+        state: &'b State,
+    ) -> BoxFuture<'b, Result<Decision<NextAttempt>>> {
+        Box::pin(async move {
+            let period = self.at..self.next;
+            let verdict = if self.is_triggered {
+                Next::for_trigger(self.plan, state, period, &self.clock)?
+            } else {
+                Next::for_slot(self.plan, state, period, &self.clock)?
+            };
+            let is_late = match verdict {
+                Next::Begin(_) => false,
+                // A late slot is skipped too, but only after its gap has been recorded.
+                Next::Skip(Skip::TooLate) => true,
+                // The slot or a later one has run, or the trigger has expired. That leaves no gap to record.
+                Next::Skip(skip) => return Ok(Decision::Skip(Skipped::new(skip, state))),
+            };
 
-        let latest_pause = Pause::read(&self.plan.client, &self.plan.key, state, ReadFor::Decision).await?;
-        let active_pause = latest_pause.active_at(self.clock.now());
-        let skip_reason = match active_pause {
-            Some(_) => Some(GapReason::Paused),
-            None if is_late => Some(GapReason::TooLate),
-            None => None,
-        };
+            let latest_pause = Pause::read(&self.plan.client, &self.plan.key, state, ReadFor::Decision).await?;
+            let active_pause = latest_pause.active_at(self.clock.now());
+            let skip_reason = match active_pause {
+                Some(_) => Some(GapReason::Paused),
+                None if is_late => Some(GapReason::TooLate),
+                None => None,
+            };
 
-        self.record_gaps(state, &latest_pause, skip_reason).await?;
-        if let Some(pause) = &active_pause {
-            self.excuse_paused_slot(state, pause).await?;
-        } else if is_late {
-            self.excuse_late_slot(state).await;
-        }
+            self.record_gaps(state, &latest_pause, skip_reason).await?;
+            if let Some(pause) = &active_pause {
+                self.excuse_paused_slot(state, pause).await?;
+            } else if is_late {
+                self.excuse_late_slot(state).await;
+            }
 
-        Ok(match (verdict, active_pause) {
-            // Only `TooLate` gets here. The caller learns of that even if the job is also paused.
-            (Next::Skip(too_late), _) => Decision::Skip(Skipped::new(too_late, state)),
-            (Next::Begin(_), Some(pause)) => Decision::Skip(Skipped::paused(pause, state)),
-            (Next::Begin(attempt), None) => Decision::Run(attempt),
+            Ok(match (verdict, active_pause) {
+                // Only `TooLate` gets here. The caller learns of that even if the job is also paused.
+                (Next::Skip(too_late), _) => Decision::Skip(Skipped::new(too_late, state)),
+                (Next::Begin(_), Some(pause)) => Decision::Skip(Skipped::paused(pause, state)),
+                (Next::Begin(attempt), None) => Decision::Run(attempt),
+            })
         })
     }
 

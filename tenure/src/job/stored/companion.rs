@@ -5,7 +5,7 @@
 //! Clients of 0.1.1 list every note as a job. For them, each companion is also the state of a job that has never run
 //! and is never overdue.
 
-use futures_util::future::try_join_all;
+use futures_util::future::{BoxFuture, try_join_all};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use siphasher::sip128::SipHasher13;
@@ -211,15 +211,19 @@ pub(in crate::job) fn data_of<T: DeserializeOwned>(note: &Note) -> Option<T> {
     Some(read.data)
 }
 
+fn read_note<'a>(client: &'a Client, key: &'a Key, purpose: ReadFor) -> BoxFuture<'a, Result<Option<Note>>> {
+    match purpose {
+        ReadFor::Decision => with_notes(client, key, |notes, key| notes.get(key)),
+        ReadFor::Display => with_notes(client, key, |notes, key| notes.peek(key)),
+    }
+}
+
 impl<T: Default + Serialize + DeserializeOwned> Companion<T> {
     pub(in crate::job) async fn read(client: &Client, job: &Key, part: Part, purpose: ReadFor) -> Result<Self> {
         let key = part.key(job);
         // In a store of several nodes, an earlier write may have reached only some of them. `get` completes that write,
         // so it needs the right to write. `peek` never writes, but a later read may then return an older note.
-        let note = match purpose {
-            ReadFor::Decision => with_notes(client, &key, |notes, key| notes.get(key)).await?,
-            ReadFor::Display => with_notes(client, &key, |notes, key| notes.peek(key)).await?,
-        };
+        let note = read_note(client, &key, purpose).await?;
 
         let mut companion = Self { key, version: 0, data: T::default(), is_damaged: false };
         if let Some(note) = &note {

@@ -9,6 +9,7 @@
 
 use std::cmp::Reverse;
 
+use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
 use super::companion::{
@@ -20,6 +21,7 @@ use super::info::{Observed, RunInfo, observe};
 use super::state::{AttemptId, MAX_ROUNDS, MAX_TEXT, Record, contended, shorten};
 use crate::base::error::Result;
 use crate::base::key::Key;
+use crate::base::sort;
 use crate::client::client::Client;
 use crate::record::Micros;
 
@@ -76,7 +78,7 @@ impl History {
 
         // One thing matters more than long texts: a copy that knows the attempt's end goes before a copy that does not.
         // The sort is stable, so the copies keep their order otherwise.
-        runs.sort_by_key(|run| {
+        sort::by_key(&mut runs, |run| {
             let newest_first = Reverse(run.id());
             let lacks_end = run.duration.is_none();
             (newest_first, lacks_end)
@@ -220,38 +222,40 @@ impl Pages {
 
     /// Writes an attempt that no longer runs into a page, unless it is there. If it has failed, it also becomes the
     /// latest failure.
-    pub(in crate::job) async fn add(
-        &mut self,
-        client: &Client,
-        key: &Key,
-        run: &Record,
-        output: Option<&str>,
-    ) -> Result<()> {
-        // After a read, the list has at least one page.
-        if self.pages.is_empty() {
-            *self = Self::read(client, key, ReadFor::Decision).await?;
-        }
-
-        // Every writer stores a failure in the failure's note before it writes a page. So if a page has the attempt
-        // already, the failure's note only needs a write if we have output to add.
-        let failure_note_may_be_outdated = !self.has(run) || output.is_some();
-        if !run.has_succeeded() && failure_note_may_be_outdated {
-            store_failure(client, key, run, output).await?;
-        }
-
-        for _ in 0..MAX_ROUNDS {
-            if self.has(run) {
-                return Ok(());
-            }
-
-            let (page, entries) = self.choose_page_for(run);
-            // After a success, our copy of the page has the attempt, so the next round returns.
-            let is_written = self.pages[page].write_and_reload(client, &entries).await?;
-            if !is_written {
+    pub(in crate::job) fn add<'a>(
+        &'a mut self,
+        client: &'a Client,
+        key: &'a Key,
+        run: &'a Record,
+        output: Option<&'a str>,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            // After a read, the list has at least one page.
+            if self.pages.is_empty() {
                 *self = Self::read(client, key, ReadFor::Decision).await?;
             }
-        }
-        Err(contended(key))
+
+            // Every writer stores a failure in the failure's note before it writes a page. So if a page has the attempt
+            // already, the failure's note only needs a write if we have output to add.
+            let failure_note_may_be_outdated = !self.has(run) || output.is_some();
+            if !run.has_succeeded() && failure_note_may_be_outdated {
+                store_failure(client, key, run, output).await?;
+            }
+
+            for _ in 0..MAX_ROUNDS {
+                if self.has(run) {
+                    return Ok(());
+                }
+
+                let (page, entries) = self.choose_page_for(run);
+                // After a success, our copy of the page has the attempt, so the next round returns.
+                let is_written = self.pages[page].write_and_reload(client, &entries).await?;
+                if !is_written {
+                    *self = Self::read(client, key, ReadFor::Decision).await?;
+                }
+            }
+            Err(contended(key))
+        })
     }
 
     /// The number of the page for the attempt, and the new entries of that page. It chooses the page that has an
@@ -276,7 +280,7 @@ impl Pages {
     /// The numbers of the pages that have entries.
     fn used_oldest_first(&self) -> Vec<usize> {
         let mut used: Vec<usize> = (0..self.pages.len()).filter(|&page| !self.entries_of(page).is_empty()).collect();
-        used.sort_by_key(|&page| self.entries_of(page).iter().map(Entry::id).max());
+        sort::by_key(&mut used, |&page| self.entries_of(page).iter().map(Entry::id).max());
         used
     }
 

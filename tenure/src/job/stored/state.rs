@@ -271,21 +271,20 @@ impl State {
 
 /// Runs `operation` on the store's notes for that key. The time limit is the client's `op_timeout`, and grows while the
 /// store is slow. If the server hangs up, `operation` is called a second time. Fails if the store has no notes.
-pub(in crate::job) async fn with_notes<T: Send + 'static>(
-    client: &Client,
-    key: &Key,
-    operation: impl for<'a> Fn(&'a dyn NoteStore, &'a Key) -> BoxFuture<'a, Result<T>> + Send + Sync + 'static,
-) -> Result<T> {
+pub(in crate::job) fn with_notes<'a, T: Send + 'static>(
+    client: &'a Client,
+    key: &'a Key,
+    operation: impl for<'b> Fn(&'b dyn NoteStore, &'b Key) -> BoxFuture<'b, Result<T>> + Send + Sync + 'static,
+) -> BoxFuture<'a, Result<T>> {
     let limit = client.options.op_timeout;
     let client_store = &client.core.store;
-    let request = ask::for_job_with_timeout(client_store, key, limit, move |store, key| {
+    ask::for_job_with_timeout(client_store, key, limit, move |store, key| {
         let notes = notes_of(store);
         match notes {
             Ok(notes) => operation(notes, key),
             Err(unsupported) => Box::pin(async { Err(unsupported) }),
         }
-    });
-    request.await
+    })
 }
 
 /// See [`NoteStore::raise`].
