@@ -1,5 +1,7 @@
 //! The API without async, on top of `block_on`.
 
+// `#[inline]` leaves the compilation of these functions to the few programs that call them.
+
 use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 
@@ -14,6 +16,7 @@ use crate::{
 
 type Begin = Wait<crate::Transaction>;
 
+#[inline]
 pub fn open(url: &str) -> Result<Locks> {
     block_on(crate::open(url)).map(Locks)
 }
@@ -26,19 +29,23 @@ impl Locks {
         describe(&self.0).build().map(Lock)
     }
 
+    #[inline]
     pub fn resume(&self, ticket: Ticket) -> Result<Lease> {
         block_on(self.0.resume(ticket)).map(Lease::new)
     }
 
+    #[inline]
     pub fn begin_transaction(&self, locks: &[Lock], describe: impl FnOnce(Begin) -> Begin) -> Result<Transaction> {
         let locks: Vec<_> = locks.iter().map(|lock| lock.0.clone()).collect();
         block_on(describe(self.0.begin_transaction(&locks))).map(Transaction)
     }
 
+    #[inline]
     pub fn resolve(&self, txid: &Txid) -> Result<bool> {
         block_on(self.0.resolve(txid))
     }
 
+    #[inline]
     pub fn list(&self) -> Result<Vec<LockInfo>> {
         block_on(self.0.list())
     }
@@ -55,6 +62,7 @@ impl Locks {
         self.0.health()
     }
 
+    #[inline]
     pub fn close(&self) {
         block_on(self.0.close())
     }
@@ -64,26 +72,32 @@ impl Locks {
 pub struct Lock(crate::Lock);
 
 impl Lock {
+    #[inline]
     pub fn try_lock(&self) -> Result<Option<Guard>> {
         Ok(block_on(self.0.try_lock())?.map(Guard))
     }
 
+    #[inline]
     pub fn lock(&self, timeout: Option<Duration>) -> Result<Guard> {
         block_on(with_timeout(self.0.lock(), timeout)).map(Guard)
     }
 
+    #[inline]
     pub fn lease(&self, term: Duration, timeout: Option<Duration>) -> Result<Lease> {
         block_on(with_timeout(self.0.lease(term), timeout)).map(Lease::new)
     }
 
+    #[inline]
     pub fn begin_transaction(&self, describe: impl FnOnce(Begin) -> Begin) -> Result<Transaction> {
         block_on(describe(self.0.begin_transaction())).map(Transaction)
     }
 
+    #[inline]
     pub fn is_locked(&self) -> Result<bool> {
         block_on(self.0.is_locked())
     }
 
+    #[inline]
     pub fn info(&self) -> Result<LockInfo> {
         block_on(self.0.info())
     }
@@ -122,10 +136,12 @@ impl Guard {
         self.0.remaining()
     }
 
+    #[inline]
     pub fn refresh(&self) -> Result<()> {
         block_on(self.0.refresh())
     }
 
+    #[inline]
     pub fn on_lost(&self, report: impl FnOnce(Loss) + Send + 'static) {
         let lost = self.0.lost();
         let report_loss = async { report(lost.await) };
@@ -133,6 +149,7 @@ impl Guard {
         block_on(async { drop(spawn(report_loss)) });
     }
 
+    #[inline]
     pub fn begin_transaction(&self, describe: impl FnOnce(Begin) -> Begin) -> Result<Transaction> {
         let begun = self.0.begin_transaction();
         // There is no lock to wait for, but `describe` takes a `Wait`.
@@ -140,6 +157,7 @@ impl Guard {
         block_on(describe(wait)).map(Transaction)
     }
 
+    #[inline]
     pub fn release(self) -> Result<bool> {
         was_held(block_on(self.0.release()))
     }
@@ -169,6 +187,7 @@ impl Lease {
         self.lease.lock().remaining()
     }
 
+    #[inline]
     pub fn refresh(&mut self) -> Result<()> {
         let lease = self.lease.get_mut();
         block_on(lease.refresh())?;
@@ -176,10 +195,12 @@ impl Lease {
         Ok(())
     }
 
+    #[inline]
     pub fn release(&self) -> Result<bool> {
         was_held(block_on(self.lease.lock().release()))
     }
 
+    #[inline]
     pub fn into_guard(self) -> Guard {
         let lease = self.lease.into_inner();
         // The guard's renewals need a runtime, which `block_on` has.
@@ -201,6 +222,7 @@ fn was_held(released: Result<()>) -> Result<bool> {
 pub struct Transaction(crate::Transaction);
 
 impl Transaction {
+    #[inline]
     pub fn commit(self) -> Result<()> {
         block_on(self.0.commit())
     }

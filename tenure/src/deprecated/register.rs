@@ -34,6 +34,7 @@ pub struct Loaded {
 }
 
 impl Loaded {
+    #[inline] // As `Record::from_bytes` is.
     fn record(&self, key: &Key) -> Result<Record> {
         let Some(bytes) = &self.value else { return Ok(Record::default()) };
         Record::from_bytes(bytes).ok_or_else(|| {

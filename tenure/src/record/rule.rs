@@ -180,6 +180,7 @@ impl Record {
     }
 
     /// The record from [its bytes](Self::to_bytes); `None` where they are something else, or of another version.
+    #[inline] // A program whose stores do not need the large decoder then does not compile it.
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let encoded = bytes.strip_prefix(&[ENCODING])?;
         rmp_serde::from_slice(encoded).ok()
