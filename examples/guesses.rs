@@ -5,4 +5,5 @@ fn guess() {
     tenure::connect("memory:"); // open
     let _: tenure::LockManager; // Client
     let _: tenure::LockGuard; // Guard
+    let _: tenure::Leader; // Started
 }

@@ -209,7 +209,7 @@ impl Error {
         matches!(self.kind(), ErrorKind::Unavailable | ErrorKind::NoReply)
     }
 
-    /// Whether the lock was busy until the timeout.
+    /// Whether a wait gave up, because the lock was busy or the timeout was too short for the store's answer.
     pub fn is_timeout(&self) -> bool {
         self.kind() == ErrorKind::Timeout
     }

@@ -17,6 +17,7 @@ use crate::base::system;
 use crate::client::info::{Holder, LockInfo, to_system_time};
 use crate::client::lease::Lease;
 use crate::client::lock::LockBuilder;
+use crate::client::lock::ignored::OwnOptions;
 use crate::client::lock::options::{Options, option_setters};
 use crate::client::ticket::Ticket;
 use crate::record::{Notification, NotificationKind, Op, Outcome, Owner, Permits, Release, Role};
@@ -203,6 +204,8 @@ impl Client {
 
     /// The holders and waiters of the lock with that name.
     ///
+    /// It always asks the store, so it also serves as a ping, with any name.
+    ///
     /// # Errors
     ///
     /// If the name is invalid, or the store does not answer.
@@ -210,6 +213,7 @@ impl Client {
     /// # Cancel safety
     ///
     /// It only reads.
+    #[doc(alias("ping"))]
     pub async fn info(&self, name: &str) -> Result<LockInfo> {
         self.read_key(Key::new(name)?).await
     }
@@ -538,8 +542,10 @@ impl ClientBuilder {
     /// [`ErrorKind::Invalid`] for an invalid option. The message says which one, and what is valid.
     /// [`ErrorKind::Unavailable`] if the operating system refuses to start the thread of [`on_event`](Self::on_event).
     pub fn build(self) -> Result<Client> {
-        let Self { store, options, env, on_event, metrics_options, note_watch } = self;
+        let Self { store, mut options, env, on_event, metrics_options, note_watch } = self;
         options.validate()?;
+        // Locks only inherit these options, so they must not warn of them.
+        Arc::make_mut(&mut options).own = OwnOptions::default();
 
         let telemetry = Arc::new(Telemetry::new(on_event, metrics_options)?);
         let mut client_store = ClientStore::new(store, env, telemetry);

@@ -138,6 +138,9 @@ impl Guard {
     }
 
     /// How the hold stands. Does not ask the store.
+    ///
+    /// To ask only whether the lock is lost, negate [`is_held`](Self::is_held).
+    #[doc(alias("is_lost"))]
     pub fn state(&self) -> HoldState {
         if self.is_held() { self.held.hold.state(self.store().env.now()) } else { HoldState::Lost }
     }

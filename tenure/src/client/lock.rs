@@ -1,6 +1,7 @@
 //! A lock, and the builder that sets its options.
 
 pub(crate) mod fallback;
+pub(crate) mod ignored;
 pub(crate) mod options;
 
 use std::fmt;
@@ -11,6 +12,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 
 use self::fallback::{Handler, fall_back};
+use self::ignored::{Ignorable, OwnOptions};
 use crate::acquire::ClientCore;
 use crate::acquire::held_lock::HeldLock;
 use crate::acquire::outage::LONG_OUTAGE;
@@ -43,6 +45,8 @@ pub struct Lock {
     pub(crate) client: Arc<ClientCore>,
     pub(crate) request: Arc<Request>,
     pub(crate) fallback: Option<Handler>,
+    /// `None` if it has none, which saves most locks a reference count.
+    pub(crate) own_options: Option<OwnOptions>,
 }
 
 impl Lock {
@@ -161,6 +165,9 @@ impl Lock {
     /// Waits until the lock is granted as a [`Lease`], for a term of 10 ms to 7 days. [`Wait::timeout`] limits the
     /// wait.
     ///
+    /// The term replaces the lock's `ttl` and `keep_for`. A lease also ignores `max_hold`, the watchdog and `fallback`,
+    /// and the client warns once if they were set on this lock.
+    ///
     /// # Errors
     ///
     /// [`ErrorKind::Invalid`] for an invalid term. Otherwise as [`lock`](Self::lock), but without the fallback handler.
@@ -203,6 +210,11 @@ impl Lock {
     /// on.
     fn for_lease(&self, term: Duration) -> Result<Self> {
         check_range("term", term, TTL)?;
+        if let Some(own_options) = &self.own_options {
+            for option in Ignorable::BY_LEASE {
+                own_options.warn_if_set(option, self.name());
+            }
+        }
 
         let terms = Terms {
             ttl: term,
@@ -216,7 +228,7 @@ impl Lock {
         let owner = self.request.owner.clone().unwrap_or_else(|| random_owner(&self.client));
         let request =
             Request { terms: Arc::new(terms), owner: Some(owner), may_pass_on: false, ..Request::clone(&self.request) };
-        Ok(Self { client: self.client.clone(), request: Arc::new(request), fallback: None })
+        Ok(Self { client: self.client.clone(), request: Arc::new(request), fallback: None, own_options: None })
     }
 
     /// Whether anybody holds the lock now.
@@ -345,7 +357,33 @@ impl LockBuilder {
     /// As [`Lock::try_lock`].
     #[doc(alias("try_acquire", "try_acquire_owned"))]
     pub async fn try_lock(self) -> Result<Option<Guard>> {
-        self.build()?.try_lock().await
+        self.build_for_one_try()?.try_lock().await
+    }
+
+    /// Whether anybody holds the lock now: `build()?.is_locked()`.
+    ///
+    /// # Errors
+    ///
+    /// As [`build`](Self::build) and [`Lock::is_locked`].
+    ///
+    /// # Cancel safety
+    ///
+    /// It only reads.
+    pub async fn is_locked(self) -> Result<bool> {
+        self.build()?.is_locked().await
+    }
+
+    /// The holders and waiters of the lock: `build()?.info()`.
+    ///
+    /// # Errors
+    ///
+    /// As [`build`](Self::build) and [`Lock::info`].
+    ///
+    /// # Cancel safety
+    ///
+    /// It only reads.
+    pub async fn info(self) -> Result<LockInfo> {
+        self.build()?.info().await
     }
 
     /// The lock, to be acquired any number of times.
@@ -404,7 +442,18 @@ impl LockBuilder {
             // may only be keeping it, without a task that uses it.
             may_be_kept: !options.keep_for.is_zero(),
         };
-        Ok(Lock { client, request: Arc::new(request), fallback: options.fallback.clone() })
+
+        if options.meta.is_some() {
+            options.own.warn_if_set(Ignorable::Purpose, request.key().as_str());
+        }
+        let own_options = if options.own.is_empty() { None } else { Some(options.own.clone()) };
+        Ok(Lock { client, request: Arc::new(request), fallback: options.fallback.clone(), own_options })
+    }
+
+    /// Only the builder can warn of retries: a built lock may be tried first, and awaited later.
+    pub(super) fn build_for_one_try(self) -> Result<Lock> {
+        self.options.own.warn_if_set(Ignorable::Retry, &self.name);
+        self.build()
     }
 }
 

@@ -84,7 +84,7 @@ impl LockBuilder {
         F: Future<Output = Result<T, E>>,
         E: From<Error>,
     {
-        self.build()?.try_run(work).await
+        self.build_for_one_try()?.try_run(work).await
     }
 
     /// Like [`run`](Self::run), for code without async. The work runs on the calling thread, while another thread
@@ -124,7 +124,7 @@ impl LockBuilder {
         self,
         work: impl FnOnce(&Guard) -> Result<T, E>,
     ) -> Result<Option<T>, E> {
-        self.build()?.try_run_blocking(work)
+        self.build_for_one_try()?.try_run_blocking(work)
     }
 }
 

@@ -27,8 +27,9 @@ impl<T> Wait<T> {
         Self { begin: Box::new(|timeout| Box::pin(begin(timeout))), timeout: None }
     }
 
-    /// Gives up after that time. The error's kind says why: [`Timeout`](crate::ErrorKind::Timeout) if the lock was busy
-    /// for all that time, [`Unavailable`](crate::ErrorKind::Unavailable) if the store was failing in the end.
+    /// Gives up after that time, with [`Unavailable`](crate::ErrorKind::Unavailable) if the store was failing in the
+    /// end. Otherwise the error is [`Timeout`](crate::ErrorKind::Timeout): the lock was busy, or the time was too short
+    /// for the store's answer. For no wait at all, use [`try_lock`](crate::Lock::try_lock).
     ///
     /// By default there is no timeout. The wait then also lasts through an outage of the store.
     pub fn timeout(mut self, timeout: Duration) -> Self {

@@ -188,6 +188,9 @@ impl Job {
     }
 
     /// How long [`run_once`](Self::run_once) waits for the store and for the lock: one period by default.
+    ///
+    /// **It does not limit a run**, as [`max_hold`](Self::max_hold) does. All other methods ignore it. Those that keep
+    /// the schedule warn of that, unless the job has a `max_hold` of its own.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = Some(timeout);
         self
@@ -251,7 +254,7 @@ impl Job {
 
     fn start_boxed(&self, work: BoxedWork<Run>) -> Result<Started> {
         let job = self.clone();
-        let built = self.build()?;
+        let built = self.build_for_schedule()?;
         Started::spawn(&self.client, "job", &self.name, move |stop| async move {
             job.keep_schedule(built, stop, work).await
         })
@@ -297,7 +300,7 @@ impl Job {
     where
         F: Future<Output = Result<(), WorkError>>,
     {
-        let result = async { self.keep_schedule(self.build()?, shutdown, work).await }.await;
+        let result = async { self.keep_schedule(self.build_for_schedule()?, shutdown, work).await }.await;
         if let Err(error) = &result {
             log_end(&self.client, "job", &self.name, error);
         }
@@ -570,6 +573,19 @@ impl Job {
         }
         let plan = Plan::new(client, name, schedule, self.attempts, self.late)?;
         Ok((plan, lock))
+    }
+
+    fn build_for_schedule(&self) -> Result<(Plan, Lock)> {
+        // A job with both limits has not mistaken one for the other, and may also serve `run_once`.
+        let has_own_max_hold = self.max_hold != self.client.options.max_hold;
+        if self.timeout.is_some() && !has_own_max_hold {
+            tracing::warn!(
+                lock = self.name.as_ref(),
+                "the job's `timeout` is ignored, because it only limits the wait of `run_once`. To stop a run that \
+                 takes too long, set `max_hold`"
+            );
+        }
+        self.build()
     }
 }
 

@@ -81,6 +81,7 @@ impl Client {
 /// owner: they would allow two leaders, end the campaign, or delay the hand-over.
 #[derive(Clone, Debug)]
 #[must_use = "nobody campaigns before `start` or `run`"]
+#[doc(alias("Leader"))]
 pub struct Election {
     client: Client,
     name: Arc<str>,

@@ -20,6 +20,7 @@ use crate::client::client::Client;
 /// Dropping the handle stops nothing. The task goes on until [`stop`](Self::stop), [`Client::close`], a lasting error,
 /// or the end of its runtime.
 #[derive(Clone, Debug)]
+#[doc(alias("Leader"))]
 pub struct Started {
     stop: Arc<Notify>,
     /// `None` while the task runs.

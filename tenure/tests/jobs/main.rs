@@ -7,6 +7,7 @@ mod accounting;
 mod calendar;
 mod closures;
 mod history;
+mod ignored_options;
 mod job;
 #[path = "../leaders/mod.rs"]
 mod leaders;

@@ -32,3 +32,15 @@ async fn a_started_candidate_says_whether_it_leads() -> tenure::Result<()> {
     assert_eq!((first.is_leader(), second.is_leader()), (false, true));
     Ok(())
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_lock_can_be_inspected_without_building_it() -> tenure::Result<()> {
+    let client = tenure::open("memory:").await?;
+    assert!(!client.lock("a").is_locked().await?);
+
+    let _guard = client.lock("a").await?;
+    assert!(client.lock("a").is_locked().await?);
+    assert_eq!(client.lock("a").info().await?.holders.len(), 1);
+    assert_eq!(client.lock("").is_locked().await.unwrap_err().kind(), ErrorKind::Invalid);
+    Ok(())
+}

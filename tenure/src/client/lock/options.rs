@@ -9,6 +9,7 @@ use crate::base::margin::certain_for;
 use crate::client::codec::Encoded;
 use crate::client::info::META_MAX;
 use crate::client::lock::fallback::Handler;
+use crate::client::lock::ignored::OwnOptions;
 use crate::hold::terms::{Renewal, TTL};
 use crate::store::shared::Waiting;
 
@@ -32,6 +33,7 @@ pub(crate) struct Options {
     /// The user's metadata, or the error of encoding it. A setter cannot fail, so `validate` returns that error.
     pub(crate) meta: Option<Encoded>,
     pub(crate) fallback: Option<Handler>,
+    pub(crate) own: OwnOptions,
 }
 
 impl Default for Options {
@@ -49,6 +51,7 @@ impl Default for Options {
             purpose: None,
             meta: None,
             fallback: None,
+            own: OwnOptions::default(),
         }
     }
 }
@@ -139,8 +142,16 @@ macro_rules! option_setters {
         /// Whether the lock is renewed in the background for as long as its guard lives: it is by default, at adaptive
         /// times. Without, call [`Guard::refresh`](crate::Guard::refresh).
         pub fn watchdog(mut self, on: bool) -> Self {
+            use $crate::client::lock::ignored::Ignorable;
             use $crate::hold::terms::Renewal;
-            self.options_mut().renewal = if on { Renewal::Adaptive } else { Renewal::Off };
+            let options = self.options_mut();
+            if on {
+                options.own.insert(Ignorable::Watchdog);
+                options.renewal = Renewal::Adaptive;
+            } else {
+                options.own.remove(Ignorable::Watchdog);
+                options.renewal = Renewal::Off;
+            }
             self
         }
 
@@ -158,6 +169,7 @@ macro_rules! option_setters {
         /// [`Client::health`](crate::Client::health) has the measured values. If one attempt takes longer than a sixth
         /// of the ttl, three do not fit: the ttl is too short for this store.
         pub fn watchdog_interval(mut self, interval: Duration) -> Self {
+            self.options_mut().own.insert($crate::client::lock::ignored::Ignorable::Watchdog);
             self.options_mut().renewal = $crate::hold::terms::Renewal::Every(interval);
             self
         }
@@ -169,6 +181,7 @@ macro_rules! option_setters {
         /// this limit, a program that hangs keeps its lock, because renewals do not depend on it. So does a guard that
         /// is leaked.
         pub fn max_hold(mut self, limit: Duration) -> Self {
+            self.options_mut().own.insert($crate::client::lock::ignored::Ignorable::MaxHold);
             self.options_mut().max_hold = Some(limit);
             self
         }
@@ -200,6 +213,7 @@ macro_rules! option_setters {
         {
             use $crate::acquire::request::{Delays, Retries};
             let boxed_delays = move || -> Delays { Box::new(delays().into_iter()) };
+            self.options_mut().own.insert($crate::client::lock::ignored::Ignorable::Retry);
             self.options_mut().retries = Some(Retries(std::sync::Arc::new(boxed_delays)));
             self
         }
@@ -254,6 +268,8 @@ macro_rules! option_setters {
         /// How long the client keeps the lock after it was released, so that this process can take it again without
         /// asking the store: zero by default, up to the [`ttl`](Self::ttl).
         ///
+        /// Only an exclusive lock with a watchdog is kept, and only where it may [pass on](Self::local_queue).
+        ///
         /// If another process asks for the lock meanwhile, the client releases it at once. Programs that use another
         /// library have to wait, and so has everybody if the store has no notifications.
         ///
@@ -279,6 +295,7 @@ macro_rules! option_setters {
 
         /// What the lock is held for, in a few words. Others see it beside host and process id. At most 256 bytes.
         pub fn purpose(mut self, purpose: impl Into<String>) -> Self {
+            self.options_mut().own.insert($crate::client::lock::ignored::Ignorable::Purpose);
             self.options_mut().purpose = Some(purpose.into());
             self
         }
@@ -338,6 +355,7 @@ macro_rules! option_setters {
             use futures_util::future::BoxFuture;
             use $crate::client::lock::fallback::Handler;
             let boxed_handler = move |name, error| -> BoxFuture<'static, _> { Box::pin(handler(name, error)) };
+            self.options_mut().own.insert($crate::client::lock::ignored::Ignorable::Fallback);
             self.options_mut().fallback = Some(Handler(std::sync::Arc::new(boxed_handler)));
             self
         }
