@@ -1,95 +1,269 @@
-//! Claims and tokens over nodes that keep their memory.
+//! Votes and fences, on nodes that keep their data.
 //!
-//! **What it models.** Two clients that acquire, are outbid, give up, hold, renew, are too late, and begin again. A
-//! request may be carried out at any time after it was sent, also long after its client went on, or never, and where
-//! `doubles` is set more than once while its answer is awaited; a reply may come at any time until its client asks
-//! something else, or never. So messages are lost, doubled, late, and overtake each other. Clients' clocks stand
-//! still, one ahead of the other: tokens cannot rest on them. Nodes are [`Node`](crate::node::Node)s, which are the
-//! rule itself.
+//! | action | code in `tenure/src/store/builtin/quorum/locks/` |
+//! | --- | --- |
+//! | `acquire`, `proposal_arrives` | `Inner::acquire` in `acquire.rs`, `Inner::propose` in `round.rs` |
+//! | `reply_arrives` | `Round::agreed_grant` in `votes.rs`, `Renewal::agreed_grant` in `renew.rs` |
+//! | `propose_later_fence` | `Inner::vote` in `acquire.rs`, after `Decision::Outbid` |
+//! | `renew`, `renewal_arrives` | `Inner::renew` in `renew.rs` |
+//! | `release`, `release_arrives` | `Inner::release` in `release.rs`, `Request::end_attempt` in `requests.rs` |
 //!
-//! A release is not a message of its own, except where a bug makes it matter which attempt it ends: once its client has
-//! left, a claim may go at any moment, as one whose time has passed, and that is all that a release can do.
+//! **What it models.** Two clients acquire, are outbid, give up, hold, renew, miss their deadlines, and begin again. A
+//! proposal arrives at any time, also long after its client has moved on, or never. A reply arrives at any time until
+//! the client sends something else, or never. So messages are lost, repeated, delayed and reordered. The clients'
+//! clocks stand still, one ahead of the other, so the order of the fences cannot depend on them.
 //!
-//! **What it leaves out.** The common queue: it only makes collisions rarer, and a claim let in from it is a vote for a
-//! token like any other. Graves: an id that comes back after its client has left is a claim that nobody counts; here it
-//! always may. Of the requests of one attempt to one node, the last: those before it are lost.
+//! **What it leaves out.** The queue: it only makes collisions rarer, and its grants are ordinary votes. Tombstones: a
+//! late proposal may always be granted here, and nobody counts that vote. Only the last proposal of an attempt can
+//! arrive at a node, and earlier ones are lost.
 //!
-//! **Bounds, and what was seen.** Three nodes, an attempt each of two rounds and a renewal, messages doubled: 940,000
-//! states, 4 s. Two attempts by one client, of two rounds: 570,000. Five nodes, an attempt each of two rounds: 48,000.
-//! The broken rules are found after 9 to 24 steps, in at most 470,000 states.
+//! **Bounds.** Three nodes, one attempt each with two rounds and a renewal, repeated proposals: 940,000 states. Two
+//! attempts by one client, with two rounds: 570,000. Five nodes, one attempt each with two rounds: 48,000. The planted
+//! bugs are found after 9 to 24 steps.
 
 use stateright::{Model, Property};
-use tenure::internals::Voters;
 
-use self::state::{ATTEMPTS, Action, CLIENTS, Client, Phase, Place, State};
-use crate::node::{Answer, Id};
-use crate::{majorities, must_fail, must_hold};
+use self::state::{ATTEMPTS, CLIENTS, Client, Node, Phase, State};
+use crate::mutex_record::{Answer, Id};
+use crate::{majority, must_fail, must_hold};
 
 mod state;
 
+/// The end of a new hold, in ttls.
+const FIRST_DEADLINE: u8 = 1;
+const RENEWED_DEADLINE: u8 = 2;
+/// A proposed fence that leaves the choice to the node.
+const ANY_FENCE: u8 = 0;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Bug {
-    /// Each node mints by itself, and the largest number is the token.
+    /// Each node chooses a fence, and the client takes the largest.
     LargestCounter,
-    /// As before, and the largest is written to a majority before it counts; but a node does not ask whose it is.
+    /// The client also writes that fence back to a majority, but the nodes do not check who holds the lock.
     WriteBack,
-    /// A node lets a claim in under its last token once more.
-    EqualToken,
-    /// Whoever is in at a majority has it, under whatever tokens.
+    /// A node grants its last fence again.
+    EqualFence,
+    /// A majority of grants is enough, under any fences.
     MixedVotes,
-    /// The next attempt has the id of the last, so what comes late of the last is about the next.
+    /// A new attempt reuses the id of the last one, so it gets that one's late messages.
     SameId,
 }
 
 #[derive(Clone, Debug)]
 struct Ballot<const N: usize> {
     bug: Option<Bug>,
-    /// How many attempts each client has.
     attempts: [u8; CLIENTS],
     rounds: u8,
     renews: bool,
-    /// Whether a request that is awaited may be carried out more than once.
-    doubles: bool,
-    /// What each client's clock says.
+    /// Whether a proposal may arrive several times while its client waits for the reply.
+    repeats: bool,
+    /// Each client's clock, which is the first fence that it proposes.
     clocks: [u8; CLIENTS],
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Action {
+    Acquire(usize),
+    ProposalArrives { client: usize, attempt: u8, node: usize },
+    ReplyArrives { client: usize, node: usize },
+    ProposeLaterFence(usize),
+    WriteBackArrives { client: usize, node: usize },
+    Renew(usize),
+    RenewalArrives { client: usize, node: usize },
+    FirstTtlEnds(usize),
+    Release(usize),
+    ReleaseArrives { client: usize, attempt: u8, node: usize },
+    Expire { node: usize },
+}
+
+/// The actions.
 impl<const N: usize> Ballot<N> {
-    fn who(&self) -> Voters {
-        majorities([(0..N).collect()])
+    fn acquire(&self, state: &mut State<N>, client: usize) {
+        let me = &mut state.clients[client];
+        me.phase = Phase::Voting;
+        me.attempt += 1;
+        state.propose(client, self.clocks[client]);
+    }
+
+    fn proposal_arrives(&self, state: &mut State<N>, client: usize, attempt: u8, node: usize) {
+        let me = &state.clients[client];
+        let Node { record, messages } = &mut state.nodes[node];
+        let fence = match self.bug {
+            Some(Bug::LargestCounter | Bug::WriteBack) => ANY_FENCE,
+            _ => me.proposed_fence(attempt),
+        };
+
+        let last_fence = record.fence;
+        if self.has(Bug::EqualFence) && fence == last_fence {
+            record.fence -= 1;
+        }
+        let answer = record.acquire(self.id(client, attempt), fence);
+        record.fence = record.fence.max(last_fence);
+
+        let is_awaited = me.phase == Phase::Voting && (me.attempt == attempt || self.has(Bug::SameId));
+        messages[client].proposals[attempt as usize - 1] = self.repeats && is_awaited;
+        if is_awaited {
+            messages[client].send_reply(answer);
+        }
+    }
+
+    fn reply_arrives(&self, state: &mut State<N>, client: usize, node: usize) {
+        state.nodes[node].messages[client].has_reply_arrived = true;
+        let Some(fence) = self.agreed_fence(state, client) else { return };
+
+        let me = &mut state.clients[client];
+        match me.phase {
+            Phase::Voting if self.has(Bug::WriteBack) => {
+                me.phase = Phase::WritingBack;
+                me.fence = fence;
+                state.forget_replies(client);
+            }
+            Phase::Voting | Phase::WritingBack => {
+                me.phase = Phase::Held;
+                me.fence = fence;
+                me.deadline = FIRST_DEADLINE;
+                state.was_fence_stale |= fence <= state.last_fence;
+                state.had_earlier_hold = state.last_fence > 0;
+                state.last_fence = fence;
+            }
+            Phase::Renewing if fence >= me.fence => {
+                me.phase = Phase::Held;
+                me.deadline = RENEWED_DEADLINE;
+            }
+            _ => {}
+        }
+    }
+
+    fn propose_later_fence(&self, state: &mut State<N>, client: usize) -> Option<()> {
+        let latest_fence = state.nodes.iter().filter_map(|node| node.messages[client].vote()).max()?;
+        if !state.is_held_under_any_fence(client) {
+            return None;
+        }
+
+        state.propose(client, latest_fence + 1);
+        state.forget_replies(client);
+        Some(())
+    }
+
+    /// Only with `Bug::WriteBack`.
+    fn write_back_arrives(&self, state: &mut State<N>, client: usize, node: usize) {
+        let fence = state.clients[client].fence;
+        let Node { record, messages } = &mut state.nodes[node];
+        record.fence = record.fence.max(fence);
+        messages[client].send_reply(Answer::Held(fence));
+    }
+
+    fn renew(&self, state: &mut State<N>, client: usize) {
+        state.clients[client].phase = Phase::Renewing;
+        state.forget_replies(client);
+    }
+
+    fn renewal_arrives(&self, state: &mut State<N>, client: usize, node: usize) {
+        let id = self.id(client, state.clients[client].attempt);
+        let answer = state.nodes[node].record.renew(id, RENEWED_DEADLINE);
+        state.nodes[node].messages[client].send_reply(answer);
+    }
+
+    /// Only for a hold with a renewal. `release` stands for the end of the last ttl.
+    fn first_ttl_ends(&self, state: &mut State<N>, client: usize) {
+        state.clients[client].elapsed += 1;
+    }
+
+    /// The client releases, gives up, or reaches its deadline. That needs no message, because its entries may expire at
+    /// any moment from now on.
+    fn release(&self, state: &mut State<N>, client: usize) {
+        let Client { attempt, proposed_fences, .. } = state.clients[client];
+        state.clients[client] = Client { attempt, proposed_fences, ..Client::default() };
+
+        if self.has(Bug::SameId) {
+            for node in &mut state.nodes {
+                node.messages[client].releases[attempt as usize - 1] = true;
+            }
+        } else {
+            state.forget_replies(client);
+        }
+    }
+
+    /// Only with `Bug::SameId`, where a release can end a later attempt.
+    fn release_arrives(&self, state: &mut State<N>, client: usize, attempt: u8, node: usize) {
+        state.nodes[node].messages[client].releases[attempt as usize - 1] = false;
+        state.nodes[node].record.release(self.id(client, attempt), false);
+    }
+
+    fn expire(&self, state: &mut State<N>, node: usize) -> Option<()> {
+        let holder = state.nodes[node].record.holder?;
+        for (client, me) in state.clients.iter().enumerate() {
+            let is_holder = me.phase != Phase::Idle && self.id(client, me.attempt) == holder.id;
+            if is_holder && me.elapsed < holder.ttls {
+                return None;
+            }
+        }
+
+        state.nodes[node].record.expire();
+        Some(())
+    }
+}
+
+impl<const N: usize> Ballot<N> {
+    fn has(&self, bug: Bug) -> bool {
+        self.bug == Some(bug)
     }
 
     fn id(&self, client: usize, attempt: u8) -> Id {
-        let attempt = if self.bug == Some(Bug::SameId) { 1 } else { attempt };
+        let attempt = if self.has(Bug::SameId) { 1 } else { attempt };
         (client * ATTEMPTS) as Id + attempt - 1
     }
 
-    /// What is decided by what a client heard.
-    fn decide(&self, state: &mut State<N>, client: usize) {
-        let who = self.who();
-        let heard = |node: usize| state.places[node].lines[client].heard();
-        let mut tokens = (0..N).filter_map(heard);
-        let agreed = match self.bug {
-            Some(Bug::LargestCounter | Bug::WriteBack) if state.is_in(&who, client) => tokens.max(),
-            Some(Bug::MixedVotes) if state.is_in(&who, client) => Some(state.clients[client].proposed()),
-            Some(Bug::LargestCounter | Bug::WriteBack | Bug::MixedVotes) => None,
-            _ => tokens.find(|token| who.agree(|node| heard(node) == Some(*token))),
-        };
-        let Some(token) = agreed else { return };
-        let me = &mut state.clients[client];
+    fn agreed_fence(&self, state: &State<N>, client: usize) -> Option<u8> {
+        let me = &state.clients[client];
+        let vote = |node: usize| state.nodes[node].messages[client].vote();
+        let mut fences = (0..N).filter_map(vote);
+        match self.bug {
+            Some(Bug::LargestCounter | Bug::WriteBack) => {
+                fences.max().filter(|_| state.is_held_under_any_fence(client))
+            }
+            Some(Bug::MixedVotes) => state.is_held_under_any_fence(client).then(|| me.proposed_fence(me.attempt)),
+            _ => fences.find(|fence| majority(N, |node| vote(node) == Some(*fence))),
+        }
+    }
+
+    fn client_actions(&self, state: &State<N>, client: usize, actions: &mut Vec<Action>) {
+        let me = &state.clients[client];
         match me.phase {
-            Phase::Asking if self.bug == Some(Bug::WriteBack) => {
-                (me.phase, me.token) = (Phase::WritingBack, token);
-                state.forget_replies(client);
-            }
-            Phase::Asking | Phase::WritingBack => {
-                (me.phase, me.token, me.terms) = (Phase::Held, token, 1);
-                state.fell |= token <= state.last;
-                state.is_second = state.last > 0;
-                state.last = token;
-            }
-            Phase::Renewing if token >= me.token => (me.phase, me.terms) = (Phase::Held, 2),
+            Phase::Idle if me.attempt < self.attempts[client] => actions.push(Action::Acquire(client)),
+            Phase::Voting if me.round < self.rounds => actions.push(Action::ProposeLaterFence(client)),
+            Phase::Held if self.renews && me.deadline == FIRST_DEADLINE => actions.push(Action::Renew(client)),
             _ => {}
+        }
+
+        if me.phase != Phase::Idle {
+            actions.push(Action::Release(client));
+        }
+        if me.elapsed == 0 && (me.phase == Phase::Renewing || me.deadline == RENEWED_DEADLINE) {
+            actions.push(Action::FirstTtlEnds(client));
+        }
+    }
+
+    fn message_actions(&self, state: &State<N>, client: usize, node: usize, actions: &mut Vec<Action>) {
+        let me = &state.clients[client];
+        let messages = &state.nodes[node].messages[client];
+        if messages.reply.is_some() && !messages.has_reply_arrived {
+            actions.push(Action::ReplyArrives { client, node });
+        }
+
+        match me.phase {
+            Phase::WritingBack => actions.push(Action::WriteBackArrives { client, node }),
+            Phase::Renewing => actions.push(Action::RenewalArrives { client, node }),
+            _ => {}
+        }
+
+        for attempt in 1..=me.attempt {
+            if messages.proposals[attempt as usize - 1] {
+                actions.push(Action::ProposalArrives { client, attempt, node });
+            }
+            if messages.releases[attempt as usize - 1] {
+                actions.push(Action::ReleaseArrives { client, attempt, node });
+            }
         }
     }
 }
@@ -100,176 +274,87 @@ impl<const N: usize> Model for Ballot<N> {
 
     fn init_states(&self) -> Vec<State<N>> {
         let clients = [Client::default(); CLIENTS];
-        vec![State { places: [Place::default(); N], clients, last: 0, fell: false, is_second: false }]
+        vec![State {
+            nodes: [Node::default(); N],
+            clients,
+            last_fence: 0,
+            was_fence_stale: false,
+            had_earlier_hold: false,
+        }]
     }
 
     fn actions(&self, state: &State<N>, actions: &mut Vec<Action>) {
-        for (client, me) in state.clients.iter().enumerate() {
-            match me.phase {
-                Phase::Idle if me.attempt < self.attempts[client] => actions.push(Action::Begin(client)),
-                Phase::Idle => {}
-                Phase::Asking if me.round < self.rounds => {
-                    actions.extend([Action::AskAgain(client), Action::Leave(client)]);
-                }
-                Phase::Held if self.renews && me.terms == 1 => {
-                    actions.extend([Action::Renew(client), Action::Leave(client)]);
-                }
-                _ => actions.push(Action::Leave(client)),
-            }
-            // The last one's end is that the client leaves.
-            if me.passed == 0 && (me.phase == Phase::Renewing || me.terms == 2) {
-                actions.push(Action::TermPasses(client));
-            }
-            for (node, place) in state.places.iter().enumerate() {
-                let line = place.lines[client];
-                if line.reply.is_some() && !line.is_heard {
-                    actions.push(Action::Hear { client, node });
-                }
-                match me.phase {
-                    Phase::WritingBack => actions.push(Action::WriteBack { client, node }),
-                    Phase::Renewing => actions.push(Action::Renewal { client, node }),
-                    _ => {}
-                }
-                for attempt in 0..me.attempt {
-                    if line.asks[attempt as usize] {
-                        actions.push(Action::Acquire { client, attempt: attempt + 1, node });
-                    }
-                    if line.releases[attempt as usize] {
-                        actions.push(Action::Release { client, attempt: attempt + 1, node });
-                    }
-                }
+        for client in 0..CLIENTS {
+            self.client_actions(state, client, actions);
+            for node in 0..N {
+                self.message_actions(state, client, node, actions);
             }
         }
-        let held = (0..N).filter(|node| state.places[*node].node.holder.is_some());
-        actions.extend(held.map(|node| Action::Expire { node }));
+
+        let with_holder = (0..N).filter(|node| state.nodes[*node].record.holder.is_some());
+        actions.extend(with_holder.map(|node| Action::Expire { node }));
     }
 
     fn next_state(&self, state: &State<N>, action: Action) -> Option<State<N>> {
         let mut next = *state;
         match action {
-            Action::Begin(client) => {
-                let me = &mut next.clients[client];
-                *me = Client { phase: Phase::Asking, attempt: me.attempt + 1, tokens: me.tokens, ..Client::default() };
-                next.send(client, self.clocks[client]);
+            Action::Acquire(client) => self.acquire(&mut next, client),
+            Action::ProposalArrives { client, attempt, node } => {
+                self.proposal_arrives(&mut next, client, attempt, node)
             }
-            Action::AskAgain(client) => {
-                let latest = next.places.iter().filter_map(|place| place.lines[client].heard()).max()?;
-                if !next.is_in(&self.who(), client) {
-                    return None;
-                }
-                next.send(client, latest + 1);
-                next.forget_replies(client);
-            }
-            Action::Leave(client) => {
-                let me = &mut next.clients[client];
-                if self.bug == Some(Bug::SameId) {
-                    next.places.iter_mut().for_each(|place| {
-                        place.lines[client].releases[me.attempt as usize - 1] = true;
-                    });
-                }
-                *me = Client { attempt: me.attempt, tokens: me.tokens, ..Client::default() };
-                if self.bug != Some(Bug::SameId) {
-                    next.forget_replies(client);
-                }
-            }
-            Action::Renew(client) => {
-                next.clients[client].phase = Phase::Renewing;
-                next.forget_replies(client);
-            }
-            Action::TermPasses(client) => next.clients[client].passed += 1,
-            Action::Hear { client, node } => {
-                next.places[node].lines[client].is_heard = true;
-                self.decide(&mut next, client);
-            }
-            Action::Acquire { client, attempt, node } => {
-                let me = &next.clients[client];
-                let token = match self.bug {
-                    Some(Bug::LargestCounter | Bug::WriteBack) => 0,
-                    _ => me.tokens[attempt as usize - 1],
-                };
-                let is_awaited = me.phase == Phase::Asking && (me.attempt == attempt || self.bug == Some(Bug::SameId));
-                let Place { node: there, lines } = &mut next.places[node];
-                let line = &mut lines[client];
-                let last = there.fence;
-                if self.bug == Some(Bug::EqualToken) && token == last {
-                    there.fence -= 1;
-                }
-                let answer = there.acquire(self.id(client, attempt), token);
-                there.fence = there.fence.max(last);
-                line.asks[attempt as usize - 1] = self.doubles && is_awaited;
-                if is_awaited {
-                    line.answer(answer);
-                }
-            }
-            Action::WriteBack { client, node } => {
-                let token = next.clients[client].token;
-                let fence = &mut next.places[node].node.fence;
-                *fence = token.max(*fence);
-                next.places[node].lines[client].answer(Answer::In(token));
-            }
-            Action::Renewal { client, node } => {
-                let id = self.id(client, next.clients[client].attempt);
-                let answer = next.places[node].node.renew(id, 2);
-                next.places[node].lines[client].answer(answer);
-            }
-            Action::Release { client, attempt, node } => {
-                next.places[node].lines[client].releases[attempt as usize - 1] = false;
-                next.places[node].node.release(self.id(client, attempt), false);
-            }
-            Action::Expire { node } => {
-                let holder = next.places[node].node.holder?;
-                let of = |client: usize, attempt: u8| self.id(client, attempt) == holder.id;
-                let is_over = |(client, me): (usize, &Client)| {
-                    let is_present = me.phase != Phase::Idle && of(client, me.attempt);
-                    !is_present || me.passed >= holder.terms
-                };
-                if !next.clients.iter().enumerate().all(is_over) {
-                    return None;
-                }
-                next.places[node].node.expire();
-            }
+            Action::ReplyArrives { client, node } => self.reply_arrives(&mut next, client, node),
+            Action::ProposeLaterFence(client) => self.propose_later_fence(&mut next, client)?,
+            Action::WriteBackArrives { client, node } => self.write_back_arrives(&mut next, client, node),
+            Action::Renew(client) => self.renew(&mut next, client),
+            Action::RenewalArrives { client, node } => self.renewal_arrives(&mut next, client, node),
+            Action::FirstTtlEnds(client) => self.first_ttl_ends(&mut next, client),
+            Action::Release(client) => self.release(&mut next, client),
+            Action::ReleaseArrives { client, attempt, node } => self.release_arrives(&mut next, client, attempt, node),
+            Action::Expire { node } => self.expire(&mut next, node)?,
         }
-        let next = next.normal();
+
+        next.normalize();
         (next != *state).then_some(next)
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
             Property::always("one hold at a time", |_, state: &State<N>| {
-                state.clients.iter().filter(|client| client.is_certain()).count() <= 1
+                state.clients.iter().filter(|client| client.holds()).count() <= 1
             }),
-            Property::always("later holds have later tokens", |_, state: &State<N>| !state.fell),
-            Property::sometimes("a hold", |_, state: &State<N>| state.clients[0].is_certain()),
+            Property::always("later holds have later fences", |_, state: &State<N>| !state.was_fence_stale),
+            Property::sometimes("a hold", |_, state: &State<N>| state.clients[0].holds()),
             Property::sometimes("a renewed hold", |model: &Self, state: &State<N>| {
-                !model.renews || state.clients.iter().any(|client| client.is_certain() && client.terms == 2)
+                !model.renews
+                    || state.clients.iter().any(|client| client.holds() && client.deadline == RENEWED_DEADLINE)
             }),
             Property::sometimes("a hold after another's", |_, state: &State<N>| {
-                state.clients[1].is_certain() && state.is_second
+                state.clients[1].holds() && state.had_earlier_hold
             }),
         ]
     }
 }
 
 fn three(bug: Option<Bug>, attempts: [u8; CLIENTS]) -> Ballot<3> {
-    Ballot { bug, attempts, rounds: 1, renews: false, doubles: false, clocks: [2, 1] }
+    Ballot { bug, attempts, rounds: 1, renews: false, repeats: false, clocks: [2, 1] }
 }
 
 #[test]
-fn three_nodes_grant_one_hold_at_a_time_under_rising_tokens() {
-    must_hold("ballot, 3 nodes", Ballot { rounds: 2, renews: true, doubles: true, ..three(None, [1, 1]) });
+fn three_nodes_grant_one_hold_at_a_time_under_rising_fences() {
+    must_hold("ballot, 3 nodes", Ballot { rounds: 2, renews: true, repeats: true, ..three(None, [1, 1]) });
     must_hold("ballot, 3 nodes, begun again", Ballot { rounds: 2, clocks: [1, 3], ..three(None, [2, 1]) });
 }
 
 #[test]
-fn five_nodes_do_too() {
-    let model = Ballot::<5> { bug: None, attempts: [1, 1], rounds: 2, renews: false, doubles: false, clocks: [1, 2] };
+fn five_nodes_grant_one_hold_at_a_time_under_rising_fences() {
+    let model = Ballot::<5> { bug: None, attempts: [1, 1], rounds: 2, renews: false, repeats: false, clocks: [1, 2] };
     must_hold("ballot, 5 nodes", model);
 }
 
 #[test]
-fn every_broken_rule_is_found() {
+fn every_planted_bug_is_found() {
     must_fail("ballot, largest counter", three(Some(Bug::LargestCounter), [2, 1]));
-    must_fail("ballot, equal token", Ballot { clocks: [1, 1], ..three(Some(Bug::EqualToken), [1, 1]) });
+    must_fail("ballot, equal fence", Ballot { clocks: [1, 1], ..three(Some(Bug::EqualFence), [1, 1]) });
     must_fail("ballot, mixed votes", three(Some(Bug::MixedVotes), [1, 1]));
     must_fail("ballot, same id", three(Some(Bug::SameId), [2, 1]));
     must_fail("ballot, write-back", three(Some(Bug::WriteBack), [2, 1]));

@@ -1,13 +1,22 @@
 //! The leases of etcd, behind a proxy that repeats transactions.
 //!
-//! **What it models.** Two clients each run a list of operations on two locks. An operation reads its key or guesses it, gets a lease,
-//! and sends a transaction whose condition checks that. Afterwards it revokes or keeps the leases that it takes for unused. A proxy
-//! may send a transaction twice. The client gets the reply to one copy, and the other copy arrives earlier or at any later time.
-//! A revocation also arrives at any later time, and an operation may be cancelled. A rival's key comes and goes in the first lock.
+//! | action | code in `tenure/src/store/builtin/etcd/` |
+//! | --- | --- |
+//! | `read` | `Operation::read_and_write` in `locks/operation.rs` |
+//! | `guess` | `Operation::guess` in `locks/operation.rs`, `Recent::take` in `locks/recent.rs` |
+//! | `conclude_write` | `Operation::conclude_write` in `locks/operation.rs` |
+//! | `late_copy_arrives` | the conditions of `Plan::transaction` in `locks/plan.rs` |
+//! | `revocation_arrives` | `Connection::revoke` in `connection/mod.rs` |
 //!
-//! **What it leaves out.** Expiry, fences and queues. A hold that stays on the lease that it had as a waiter. Elections.
-//! A guess that is still under way beside the next attempt. Writes that check no clock, which a late copy outlives for longer.
-//! Only one late transaction is under way at a time.
+//! **What it models.** Two clients each run a list of operations on two locks. An operation reads its key or guesses
+//! it, gets a lease, and sends a transaction whose condition checks that. Afterwards it revokes or keeps the leases
+//! that it takes for unused. A proxy may send a transaction twice. The client gets the reply to one copy, and the other
+//! copy arrives earlier or at any later time. A revocation also arrives at any later time, and an operation may be
+//! cancelled. A rival's key comes and goes in the first lock.
+//!
+//! **What it leaves out.** Expiry, fences and queues. A hold that stays on the lease that it had as a waiter.
+//! Elections. A guess that is still in flight beside the next attempt. Writes that check no clock, which a late copy
+//! outlives for longer. Only one late transaction is in flight at a time.
 
 use stateright::{Model, Property};
 
@@ -37,7 +46,7 @@ impl Op {
 
 /// How a client differs from the present one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Habit {
+enum Deviation {
     /// It always reads first.
     NeverGuesses,
     /// It does not look whether its key is on the lease of a refused transaction.
@@ -52,22 +61,22 @@ enum Habit {
     RevokesForOthers,
 }
 
-const VERSION_0_1_3: &[Habit] =
-    &[Habit::NeverGuesses, Habit::TrustsRefusal, Habit::RevokesUnderHolder, Habit::KeepsSpare];
-const VERSION_0_1_4: &[Habit] =
-    &[Habit::TrustsRefusal, Habit::RevokesUnderHolder, Habit::KeepsSpare, Habit::ReusesLeases];
-const PRESENT: &[Habit] = &[];
+const VERSION_0_1_3: &[Deviation] =
+    &[Deviation::NeverGuesses, Deviation::TrustsRefusal, Deviation::RevokesUnderHolder, Deviation::KeepsSpare];
+const VERSION_0_1_4: &[Deviation] =
+    &[Deviation::TrustsRefusal, Deviation::RevokesUnderHolder, Deviation::KeepsSpare, Deviation::ReusesLeases];
+const PRESENT: &[Deviation] = &[];
 
 #[derive(Clone, Copy)]
 struct Client {
     ops: &'static [Op],
-    habits: &'static [Habit],
+    deviations: &'static [Deviation],
     is_behind_proxy: bool,
 }
 
 impl Client {
-    fn has(&self, habit: Habit) -> bool {
-        self.habits.contains(&habit)
+    fn has(&self, deviation: Deviation) -> bool {
+        self.deviations.contains(&deviation)
     }
 }
 
@@ -119,14 +128,14 @@ struct State {
     has_rival: bool,
     /// The leases that were revoked, sorted.
     revoked: Vec<Lease>,
-    /// The leases whose revocation is under way, sorted.
+    /// The leases whose revocation is in flight, sorted.
     revoking: Vec<Lease>,
-    /// A transaction that is under way although nobody waits for its reply.
-    stray: Option<Transaction>,
+    /// A transaction that is in flight although nobody waits for its reply.
+    late_copy: Option<Transaction>,
     clients: [Progress; 2],
     /// A client was granted the lock, and nobody has released or broken it.
     is_held: [bool; 2],
-    /// A client was told that the lock is busy.
+    /// A client got the reply that the lock is busy.
     was_denied: [bool; 2],
 }
 
@@ -135,9 +144,9 @@ enum Action {
     Read(usize),
     Guess(usize),
     Repeat(usize),
-    Answer(usize),
+    ConcludeWrite(usize),
     Cancel(usize),
-    StrayArrives,
+    LateCopyArrives,
     RevocationArrives(Lease),
     RivalComesOrGoes,
 }
@@ -146,7 +155,7 @@ impl State {
     /// The leases that a key, a transaction or a client names. The others make no difference any more.
     fn named_leases(&self) -> Vec<Lease> {
         let mut named = self.keys.map(lease_of).to_vec();
-        let mut transactions = Vec::from_iter(self.stray);
+        let mut transactions = Vec::from_iter(self.late_copy);
         for client in &self.clients {
             named.extend([lease_of(client.granted), client.unused]);
             transactions.extend(client.sent.into_iter().chain(client.spare));
@@ -156,10 +165,11 @@ impl State {
     }
 
     /// Drops what has no effect any more, which keeps the states few.
-    fn tidy(&mut self) {
-        let is_outdated =
-            |stray: &Transaction| stray.expected.is_some() && stray.expected != self.keys[stray.op.lock()];
-        self.stray = self.stray.filter(|stray| !stray.is_doomed && !is_outdated(stray));
+    fn normalize(&mut self) {
+        let is_outdated = |late_copy: &Transaction| {
+            late_copy.expected.is_some() && late_copy.expected != self.keys[late_copy.op.lock()]
+        };
+        self.late_copy = self.late_copy.filter(|late_copy| !late_copy.is_doomed && !is_outdated(late_copy));
         let named = self.named_leases();
         self.revoking.retain(|lease| named.contains(lease));
         self.revoked.retain(|lease| named.contains(lease));
@@ -172,16 +182,16 @@ impl State {
 
     fn doom(&mut self, is_hit: impl Fn(&Transaction) -> bool) {
         let sent = self.clients.iter_mut().filter_map(|client| client.sent.as_mut());
-        for transaction in sent.chain(&mut self.stray) {
+        for transaction in sent.chain(&mut self.late_copy) {
             transaction.is_doomed |= is_hit(transaction);
         }
     }
 
     fn revoke(&mut self, lease: Option<Lease>) {
         if let Some(lease) = lease
-            && let Err(place) = self.revoking.binary_search(&lease)
+            && let Err(index) = self.revoking.binary_search(&lease)
         {
-            self.revoking.insert(place, lease);
+            self.revoking.insert(index, lease);
         }
     }
 
@@ -197,6 +207,7 @@ impl State {
         if is_doomed || self.keys[lock] != expected || !self.is_free_of_rival(lock) {
             return false;
         }
+
         self.keys[lock] = if let Op::Break(_) = op { Some(Key::Tombstone) } else { lease.map(Key::On) };
         // A change of the holders checks the lock's clock, and raises it.
         if op != Op::Renew(lock) {
@@ -222,82 +233,141 @@ impl State {
         let is_doomed = lease.is_some_and(|lease| self.revoked.contains(&lease));
         self.clients[who].sent = Some(Transaction { op, expected, lease, is_guess, is_doomed });
     }
+}
 
-    fn read(&mut self, who: usize, op: Op) {
+struct Etcd([Client; 2]);
+
+/// The actions. `who` is the number of a client.
+impl Etcd {
+    /// Reads the key, and sends a transaction unless the read ends the operation.
+    fn read(&self, state: &mut State, who: usize) {
+        let op = self.op(state, who);
         let lock = op.lock();
-        let key = self.keys[lock];
+        let key = state.keys[lock];
         let is_new_request = matches!(op, Op::Acquire(_)) && key.is_none();
-        if is_new_request && !self.is_free_of_rival(lock) {
-            self.was_denied[lock] = true;
-            return self.end_operation(who);
+        if is_new_request && !state.is_free_of_rival(lock) {
+            state.was_denied[lock] = true;
+            return state.end_operation(who);
         }
         if !is_new_request && lease_of(key).is_none() {
-            return self.end_operation(who);
+            return state.end_operation(who);
         }
-        let lease = match (op, self.clients[who].spare) {
+
+        let lease = match (op, state.clients[who].spare) {
             (Op::Release(_) | Op::Break(_), _) => None,
             (_, Some(spare)) if spare.expected == key => {
-                self.clients[who].spare = None;
+                state.clients[who].spare = None;
                 spare.lease
             }
-            _ => Some(self.new_lease()),
+            _ => Some(state.new_lease()),
         };
-        self.send(who, op, key, lease, false);
+        state.send(who, op, key, lease, false);
     }
 
-    fn guess(&mut self, who: usize, op: Op) -> Option<()> {
+    fn guess(&self, state: &mut State, who: usize) -> Option<()> {
+        let op = self.op(state, who);
         match op {
             Op::Acquire(_) => {
-                let lease = self.clients[who].unused.take().unwrap_or_else(|| self.new_lease());
-                self.send(who, op, None, Some(lease), true);
+                let lease = state.clients[who].unused.take().unwrap_or_else(|| state.new_lease());
+                state.send(who, op, None, Some(lease), true);
             }
             Op::Release(_) => {
-                let granted = self.clients[who].granted?;
-                self.send(who, op, Some(granted), None, true);
+                let granted = state.clients[who].granted?;
+                state.send(who, op, Some(granted), None, true);
             }
             Op::Renew(_) | Op::Break(_) => return None,
         }
         Some(())
     }
 
+    /// The proxy sends the transaction a second time.
+    fn repeat(&self, state: &mut State, who: usize) {
+        state.late_copy = state.clients[who].sent;
+    }
+
     /// etcd applies the transaction, and the client acts on the reply. A refusal shows the key.
-    fn answer(&mut self, who: usize, client: &Client, sent: Transaction) {
-        let has_succeeded = self.apply(sent);
-        let lock = sent.op.lock();
-        let key = self.keys[lock];
-        let is_on_new_lease = sent.lease.is_some() && lease_of(key) == sent.lease;
-        let may_reuse = sent.is_guess && client.has(Habit::ReusesLeases);
-        if has_succeeded || (is_on_new_lease && !client.has(Habit::TrustsRefusal)) {
-            if let Op::Acquire(_) = sent.op {
-                self.is_held[lock] = true;
-                self.clients[who].granted = key.filter(|_| has_succeeded);
-            }
-            if may_reuse && sent.old_lease().is_some() {
-                self.clients[who].unused = sent.old_lease();
-            } else {
-                self.revoke(sent.old_lease());
-            }
-            return self.end_operation(who);
+    fn conclude_write(&self, state: &mut State, who: usize) -> Option<()> {
+        let sent = state.clients[who].sent.take()?;
+        let has_succeeded = state.apply(sent);
+
+        let is_on_new_lease = sent.lease.is_some() && lease_of(state.keys[sent.op.lock()]) == sent.lease;
+        if has_succeeded || (is_on_new_lease && !self.0[who].has(Deviation::TrustsRefusal)) {
+            self.after_write(state, who, sent, has_succeeded);
+        } else {
+            self.after_conflict(state, who, sent);
         }
-        let Some(lease) = sent.lease else {
-            if key.is_none() && client.has(Habit::RevokesForOthers) {
-                self.revoke(sent.old_lease());
-            }
-            return;
-        };
-        let may_get_hold = key.is_some() && key == sent.expected;
-        if may_reuse {
-            self.clients[who].unused = Some(lease);
-        } else if client.has(Habit::KeepsSpare) {
-            let replaced = self.clients[who].spare.replace(sent);
-            self.revoke(replaced.and_then(|spare| spare.lease));
-        } else if !may_get_hold || client.has(Habit::RevokesUnderHolder) {
-            self.revoke(Some(lease));
+        Some(())
+    }
+
+    /// The caller drops the operation.
+    fn cancel(&self, state: &mut State, who: usize) {
+        if let Some(sent) = state.clients[who].sent.take() {
+            state.late_copy = Some(sent);
         }
+        state.end_operation(who);
+    }
+
+    fn late_copy_arrives(&self, state: &mut State) -> Option<()> {
+        let late_copy = state.late_copy.take()?;
+        state.apply(late_copy);
+        Some(())
+    }
+
+    fn revocation_arrives(&self, state: &mut State, lease: Lease) {
+        state.revoking.retain(|other| *other != lease);
+        state.revoked.push(lease);
+        state.revoked.sort();
+
+        state.keys = state.keys.map(|key| key.filter(|key| *key != Key::On(lease)));
+        state.doom(|transaction| transaction.lease == Some(lease));
+    }
+
+    fn rival_comes_or_goes(&self, state: &mut State) {
+        state.has_rival = !state.has_rival;
     }
 }
 
-struct Etcd([Client; 2]);
+impl Etcd {
+    fn op(&self, state: &State, who: usize) -> Op {
+        self.0[who].ops[state.clients[who].op]
+    }
+
+    /// `has_succeeded` is false if another copy of the transaction was written.
+    fn after_write(&self, state: &mut State, who: usize, sent: Transaction, has_succeeded: bool) {
+        if let Op::Acquire(lock) = sent.op {
+            state.is_held[lock] = true;
+            state.clients[who].granted = state.keys[lock].filter(|_| has_succeeded);
+        }
+
+        if sent.is_guess && self.0[who].has(Deviation::ReusesLeases) && sent.old_lease().is_some() {
+            state.clients[who].unused = sent.old_lease();
+        } else {
+            state.revoke(sent.old_lease());
+        }
+        state.end_operation(who);
+    }
+
+    fn after_conflict(&self, state: &mut State, who: usize, sent: Transaction) {
+        let client = &self.0[who];
+        let key = state.keys[sent.op.lock()];
+        let Some(lease) = sent.lease else {
+            if key.is_none() && client.has(Deviation::RevokesForOthers) {
+                state.revoke(sent.old_lease());
+            }
+            return;
+        };
+
+        let late_copy_may_move_hold = key.is_some() && key == sent.expected;
+        if sent.is_guess && client.has(Deviation::ReusesLeases) {
+            state.clients[who].unused = Some(lease);
+        } else if client.has(Deviation::KeepsSpare) {
+            let replaced = state.clients[who].spare.replace(sent);
+            state.revoke(replaced.and_then(|spare| spare.lease));
+        } else if !late_copy_may_move_hold || client.has(Deviation::RevokesUnderHolder) {
+            state.revoke(Some(lease));
+        }
+    }
+}
 
 impl Model for Etcd {
     type State = State;
@@ -311,15 +381,16 @@ impl Model for Etcd {
         for (who, (client, progress)) in self.0.iter().zip(&state.clients).enumerate() {
             let Some(op) = client.ops.get(progress.op) else { continue };
             if progress.sent.is_some() {
-                actions.push(Action::Answer(who));
-                if state.stray.is_none() {
+                actions.push(Action::ConcludeWrite(who));
+                if state.late_copy.is_none() {
                     actions.push(Action::Cancel(who));
                 }
-                if state.stray.is_none() && client.is_behind_proxy {
+                if state.late_copy.is_none() && client.is_behind_proxy {
                     actions.push(Action::Repeat(who));
                 }
                 continue;
             }
+
             actions.push(Action::Cancel(who));
             // Only a request that was granted has a guard or a ticket.
             let may_begin = matches!(op, Op::Acquire(_) | Op::Break(_)) || state.is_held[op.lock()];
@@ -329,45 +400,29 @@ impl Model for Etcd {
             if progress.attempts < ATTEMPTS {
                 actions.push(Action::Read(who));
             }
-            if progress.attempts == 0 && !client.has(Habit::NeverGuesses) {
+            if progress.attempts == 0 && !client.has(Deviation::NeverGuesses) {
                 actions.push(Action::Guess(who));
             }
         }
+
         actions.extend(state.revoking.iter().copied().map(Action::RevocationArrives));
-        actions.extend([Action::StrayArrives, Action::RivalComesOrGoes]);
+        actions.extend([Action::LateCopyArrives, Action::RivalComesOrGoes]);
     }
 
     fn next_state(&self, state: &State, action: Action) -> Option<State> {
         let mut next = state.clone();
-        let op = |who: usize| self.0[who].ops[state.clients[who].op];
         match action {
-            Action::Read(who) => next.read(who, op(who)),
-            Action::Guess(who) => next.guess(who, op(who))?,
-            Action::Repeat(who) => next.stray = state.clients[who].sent,
-            Action::Answer(who) => {
-                let sent = next.clients[who].sent.take()?;
-                next.answer(who, &self.0[who], sent);
-            }
-            Action::Cancel(who) => {
-                if let Some(sent) = next.clients[who].sent.take() {
-                    next.stray = Some(sent);
-                }
-                next.end_operation(who);
-            }
-            Action::StrayArrives => {
-                let stray = next.stray.take()?;
-                next.apply(stray);
-            }
-            Action::RevocationArrives(lease) => {
-                next.revoking.retain(|other| *other != lease);
-                next.revoked.push(lease);
-                next.revoked.sort();
-                next.keys = state.keys.map(|key| key.filter(|key| *key != Key::On(lease)));
-                next.doom(|transaction| transaction.lease == Some(lease));
-            }
-            Action::RivalComesOrGoes => next.has_rival = !state.has_rival,
+            Action::Read(who) => self.read(&mut next, who),
+            Action::Guess(who) => self.guess(&mut next, who)?,
+            Action::Repeat(who) => self.repeat(&mut next, who),
+            Action::ConcludeWrite(who) => self.conclude_write(&mut next, who)?,
+            Action::Cancel(who) => self.cancel(&mut next, who),
+            Action::LateCopyArrives => self.late_copy_arrives(&mut next)?,
+            Action::RevocationArrives(lease) => self.revocation_arrives(&mut next, lease),
+            Action::RivalComesOrGoes => self.rival_comes_or_goes(&mut next),
         }
-        next.tidy();
+
+        next.normalize();
         Some(next)
     }
 
@@ -378,7 +433,7 @@ impl Model for Etcd {
             }),
             Property::always("a denied request leaves no key", |model: &Self, state: &State| {
                 // A lease that is kept for another lock is revoked when it is too old, which takes time.
-                let reuses = model.0[0].has(Habit::ReusesLeases);
+                let reuses = model.0[0].has(Deviation::ReusesLeases);
                 let has_key = |lock: Lock| lease_of(state.keys[lock]).is_some();
                 reuses || !state.revoking.is_empty() || (0..2).all(|lock| !state.was_denied[lock] || !has_key(lock))
             }),
@@ -388,29 +443,29 @@ impl Model for Etcd {
 }
 
 /// It takes one lock after the other.
-fn holder(habits: &'static [Habit]) -> Client {
-    Client { ops: &[Op::Acquire(0), Op::Renew(0), Op::Release(0), Op::Acquire(1)], habits, is_behind_proxy: true }
+fn holder(deviations: &'static [Deviation]) -> Client {
+    Client { ops: &[Op::Acquire(0), Op::Renew(0), Op::Release(0), Op::Acquire(1)], deviations, is_behind_proxy: true }
 }
 
-fn breaker(habits: &'static [Habit]) -> Client {
-    Client { ops: &[Op::Break(0)], habits, is_behind_proxy: true }
+fn breaker(deviations: &'static [Deviation]) -> Client {
+    Client { ops: &[Op::Break(0)], deviations, is_behind_proxy: true }
 }
 
-/// It has the holder's ticket.
-fn heir(habits: &'static [Habit]) -> Client {
-    Client { ops: &[Op::Renew(0), Op::Release(0)], habits, is_behind_proxy: true }
+/// Another process, which has the holder's ticket.
+fn ticket_holder(deviations: &'static [Deviation]) -> Client {
+    Client { ops: &[Op::Renew(0), Op::Release(0)], deviations, is_behind_proxy: true }
 }
 
 fn direct(client: Client) -> Client {
     Client { is_behind_proxy: false, ..client }
 }
 
-const NOBODY: Client = Client { ops: &[], habits: PRESENT, is_behind_proxy: false };
+const NOBODY: Client = Client { ops: &[], deviations: PRESENT, is_behind_proxy: false };
 
 #[test]
 fn no_repeated_or_late_transaction_costs_a_hold() {
     must_hold("etcd, with a break", Etcd([holder(PRESENT), breaker(PRESENT)]));
-    must_hold("etcd, with a ticket", Etcd([holder(PRESENT), heir(PRESENT)]));
+    must_hold("etcd, with a ticket", Etcd([holder(PRESENT), ticket_holder(PRESENT)]));
 }
 
 /// The old clients have faults of their own behind the proxy, as the next test shows.
@@ -418,27 +473,30 @@ fn no_repeated_or_late_transaction_costs_a_hold() {
 fn old_and_new_clients_cost_each_other_no_hold() {
     for (name, old) in [("0.1.3", VERSION_0_1_3), ("0.1.4", VERSION_0_1_4)] {
         must_hold(&format!("etcd, {name} breaks"), Etcd([holder(PRESENT), breaker(old)]));
-        must_hold(&format!("etcd, {name} has the ticket"), Etcd([holder(PRESENT), direct(heir(old))]));
+        must_hold(&format!("etcd, {name} has the ticket"), Etcd([holder(PRESENT), direct(ticket_holder(old))]));
         must_hold(&format!("etcd, {name} is broken"), Etcd([direct(holder(old)), breaker(PRESENT)]));
-        must_hold(&format!("etcd, {name} gives the ticket"), Etcd([direct(holder(old)), heir(PRESENT)]));
+        must_hold(&format!("etcd, {name} gives the ticket"), Etcd([direct(holder(old)), ticket_holder(PRESENT)]));
     }
 }
 
 #[test]
-fn every_shortcut_is_found() {
+fn every_planted_bug_is_found() {
     must_fail("etcd, 0.1.3", Etcd([holder(VERSION_0_1_3), NOBODY]));
     must_fail("etcd, 0.1.4", Etcd([holder(VERSION_0_1_4), NOBODY]));
-    must_fail("etcd, TrustsRefusal", Etcd([holder(&[Habit::TrustsRefusal]), NOBODY]));
-    must_fail("etcd, RevokesUnderHolder", Etcd([holder(&[Habit::RevokesUnderHolder]), NOBODY]));
-    must_fail("etcd, RevokesForOthers", Etcd([direct(holder(VERSION_0_1_4)), heir(&[Habit::RevokesForOthers])]));
+    must_fail("etcd, TrustsRefusal", Etcd([holder(&[Deviation::TrustsRefusal]), NOBODY]));
+    must_fail("etcd, RevokesUnderHolder", Etcd([holder(&[Deviation::RevokesUnderHolder]), NOBODY]));
+    must_fail(
+        "etcd, RevokesForOthers",
+        Etcd([direct(holder(VERSION_0_1_4)), ticket_holder(&[Deviation::RevokesForOthers])]),
+    );
 }
 
-/// In the first case, the repeat of a guess is refused, and its lease goes to the second lock although it carries the first. In the
-/// second case, the client has seen that its key is not on the lease. But a copy of the guess was written, or is written later, and a
-/// break of that key revokes the lease.
+/// In the first case, the repeat of a guess is refused, and its lease goes to the second lock although it carries the
+/// first. In the second case, the client has seen that its key is not on the lease. But a copy of the guess was
+/// written, or is written later, and a break of that key revokes the lease.
 #[test]
 fn a_lease_that_serves_another_lock_loses_it_in_two_ways() {
-    let two_locks = |habits| Client { ops: &[Op::Acquire(0), Op::Acquire(1)], habits, is_behind_proxy: true };
+    let two_locks = |deviations| Client { ops: &[Op::Acquire(0), Op::Acquire(1)], deviations, is_behind_proxy: true };
     must_fail("etcd, reuse after a refusal", Etcd([two_locks(VERSION_0_1_4), NOBODY]));
-    must_fail("etcd, reuse after a read", Etcd([two_locks(&[Habit::ReusesLeases]), breaker(VERSION_0_1_3)]));
+    must_fail("etcd, reuse after a read", Etcd([two_locks(&[Deviation::ReusesLeases]), breaker(VERSION_0_1_3)]));
 }

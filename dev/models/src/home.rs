@@ -1,122 +1,254 @@
-//! Waiting for a quorum, in the queue of one of its nodes.
+//! Waiting for a quorum in the queue of one node, the lock's *home*.
 //!
-//! **What it models.** Clients that wait. Each asks all nodes, and its *home*, the same for all, to keep it in the
-//! queue where it is busy. Who cannot win a round lets go of all other nodes, and stays at home; whoever is let in
-//! there is told its token, and asks all nodes for that one. What a client was told may have passed by the time it
-//! hears it: a place lasts until its deadline, and so does a claim that was let in from it. Requests are carried out at
-//! any time after they were sent, also when their client has gone on, or never. Anybody may give up at any time.
+//! | action | code in `tenure/src/store/builtin/quorum/locks/` |
+//! | --- | --- |
+//! | `acquire` | `Inner::acquire` in `acquire.rs` |
+//! | `proposal_arrives` | `Inner::count_vote` in `round.rs`, `Round::agreed_grant` in `votes.rs` |
+//! | `propose_later_fence` | `Inner::vote` in `acquire.rs`, after `Decision::Outbid` |
+//! | `lose_round` | `Inner::count_loss_and_release` in `acquire.rs`, `Request::end_attempt` in `requests.rs` |
+//! | `ask_home` | `Inner::ask_home` in `acquire.rs` |
+//! | `propose_notified_fence` | `Inner::return_to_home` in `acquire.rs` |
+//! | `release` | `Inner::release` in `release.rs` |
 //!
-//! **What it leaves out.** A home that other clients do not agree on, or that its clients give up: then it is a node
-//! like any other, which is what `ballot.rs` is about. Time, as everywhere: what a client may rest on is what it asked
-//! for in this round; all else may pass at any moment.
+//! **What it models.** A client proposes a fence to all nodes, and the home queues the request if the lock is busy. A
+//! client that loses a round stays only at the home. When the home grants the lock, the client proposes that fence to
+//! all nodes. The grant may have expired by then, because it lasts no longer than the entry in the queue. A proposal
+//! arrives at any time, also after its client has moved on, or never. A client may give up at any time.
 //!
-//! **Bounds, and what was seen.** Three nodes and two clients, an attempt each of three rounds: 120,000 states, 3 s;
-//! from where one holds, and will want it again, and the other waits: 54,000. The shortcuts are found after 7 to 12
-//! steps, in at most 15,000 states.
+//! **What it leaves out.** A home that the clients disagree on or abandon. It is then an ordinary node: see
+//! `ballot.rs`.
+//!
+//! **Bounds.** Three nodes and two clients, with one request of three rounds each: 120,000 states. Starting with a
+//! waiter, and a holder that will ask again: 54,000. The planted bugs are found after 7 to 12 steps.
 
 use stateright::{Model, Property};
-use tenure::internals::Voters;
 
-use self::state::{Action, CLIENTS, Client, GENERATIONS, HOME, NODES, Phase, State, id};
-use crate::crowd::Answer;
-use crate::{majorities, must_fail, must_hold};
+use self::state::{ATTEMPTS, CLIENTS, Client, HOME, NODES, Phase, State, id};
+use crate::mutex_record::Id;
+use crate::semaphore_record::Answer;
+use crate::{majority, must_fail, must_hold};
 
 mod state;
 
+const PERMITS: u32 = 1;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Bug {
-    /// Who is let in at home has it.
+    /// A grant at the home is enough.
     HomeDecides,
-    /// What a client was told by its home counts as the home's vote.
-    ToldIsVote,
-    /// Who comes back to a node has the id that it was released under.
+    /// A notification counts as the home's vote.
+    NotificationIsVote,
+    /// A new attempt at a node reuses the id that was released there.
     SameId,
-    /// Who waits does not look again whether it was let in, or has a place still.
+    /// A waiter never asks its home again.
     AsksOnce,
 }
 
 #[derive(Clone, Debug)]
 struct Home {
     bug: Option<Bug>,
-    /// How many rounds each client has in an attempt.
+    /// How many rounds each client has for a request.
     rounds: [u8; CLIENTS],
-    /// How often each client wants it.
-    attempts: [u8; CLIENTS],
-    /// What each client's clock says.
+    requests: [u8; CLIENTS],
+    /// Each client's clock, which is the first fence that it proposes.
     clocks: [u8; CLIENTS],
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Action {
+    Acquire(usize),
+    ProposalArrives { client: usize, node: usize, attempt: usize },
+    ProposeLaterFence(usize),
+    LoseRound(usize),
+    AskHome(usize),
+    ProposeNotifiedFence(usize),
+    Release(usize),
+    Expire { client: usize, node: usize, attempt: usize },
+}
+
+/// The actions.
 impl Home {
-    fn is(&self, bug: Bug) -> bool {
+    fn acquire(&self, state: &mut State, client: usize) -> Option<()> {
+        let me = &mut state.clients[client];
+        if !matches!(me.phase, Phase::Idle | Phase::Released) || me.request >= self.requests[client] {
+            return None;
+        }
+
+        if me.request > 0 {
+            me.end_attempt();
+        }
+        me.request += 1;
+        me.round = 0;
+        me.propose(self.clocks[client]);
+        Some(())
+    }
+
+    fn proposal_arrives(&self, state: &mut State, client: usize, node: usize, attempt: usize) -> Option<()> {
+        let me = &mut state.clients[client];
+        let fence = me.in_flight[node][attempt].take()?;
+        let answer = state.nodes[node].acquire(PERMITS, self.id(client, node, attempt), fence, node == HOME);
+
+        if me.phase == Phase::Voting && me.attempt_at(node) == attempt {
+            me.votes[node] = Some(answer);
+            self.decide(state, client);
+        }
+        Some(())
+    }
+
+    /// A majority has granted the lock, but under different fences.
+    fn propose_later_fence(&self, state: &mut State, client: usize) -> Option<()> {
+        let me = &mut state.clients[client];
+        let has_granted = |node: usize| matches!(me.votes[node], Some(Answer::Held(_)));
+        if me.phase != Phase::Voting || me.round >= self.rounds[client] || !majority(NODES, has_granted) {
+            return None;
+        }
+
+        let latest_fence = me.granted_fences().max()?;
+        me.propose(latest_fence + 1);
+        Some(())
+    }
+
+    /// The client cannot get a majority any more, and gives up everywhere but at the home.
+    fn lose_round(&self, state: &mut State, client: usize) -> Option<()> {
+        let me = &mut state.clients[client];
+        let may_grant = |node: usize| matches!(me.votes[node], None | Some(Answer::Held(_)));
+        let has_entry_at_home = matches!(me.votes[HOME], Some(Answer::Held(_) | Answer::Queued));
+        if me.phase != Phase::Voting || !has_entry_at_home || majority(NODES, may_grant) {
+            return None;
+        }
+
+        me.phase = Phase::Queued;
+        if let Some(Answer::Held(fence)) = me.votes[HOME] {
+            me.notified_fence = Some(fence);
+        }
+        me.votes = [None; NODES];
+        me.end_attempt();
+        Some(())
+    }
+
+    fn ask_home(&self, state: &mut State, client: usize) -> Option<()> {
+        let me = &mut state.clients[client];
+        if me.phase != Phase::Queued || me.notified_fence.is_some() || self.has(Bug::AsksOnce) {
+            return None;
+        }
+
+        let id = self.id(client, HOME, me.attempt_at(HOME));
+        if let Answer::Held(fence) = state.nodes[HOME].acquire(PERMITS, id, me.fence, true) {
+            me.notified_fence = Some(fence);
+        }
+        Some(())
+    }
+
+    fn propose_notified_fence(&self, state: &mut State, client: usize) -> Option<()> {
+        let me = &mut state.clients[client];
+        let fence = me.notified_fence?;
+        if me.phase != Phase::Queued || me.round >= self.rounds[client] {
+            return None;
+        }
+
+        if self.has(Bug::HomeDecides) {
+            me.phase = Phase::Held;
+            me.fence = fence;
+        } else {
+            me.propose(fence);
+        }
+        if self.has(Bug::NotificationIsVote) {
+            me.votes[HOME] = Some(Answer::Held(fence));
+            me.in_flight[HOME][me.attempt_at(HOME)] = None;
+        }
+        Some(())
+    }
+
+    /// The client releases, gives up, or reaches its deadline.
+    fn release(&self, state: &mut State, client: usize) -> Option<()> {
+        let me = &mut state.clients[client];
+        if matches!(me.phase, Phase::Idle | Phase::Released) {
+            return None;
+        }
+
+        me.phase = Phase::Released;
+        me.votes = [None; NODES];
+        me.notified_fence = None;
+        Some(())
+    }
+
+    /// An entry expires, or its release arrives.
+    fn expire(&self, state: &mut State, client: usize, node: usize, attempt: usize) -> Option<()> {
+        let me = &state.clients[client];
+        let may_get_late_release = self.has(Bug::SameId) && node != HOME && me.attempt > 0;
+        if self.outlasts_deadline(me, node, attempt) && !may_get_late_release {
+            return None;
+        }
+
+        state.nodes[node].release(PERMITS, self.id(client, node, attempt));
+        Some(())
+    }
+}
+
+impl Home {
+    fn has(&self, bug: Bug) -> bool {
         self.bug == Some(bug)
     }
 
-    fn who(&self) -> Voters {
-        majorities([(0..NODES).collect()])
+    fn id(&self, client: usize, node: usize, attempt: usize) -> Id {
+        id(client, if self.has(Bug::SameId) && node != HOME { 0 } else { attempt })
     }
 
-    fn id(&self, client: usize, node: usize, generation: usize) -> u8 {
-        id(client, if self.is(Bug::SameId) && node != HOME { 0 } else { generation })
-    }
-
-    fn send(&self, state: &mut State, client: usize, token: u8) {
+    /// Begins the hold if a majority has granted one fence.
+    fn decide(&self, state: &mut State, client: usize) {
         let me = &mut state.clients[client];
-        (me.phase, me.round, me.token, me.told, me.votes) = (Phase::Asking, me.round + 1, token, None, [None; NODES]);
-        for node in 0..NODES {
-            me.asks[node][me.at(node)] = Some(token);
-        }
+        let is_agreed = |fence: &u8| majority(NODES, |node| me.votes[node] == Some(Answer::Held(*fence)));
+        let Some(fence) = me.granted_fences().find(is_agreed) else { return };
+
+        me.phase = Phase::Held;
+        me.fence = fence;
+        state.was_fence_stale |= fence <= state.last_fence;
+        state.last_fence = fence;
     }
 
-    /// What a client comes to by what it heard in this round.
-    fn decide(&self, me: &mut Client) -> bool {
-        let carries = |token: u8| self.who().agree(|node| me.votes[node] == Some(Answer::In(token)));
-        let Some(token) = me.tokens().find(|token| carries(*token)) else { return false };
-        (me.phase, me.token) = (Phase::Held, token);
-        true
+    /// Only an entry that was written in the client's present round is certain to outlast the client's deadline.
+    fn outlasts_deadline(&self, me: &Client, node: usize, attempt: usize) -> bool {
+        let is_present = matches!(me.phase, Phase::Voting | Phase::Held) && me.attempt_at(node) == attempt;
+        let is_only_notified = self.has(Bug::NotificationIsVote) && node == HOME && me.round >= 2;
+        is_present && !is_only_notified && me.in_flight[node][attempt].is_none() && me.votes[node].is_some()
     }
 
-    /// Whether a client rests on what it has at a node.
-    fn rests_on(&self, me: &Client, node: usize, generation: usize) -> bool {
-        let is_present = matches!(me.phase, Phase::Asking | Phase::Held) && me.at(node) == generation;
-        // What a client was told lasts no longer than its place.
-        let was_asked = !self.is(Bug::ToldIsVote) || node != HOME || me.round < 2;
-        is_present && was_asked && me.asks[node][generation].is_none() && me.votes[node].is_some()
-    }
-
-    /// Whether one of those who ask or wait gets it, if nobody gives up and nothing is lost from now on.
-    fn goes_on(&self, state: &State) -> bool {
-        let patient = Self { rounds: [u8::MAX; CLIENTS], ..self.clone() };
+    /// Whether a client that wants the lock gets it, if nobody gives up and no message is lost from now on.
+    fn makes_progress(&self, state: &State) -> bool {
+        let unbounded = Self { rounds: [u8::MAX; CLIENTS], ..self.clone() };
         let mut after = *state;
         for me in &mut after.clients {
             me.round = 0;
         }
-        let is_waiting =
-            |state: &State| state.clients.iter().any(|me| matches!(me.phase, Phase::Asking | Phase::Queued));
-        let has_won = |state: &State| state.clients.iter().any(|me| me.phase == Phase::Held);
+
         for _ in 0..8 {
-            if has_won(&after) || !is_waiting(&after) {
+            let is_held = after.clients.iter().any(|me| me.phase == Phase::Held);
+            let is_wanted = after.clients.iter().any(|me| matches!(me.phase, Phase::Voting | Phase::Queued));
+            if is_held || !is_wanted {
                 return true;
             }
-            let mut actions = Vec::new();
-            for client in 0..CLIENTS {
-                let delivery = (0..NODES).flat_map(|node| {
-                    (0..GENERATIONS).map(move |generation| Action::Deliver { client, node, generation })
-                });
-                let old = (0..NODES).flat_map(|node| {
-                    (0..GENERATIONS).map(move |generation| Action::Expire { client, node, generation })
-                });
-                // Nothing passes that somebody is still about.
-                actions.extend(old.filter(|action| after.is_left(*action)));
-                actions.extend(delivery);
-            }
-            let moves = [Action::AskAgain, Action::Lose, Action::Look, Action::Told];
-            actions.extend(moves.into_iter().flat_map(|action| (0..CLIENTS).map(action)));
-            for action in actions {
-                after = patient.next_state(&after, action).unwrap_or(after);
+            for action in actions_without_faults(&after) {
+                after = unbounded.next_state(&after, action).unwrap_or(after);
             }
         }
         false
     }
+}
+
+/// The abandoned entries expire, all proposals arrive, and each client reacts.
+fn actions_without_faults(state: &State) -> Vec<Action> {
+    let entries = || (0..NODES).flat_map(|node| (0..ATTEMPTS).map(move |attempt| (node, attempt)));
+    let mut actions = Vec::new();
+    for (client, me) in state.clients.iter().enumerate() {
+        let abandoned = entries().filter(|(node, attempt)| me.has_given_up(*node, *attempt));
+        actions.extend(abandoned.map(|(node, attempt)| Action::Expire { client, node, attempt }));
+        actions.extend(entries().map(|(node, attempt)| Action::ProposalArrives { client, node, attempt }));
+    }
+
+    for action in [Action::ProposeLaterFence, Action::LoseRound, Action::AskHome, Action::ProposeNotifiedFence] {
+        actions.extend((0..CLIENTS).map(action));
+    }
+    actions
 }
 
 impl Model for Home {
@@ -124,31 +256,43 @@ impl Model for Home {
     type Action = Action;
 
     fn init_states(&self) -> Vec<State> {
-        if self.attempts == [1, 1] {
-            return vec![State::default()];
-        }
-        // The first holds, and the second waits.
-        let of = |client: usize| (0..NODES).map(move |node| Action::Deliver { client, node, generation: 0 });
-        let before = [Action::Begin(0)].into_iter().chain(of(0)).chain([Action::Begin(1)]).chain(of(1));
         let mut state = State::default();
-        for action in before.chain([Action::Lose(1)]) {
-            state = self.next_state(&state, action).expect("nothing stands in the way of it");
+        if self.requests == [1, 1] {
+            return vec![state];
+        }
+
+        // The first client holds the lock, and the second one waits.
+        let mut setup = Vec::new();
+        for client in 0..CLIENTS {
+            setup.push(Action::Acquire(client));
+            setup.extend((0..NODES).map(|node| Action::ProposalArrives { client, node, attempt: 0 }));
+        }
+        setup.push(Action::LoseRound(1));
+
+        for action in setup {
+            state = self.next_state(&state, action).expect("each action of the setup is possible");
         }
         vec![state]
     }
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
         for (client, me) in state.clients.iter().enumerate() {
-            let own = [Action::Begin, Action::AskAgain, Action::Lose, Action::Look, Action::Told, Action::Leave];
-            actions.extend(own.map(|action| action(client)));
+            actions.extend([
+                Action::Acquire(client),
+                Action::ProposeLaterFence(client),
+                Action::LoseRound(client),
+                Action::AskHome(client),
+                Action::ProposeNotifiedFence(client),
+                Action::Release(client),
+            ]);
+
             for node in 0..NODES {
-                for generation in 0..GENERATIONS {
-                    if me.asks[node][generation].is_some() {
-                        actions.push(Action::Deliver { client, node, generation });
+                for attempt in 0..ATTEMPTS {
+                    if me.in_flight[node][attempt].is_some() {
+                        actions.push(Action::ProposalArrives { client, node, attempt });
                     }
-                    let is_there = state.nodes[node].ids().any(|id| id == self.id(client, node, generation));
-                    if is_there {
-                        actions.push(Action::Expire { client, node, generation });
+                    if state.nodes[node].ids().any(|id| id == self.id(client, node, attempt)) {
+                        actions.push(Action::Expire { client, node, attempt });
                     }
                 }
             }
@@ -158,95 +302,19 @@ impl Model for Home {
     fn next_state(&self, state: &State, action: Action) -> Option<State> {
         let mut next = *state;
         match action {
-            Action::Begin(client) => {
-                let me = &mut next.clients[client];
-                if !matches!(me.phase, Phase::Idle | Phase::Left) || me.attempt >= self.attempts[client] {
-                    return None;
-                }
-                if me.attempt > 0 {
-                    me.generation = (me.generation + 1).min(GENERATIONS - 1);
-                }
-                (me.attempt, me.round) = (me.attempt + 1, 0);
-                self.send(&mut next, client, self.clocks[client]);
+            Action::Acquire(client) => self.acquire(&mut next, client)?,
+            Action::ProposalArrives { client, node, attempt } => {
+                self.proposal_arrives(&mut next, client, node, attempt)?
             }
-            Action::AskAgain(client) => {
-                let me = next.clients[client];
-                let is_in = self.who().agree(|node| matches!(me.votes[node], Some(Answer::In(_))));
-                if me.phase != Phase::Asking || !is_in || me.round >= self.rounds[client] {
-                    return None;
-                }
-                self.send(&mut next, client, me.tokens().max()? + 1);
-            }
-            Action::Lose(client) => {
-                let me = &mut next.clients[client];
-                let may_be_in = |node: usize| matches!(me.votes[node], None | Some(Answer::In(_)));
-                let has_home = matches!(me.votes[HOME], Some(Answer::In(_) | Answer::Waits));
-                if me.phase != Phase::Asking || self.who().agree(may_be_in) || !has_home {
-                    return None;
-                }
-                me.phase = Phase::Queued;
-                if let Some(Answer::In(token)) = me.votes[HOME] {
-                    me.told = Some(token);
-                }
-                me.votes = [None; NODES];
-                me.generation = (me.generation + 1).min(GENERATIONS - 1);
-            }
-            Action::Look(client) => {
-                let me = next.clients[client];
-                if me.phase != Phase::Queued || me.told.is_some() || self.is(Bug::AsksOnce) {
-                    return None;
-                }
-                if let Answer::In(token) =
-                    next.nodes[HOME].acquire(1, self.id(client, HOME, me.at(HOME)), me.token, true)
-                {
-                    next.clients[client].told = Some(token);
-                }
-            }
-            Action::Told(client) => {
-                let me = next.clients[client];
-                let token = me.told.filter(|_| me.phase == Phase::Queued && me.round < self.rounds[client])?;
-                if self.is(Bug::HomeDecides) {
-                    (next.clients[client].phase, next.clients[client].token) = (Phase::Held, token);
-                } else {
-                    self.send(&mut next, client, token);
-                }
-                if self.is(Bug::ToldIsVote) {
-                    let me = &mut next.clients[client];
-                    let at = me.at(HOME);
-                    (me.votes[HOME], me.asks[HOME][at]) = (Some(Answer::In(token)), None);
-                }
-            }
-            Action::Leave(client) => {
-                let me = &mut next.clients[client];
-                if matches!(me.phase, Phase::Idle | Phase::Left) {
-                    return None;
-                }
-                (me.phase, me.votes, me.told) = (Phase::Left, [None; NODES], None);
-            }
-            Action::Deliver { client, node, generation } => {
-                let id = self.id(client, node, generation);
-                let token = next.clients[client].asks[node][generation].take()?;
-                let answer = next.nodes[node].acquire(1, id, token, node == HOME);
-                let me = &mut next.clients[client];
-                if me.phase == Phase::Asking && me.at(node) == generation {
-                    me.votes[node] = Some(answer);
-                    if self.decide(me) {
-                        let token = me.token;
-                        next.fell |= token <= next.last;
-                        next.last = token;
-                    }
-                }
-            }
-            Action::Expire { client, node, generation } => {
-                let me = next.clients[client];
-                let was_released = self.is(Bug::SameId) && node != HOME && me.generation > 0;
-                if self.rests_on(&me, node, generation) && !was_released {
-                    return None;
-                }
-                next.nodes[node].release(1, self.id(client, node, generation));
-            }
+            Action::ProposeLaterFence(client) => self.propose_later_fence(&mut next, client)?,
+            Action::LoseRound(client) => self.lose_round(&mut next, client)?,
+            Action::AskHome(client) => self.ask_home(&mut next, client)?,
+            Action::ProposeNotifiedFence(client) => self.propose_notified_fence(&mut next, client)?,
+            Action::Release(client) => self.release(&mut next, client)?,
+            Action::Expire { client, node, attempt } => self.expire(&mut next, client, node, attempt)?,
         }
-        next.tell();
+
+        next.notify();
         (next != *state).then_some(next)
     }
 
@@ -255,34 +323,34 @@ impl Model for Home {
             Property::always("one hold at a time", |_, state: &State| {
                 state.clients.iter().filter(|me| me.phase == Phase::Held).count() <= 1
             }),
-            Property::always("later holds have later tokens", |_, state: &State| !state.fell),
-            Property::always("of those who wait somebody gets it", |model: &Self, state: &State| model.goes_on(state)),
+            Property::always("later holds have later fences", |_, state: &State| !state.was_fence_stale),
+            Property::always("some waiter gets the lock", |model: &Self, state: &State| model.makes_progress(state)),
             Property::sometimes("a hold after a wait", |_, state: &State| {
                 let [first, second] = state.clients;
-                first.phase == Phase::Left && second.phase == Phase::Held && second.generation == 1 && second.round > 1
+                first.phase == Phase::Released && second.phase == Phase::Held && second.attempt == 1 && second.round > 1
             }),
         ]
     }
 }
 
 fn once(bug: Option<Bug>) -> Home {
-    Home { bug, rounds: [2, 2], attempts: [1, 1], clocks: [2, 1] }
+    Home { bug, rounds: [2, 2], requests: [1, 1], clocks: [2, 1] }
 }
 
 fn again(bug: Option<Bug>) -> Home {
-    Home { rounds: [1, 2], attempts: [2, 1], ..once(bug) }
+    Home { rounds: [1, 2], requests: [2, 1], ..once(bug) }
 }
 
 #[test]
-fn whoever_waits_at_home_waits_for_all() {
+fn a_queue_at_the_home_is_safe_and_makes_progress() {
     must_hold("home", Home { rounds: [3, 3], ..once(None) });
     must_hold("home, begun again", again(None));
 }
 
 #[test]
-fn every_shortcut_is_found() {
+fn every_planted_bug_is_found() {
     must_fail("home, home decides", once(Some(Bug::HomeDecides)));
     must_fail("home, same id", once(Some(Bug::SameId)));
     must_fail("home, asks once", once(Some(Bug::AsksOnce)));
-    must_fail("home, told is vote", again(Some(Bug::ToldIsVote)));
+    must_fail("home, notification is vote", again(Some(Bug::NotificationIsVote)));
 }

@@ -1,22 +1,32 @@
 //! A lease that expires, is released, or moves to another majority, while two operations on its ticket overlap.
 //!
-//! **What it models.** Both operations read any of three nodes, one at a time. If the *writer* finds the lease at a majority, the
-//! other nodes take it in, unless the time is over for which the majority vouched. The *reader* calls the lease lost if a majority
-//! lacks it in two surveys. Meanwhile the lease expires at any node, or another process releases it at any majority. An extension
-//! needs no step: it only decides at which node the lease expires first. A *waiter* is first in the queue of node 0, its home.
-//! It votes if the lock is free there, or at enough other nodes.
+//! | action | code in `tenure/src/store/builtin/quorum/locks/` |
+//! | --- | --- |
+//! | `writer_reads` | `Inner::ttl_for_copies` in `lease.rs` |
+//! | `copy_arrives` | `Inner::send_copies` in `copy.rs` |
+//! | `begin_survey`, `reader_reads`, `begin_second_survey` | `Inner::survey` in `lease.rs` |
+//! | `report_lost` | `Inner::vouch` in `lease.rs`, after `Verdict::Ended` |
+//! | `waiter_asks` | `Inner::would_win_without_home` in `acquire.rs` |
+//! | `release_except` | `Inner::release` in `release.rs` |
 //!
-//! **What it leaves out.** The votes of the waiter, which `ballot.rs` has. Nodes that lose their data, and changes of members.
-//! A release that reaches only a minority. Two assumptions about time are needed, and `NoTimeLimit` and `ShortCopies` show what
-//! happens without them.
+//! **What it models.** Both operations read any of three nodes, one at a time. If the *writer* finds the lease at a
+//! majority, the other nodes get a copy, unless the time is over for which the majority vouched. The *reader* reports
+//! the lease as lost if a majority lacks it in two surveys. Meanwhile the lease expires at any node, or another process
+//! releases it at any majority. An extension needs no action: it only decides at which node the lease expires first. A
+//! *waiter* is first in the queue of its home. It votes if the lock is free there, or at enough other nodes.
+//!
+//! **What it leaves out.** The votes of the waiter, which `ballot.rs` has. Nodes that lose their data, and changes of
+//! members. A release that reaches only a minority. Two assumptions about time are needed, and `NoTimeLimit` and
+//! `ShortCopies` show what happens without them.
 
 use stateright::{Model, Property};
 
-use crate::node::{Answer, Id, Node};
-use crate::{majorities, must_fail, must_hold};
+use crate::mutex_record::{Answer, Id, MutexRecord};
+use crate::{majority, must_fail, must_hold};
 
 const LEASE: Id = 0;
 const WAITER: Id = 1;
+const NODES: usize = 3;
 const HOME: usize = 0;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,15 +35,15 @@ enum Bug {
     OneVouches,
     /// A node that does not answer counts as one that lacks the lease.
     SilenceDenies,
-    /// Nodes take the lease in after the time for which the majority vouched.
+    /// Nodes get a copy after the time for which the majority vouched.
     NoTimeLimit,
     /// A release leaves no tombstone.
     NoTombstone,
     /// The reader takes one survey for a snapshot.
     OneSurvey,
-    /// A node takes the lease in and lets it expire, both between the reader's two reads of that node.
+    /// A node gets a copy and lets it expire, both between the reader's two reads of that node.
     ShortCopies,
-    /// The reader releases what is left of a lease that it has called lost.
+    /// The reader releases what is left of a lease that it has reported as lost.
     ReaderReleases,
     /// The waiter only votes when its home has granted the lock.
     OnlyTheHome,
@@ -41,16 +51,16 @@ enum Bug {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct State {
-    nodes: [Node; 3],
+    nodes: [MutexRecord; NODES],
     /// The nodes at which the writer has found the lease.
-    vouching: [bool; 3],
+    vouching: [bool; NODES],
     /// Whether each node had the lease in the reader's present survey.
-    seen: [Option<bool>; 3],
+    survey: [Option<bool>; NODES],
     /// During the reader's second survey, the nodes that lacked the lease in the first.
-    lacked: Option<[bool; 3]>,
+    lacked: Option<[bool; NODES]>,
     has_ended: bool,
-    was_called_lost: bool,
-    was_taken_in: bool,
+    was_reported_lost: bool,
+    was_copied: bool,
     was_ended_by_reader: bool,
     was_kept_waiting: bool,
 }
@@ -58,19 +68,15 @@ struct State {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Action {
     WriterReads(usize),
-    TakeIn(usize),
-    ReaderBegins,
+    CopyArrives(usize),
+    BeginSurvey,
     ReaderReads(usize),
-    SecondSurvey,
-    CallLost,
+    BeginSecondSurvey,
+    ReportLost,
     ReaderReleases(usize),
     WaiterAsks,
     Expire(usize),
     ReleaseExcept(usize),
-}
-
-fn majority(agrees: impl Fn(usize) -> bool) -> bool {
-    majorities([vec![0, 1, 2]]).agree(agrees)
 }
 
 impl State {
@@ -79,16 +85,82 @@ impl State {
     }
 
     fn lasts(&self) -> bool {
-        majority(|node| self.has(node))
+        majority(NODES, |node| self.has(node))
     }
 
     /// Whether the reader has found that the node lacks the lease, and has yet to read it a second time.
     fn is_between_reads(&self, node: usize) -> bool {
-        self.lacked.map_or(self.seen[node] == Some(false), |lacked| lacked[node] && self.seen[node].is_none())
+        self.lacked.map_or(self.survey[node] == Some(false), |lacked| lacked[node] && self.survey[node].is_none())
     }
 }
 
 struct Lease(Vec<Bug>);
+
+/// The actions.
+impl Lease {
+    fn writer_reads(&self, state: &mut State, node: usize) {
+        state.vouching[node] |= state.has(node);
+    }
+
+    fn copy_arrives(&self, state: &mut State, node: usize) {
+        // Fences make no difference here, and would make the states endless.
+        state.nodes[node].fence = 0;
+        state.nodes[node].acquire(LEASE, 1);
+        state.was_copied = true;
+    }
+
+    fn begin_survey(&self, state: &mut State) {
+        state.lacked = None;
+        state.survey = [None; NODES];
+    }
+
+    fn reader_reads(&self, state: &mut State, node: usize) {
+        if state.survey[node].is_none() {
+            state.survey[node] = Some(state.has(node));
+        }
+    }
+
+    fn begin_second_survey(&self, state: &mut State) {
+        state.lacked = Some(std::array::from_fn(|node| self.denies(state, node)));
+        state.survey = [None; NODES];
+    }
+
+    fn report_lost(&self, state: &mut State) {
+        state.was_reported_lost = true;
+    }
+
+    /// Only with `Bug::ReaderReleases`.
+    fn reader_releases(&self, state: &mut State, node: usize) {
+        let lasted = state.lasts();
+        state.nodes[node].release(LEASE, false);
+        state.was_ended_by_reader |= lasted && !state.lasts();
+    }
+
+    fn waiter_asks(&self, state: &mut State) {
+        let would_grant = |node: usize| {
+            let mut snapshot = state.nodes[node];
+            snapshot.acquire(WAITER, 2) != Answer::Refused
+        };
+        let would_win_without_home = || majority(NODES, |node| node != HOME && would_grant(node));
+
+        let votes = would_grant(HOME) || (!self.has(Bug::OnlyTheHome) && would_win_without_home());
+        state.was_kept_waiting |= !votes && state.has_ended;
+    }
+
+    fn expire(&self, state: &mut State, node: usize) {
+        state.nodes[node].expire();
+        // The writer knows for how long each node has the lease.
+        if !self.has(Bug::NoTimeLimit) {
+            state.vouching[node] = false;
+        }
+    }
+
+    fn release_except(&self, state: &mut State, missed: usize) {
+        for node in (0..NODES).filter(|node| *node != missed) {
+            state.nodes[node].release(LEASE, !self.has(Bug::NoTombstone));
+        }
+    }
+}
 
 impl Lease {
     fn has(&self, bug: Bug) -> bool {
@@ -97,7 +169,7 @@ impl Lease {
 
     /// Whether the reader counts that node against the lease.
     fn denies(&self, state: &State, node: usize) -> bool {
-        let lacks = state.seen[node].map_or(self.has(Bug::SilenceDenies), |has| !has);
+        let lacks = state.survey[node].map_or(self.has(Bug::SilenceDenies), |has| !has);
         lacks && state.lacked.is_none_or(|lacked| lacked[node])
     }
 }
@@ -108,69 +180,51 @@ impl Model for Lease {
 
     fn init_states(&self) -> Vec<State> {
         let mut state = State::default();
-        state.nodes[..2].iter_mut().for_each(|node| _ = node.acquire(LEASE, 1));
+        for node in &mut state.nodes[..2] {
+            node.acquire(LEASE, 1);
+        }
         vec![state]
     }
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
         let vouches = |node: usize| state.vouching[node];
-        let is_vouched = majority(vouches) || (self.has(Bug::OneVouches) && (0..3).any(vouches));
-        actions.extend([Action::ReaderBegins, Action::WaiterAsks]);
-        for node in 0..3 {
+        let is_vouched = majority(NODES, vouches) || (self.has(Bug::OneVouches) && (0..NODES).any(vouches));
+
+        actions.extend([Action::BeginSurvey, Action::WaiterAsks]);
+        for node in 0..NODES {
             actions.extend([Action::WriterReads(node), Action::ReaderReads(node), Action::ReleaseExcept(node)]);
             if !state.is_between_reads(node) || self.has(Bug::ShortCopies) {
                 actions.push(Action::Expire(node));
             }
             if is_vouched && !state.has(node) {
-                actions.push(Action::TakeIn(node));
+                actions.push(Action::CopyArrives(node));
             }
-            if state.was_called_lost && self.has(Bug::ReaderReleases) {
+            if state.was_reported_lost && self.has(Bug::ReaderReleases) {
                 actions.push(Action::ReaderReleases(node));
             }
         }
-        if !majority(|node| !self.denies(state, node)) {
+
+        if !majority(NODES, |node| !self.denies(state, node)) {
             let is_last = state.lacked.is_some() || self.has(Bug::OneSurvey);
-            actions.push(if is_last { Action::CallLost } else { Action::SecondSurvey });
+            actions.push(if is_last { Action::ReportLost } else { Action::BeginSecondSurvey });
         }
     }
 
     fn next_state(&self, state: &State, action: Action) -> Option<State> {
         let mut next = *state;
         match action {
-            Action::WriterReads(node) => next.vouching[node] |= state.has(node),
-            Action::TakeIn(node) => {
-                // Fences make no difference here, and would make the states endless.
-                next.nodes[node].fence = 0;
-                next.nodes[node].acquire(LEASE, 1);
-                next.was_taken_in = true;
-            }
-            Action::ReaderBegins => (next.seen, next.lacked) = ([None; 3], None),
-            Action::ReaderReads(node) => _ = next.seen[node].get_or_insert(state.has(node)),
-            Action::SecondSurvey => {
-                (next.seen, next.lacked) = ([None; 3], Some([0, 1, 2].map(|node| self.denies(state, node))));
-            }
-            Action::CallLost => next.was_called_lost = true,
-            Action::ReaderReleases(node) => {
-                next.nodes[node].release(LEASE, false);
-                next.was_ended_by_reader |= state.lasts() && !next.lasts();
-            }
-            Action::WaiterAsks => {
-                let would_grant = |node: usize| { state.nodes[node] }.acquire(WAITER, 2) != Answer::Out;
-                let asks_others = !self.has(Bug::OnlyTheHome);
-                let votes = would_grant(HOME) || (asks_others && majority(|node| node != HOME && would_grant(node)));
-                next.was_kept_waiting |= !votes && state.has_ended;
-            }
-            Action::Expire(node) => {
-                next.nodes[node].expire();
-                // The writer knows for how long each node has the lease.
-                next.vouching[node] &= self.has(Bug::NoTimeLimit);
-            }
-            Action::ReleaseExcept(missed) => {
-                for node in (0..3).filter(|node| *node != missed) {
-                    next.nodes[node].release(LEASE, !self.has(Bug::NoTombstone));
-                }
-            }
+            Action::WriterReads(node) => self.writer_reads(&mut next, node),
+            Action::CopyArrives(node) => self.copy_arrives(&mut next, node),
+            Action::BeginSurvey => self.begin_survey(&mut next),
+            Action::ReaderReads(node) => self.reader_reads(&mut next, node),
+            Action::BeginSecondSurvey => self.begin_second_survey(&mut next),
+            Action::ReportLost => self.report_lost(&mut next),
+            Action::ReaderReleases(node) => self.reader_releases(&mut next, node),
+            Action::WaiterAsks => self.waiter_asks(&mut next),
+            Action::Expire(node) => self.expire(&mut next, node),
+            Action::ReleaseExcept(missed) => self.release_except(&mut next, missed),
         }
+
         next.has_ended |= !next.lasts();
         (next != *state).then_some(next)
     }
@@ -181,10 +235,10 @@ impl Model for Lease {
             return vec![Property::always("a read ends no live lease", |_, state: &State| !state.was_ended_by_reader)];
         }
         vec![
-            Property::always("what has ended stays ended", |_, state: &State| !(state.has_ended && state.lasts())),
-            Property::always("lost only after its end", |_, state: &State| state.has_ended || !state.was_called_lost),
-            Property::always("the rest of a lease keeps nobody waiting", |_, state: &State| !state.was_kept_waiting),
-            Property::sometimes("a node takes it in", |_, state: &State| state.was_taken_in && !state.has_ended),
+            Property::always("an ended lease stays ended", |_, state: &State| !(state.has_ended && state.lasts())),
+            Property::always("lost only after its end", |_, state: &State| state.has_ended || !state.was_reported_lost),
+            Property::always("a remnant keeps nobody waiting", |_, state: &State| !state.was_kept_waiting),
+            Property::sometimes("a node gets a copy", |_, state: &State| state.was_copied && !state.has_ended),
         ]
     }
 }
@@ -195,7 +249,7 @@ fn a_lease_that_has_ended_stays_ended_and_no_other_is_called_lost() {
 }
 
 #[test]
-fn every_shortcut_is_found() {
+fn every_planted_bug_is_found() {
     use Bug::*;
     for bug in [OneVouches, SilenceDenies, NoTimeLimit, NoTombstone, OneSurvey, ShortCopies, OnlyTheHome] {
         must_fail(&format!("lease, {bug:?}"), Lease(vec![bug]));

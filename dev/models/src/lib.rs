@@ -1,48 +1,47 @@
-//! The protocols of the quorum, of etcd and of transactions as models, checked in every order of events up to a bound.
+//! Models of the protocols of the quorum, of etcd and of transactions, checked in every order of events up to a bound.
 //!
-//! | file | what it is about |
+//! | model | subject |
 //! | --- | --- |
-//! | `ballot.rs` | claims, tokens, replies that come late or never |
-//! | `restart.rs` | a node that lost its memory, or came back with an old one |
-//! | `lease.rs` | a lease that has ended, or that moves to other nodes while it is read |
-//! | `members.rs` | members that change while locks are held |
-//! | `ring.rs` | a key that moves from one store to another |
-//! | `change.rs` | what the last two have in common |
-//! | `semaphore.rs` | how many votes a permit takes |
+//! | `ballot.rs` | votes and fences, with late, repeated and lost messages |
+//! | `restart.rs` | a node that restarts with no data, or with stale data |
+//! | `lease.rs` | a lease that ends, or moves to other nodes, during a survey |
+//! | `change.rs` | a change of members while locks are held; `members.rs` and `ring.rs` configure it |
+//! | `semaphore.rs` | the number of votes that a permit needs |
 //! | `home.rs` | waiting in the queue of one node |
 //! | `etcd.rs` | the leases of etcd, when a transaction arrives twice or late |
-//! | `two_phase.rs` | a transaction over several participants, whoever crashes |
-//! | `saga.rs` | steps that are undone where they cannot be finished |
+//! | `two_phase.rs` | a transaction over several participants, with crashes |
+//! | `saga.rs` | steps and their compensations, with crashes |
 //!
-//! A model that finds nothing wrong says nothing until it has been seen to find something: each comes with variants in
-//! which one rule is broken, and of each a counterexample must be found. `node.rs` is a node, and `crowd.rs` one with
-//! many claims: they answer by the rule itself. Who decides is asked of `proto::vote`, as in the store. What
-//! coordinators, participants and sagas do is written here once more, for much of it is in the languages of databases.
+//! **Reading a model.** Its first lines name the code that it stands for. `Model::actions` lists the actions to try in
+//! a state. `Model::next_state` calls the function with the action's name, which may refuse it by returning `None`.
+//! Each model has planted bugs, and must find a counterexample for each, which shows that its checks can fail.
 //!
-//! **Time** is in none of them. A claim lasts for a number of terms; that one has passed is an event that may come at
-//! any moment. A client counts from when it sent, and a node from when it received, so a client knows before a node
-//! does: a node may let go of a claim only when its client has ceased to be certain, and then at any moment, or never.
-//! So whatever holds here holds for every ttl, delay and pause, as long as clocks go at the same rate.
+//! **Real code.** The nodes of a quorum run the real `Record::apply` (`mutex_record.rs`, `semaphore_record.rs`), and
+//! the real `Voters` counts their votes. The rest is written a second time here, so a change of a protocol needs the
+//! same change in its model.
 //!
-//! Run one, and see how many states it has: `cargo test -p models -- --nocapture ballot`. With `MODELS_VERBOSE=1` each
-//! counterexample is told step by step; a node's number there is its place in the order in which nodes are sorted
-//! after each step, where it makes no difference which is which.
+//! **Time.** The end of a ttl is an action that may come at any moment. A client counts the ttl from sending and a node
+//! from receiving, so an entry may expire at a node at any time after its client's deadline, or never. The results
+//! therefore hold for every ttl, delay and pause, as long as the clocks run at the same rate.
+//!
+//! `cargo test -p models -- --nocapture ballot` runs one model and prints its number of states. `MODELS_VERBOSE=1` also
+//! prints each counterexample. Interchangeable nodes are sorted after each action, so their numbers may change there.
 
 #![cfg(test)]
 #![allow(clippy::disallowed_methods, reason = "how long a model took is real time")]
 
 mod ballot;
 mod change;
-mod crowd;
 mod etcd;
 mod home;
 mod lease;
 mod members;
-mod node;
+mod mutex_record;
 mod restart;
 mod ring;
 mod saga;
 mod semaphore;
+mod semaphore_record;
 mod two_phase;
 
 use std::fmt::Debug;
@@ -52,7 +51,7 @@ use std::time::Instant;
 use stateright::{Checker, HasDiscoveries, Model};
 use tenure::internals::{Group, Voters, votes_needed};
 
-/// Checks every state there is.
+/// Checks every reachable state.
 fn must_hold<M>(name: &str, model: M)
 where
     M: Model + Send + Sync + 'static,
@@ -80,14 +79,20 @@ where
         path.map(|path| (property.name, path.into_actions()))
     });
     let Some((property, actions)) = found else { panic!("{name}: nothing was found wrong in {states} states") };
-    println!("{name}: not {property} after {} steps, {states} states, {:.1?}", actions.len(), start.elapsed());
+    println!("{name}: violates {property:?} after {} steps, {states} states, {:.1?}", actions.len(), start.elapsed());
     if std::env::var_os("MODELS_VERBOSE").is_some() {
-        actions.iter().for_each(|action| println!("    {action:?}"));
+        for action in actions {
+            println!("    {action:?}");
+        }
     }
 }
 
-/// A majority of each of these sets.
-fn majorities<const N: usize>(sets: [Vec<usize>; N]) -> Voters {
-    let group = |members: Vec<usize>| Group { votes: votes_needed(members.len(), 1), members };
-    Voters(sets.into_iter().map(group).collect())
+/// The nodes `0..nodes` as the voters on a lock with that many permits.
+fn voters(nodes: usize, permits: u32) -> Voters {
+    Voters(vec![Group { members: (0..nodes).collect(), votes: votes_needed(nodes, permits) }])
+}
+
+/// Whether a majority of the nodes `0..nodes` agrees.
+fn majority(nodes: usize, agrees: impl Fn(usize) -> bool) -> bool {
+    voters(nodes, 1).agree(agrees)
 }

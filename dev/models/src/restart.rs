@@ -1,38 +1,44 @@
-//! A node that comes back without its memory, or with an old one.
+//! A node of a quorum that restarts with no data, or with stale data.
 //!
-//! **What it models.** Clients acquire, are outbid, hold, renew and top up, are too late, and begin again, while nodes
-//! lose what they knew or come back with what they had saved earlier. A restarted node has no vote until everything
-//! that was sent before its restart is over (the longest ttl), and after that a weak one: it counts under a token that
-//! is later than what enough others remember. A vote that was heard stays heard when its node restarts.
+//! | action | code in `tenure/src/store/builtin/quorum/` |
+//! | --- | --- |
+//! | `acquire`, `propose_later_fence` | `Inner::vote` in `locks/acquire.rs` |
+//! | `ask_node` | `Round::decide` in `locks/votes.rs`, `Inner::restore` in `locks/renew.rs` |
+//! | `read_fence` | `Inner::latest_other_fence` in `locks/round.rs` |
+//! | `renew` | `Inner::renew` in `locks/renew.rs` |
+//! | `release` | `Inner::release` in `locks/release.rs` |
+//! | `restart`, `longest_ttl_ends` | `Node::trust` in `node.rs` |
 //!
-//! **What it leaves out.** Late and doubled messages: `ballot.rs` has them; a request that got no answer is one that
-//! was never carried out, or a claim whose time will pass. A weak node stays weak, as if tokens were remembered for
-//! ever. That the clock has to do where so many have forgotten that nobody can know: then nothing is promised about
-//! tokens but by the clock, and here nobody gets in.
+//! **What it models.** Clients acquire, are outbid, hold, renew, miss their deadlines, and begin again, while nodes
+//! restart. A restarted node has no vote for the longest ttl. After that, its vote only counts if enough other nodes
+//! confirm that they know no later fence. A client keeps a vote that it got before the restart.
 //!
-//! **Bounds, and what was seen.** Three nodes, two restarts, one of which may bring back what was saved once, an
-//! attempt each of two rounds and a renewal: 210,000 states. Two attempts by one client, one restart: 72,000. Five
-//! nodes, two restarts: 50,000. Each below 1 s. The shortcuts are found after 7 to 13 steps. One of them, a vote for a
-//! later token that counts as knowing of none, was in the quorum once, and found here.
+//! **What it leaves out.** Late and repeated messages, which `ballot.rs` has: a request without a reply either never
+//! arrived, or has left an entry that will expire. The end of the retention: a restarted node never gets `Trust::Full`
+//! again. If too few nodes are left to confirm a fence, the real client relies on its clock, and here it gets no lock.
+//!
+//! **Bounds.** Three nodes, two restarts, one saved record, one attempt each with two rounds and a renewal: 210,000
+//! states. Two attempts by one client, one restart: 72,000. Five nodes, two restarts: 50,000. The planted bugs are
+//! found after 7 to 13 steps.
 
 use stateright::{Model, Property};
 
-use self::state::{Action, CLIENTS, Client, Line, Phase, Place, Quarantine, State, Weight, id};
-use crate::node::{Answer, Id, Node};
-use crate::{majorities, must_fail, must_hold};
+use self::state::{AttemptAtNode, CLIENTS, Client, Deadline, Node, Phase, State, Trust, Vote};
+use crate::mutex_record::{Answer, MutexRecord};
+use crate::{must_fail, must_hold, voters};
 
 mod state;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Bug {
-    /// A restarted node votes at once.
-    NoQuarantine,
-    /// It votes fully once its time is over.
-    NoReading,
-    /// One node fewer is read than has to be.
+    /// A restarted node has full trust at once.
+    VotesAtOnce,
+    /// A restarted node has full trust after the longest ttl.
+    NoConfirmation,
+    /// The client reads one node too few.
     TooFewRead,
-    /// Who voted is not read, though it may have voted for a later token than the one in question.
-    AnyVoteKnows,
+    /// Any vote confirms the fence, even a vote for a later one.
+    AnyVoteConfirms,
 }
 
 #[derive(Clone, Debug)]
@@ -41,56 +47,216 @@ struct Restart<const N: usize> {
     attempts: [u8; CLIENTS],
     rounds: u8,
     restarts: u8,
-    /// Whether a node may come back with what it saved once, and not only with nothing.
+    /// Whether a node may restart with data that it saved earlier.
     stale: bool,
     renews: bool,
+    /// Each client's clock, which is the first fence that it proposes.
     clocks: [u8; CLIENTS],
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Action {
+    Acquire(usize),
+    AskNode { client: usize, node: usize },
+    ProposeLaterFence(usize),
+    ReadFence { client: usize, node: usize },
+    Renew(usize),
+    Release(usize),
+    Expire { node: usize },
+    Save { node: usize },
+    Restart { node: usize, stale: bool },
+    LongestTtlEnds { node: usize },
+}
+
+/// The actions.
 impl<const N: usize> Restart<N> {
-    fn decide(&self, state: &mut State<N>, client: usize) {
+    fn acquire(&self, state: &mut State<N>, client: usize) {
+        state.clients[client].attempt += 1;
+        state.propose(client, self.clocks[client]);
+    }
+
+    /// Also for a renewal: the same operation renews an entry, or restores it at a node that lacks it.
+    fn ask_node(&self, state: &mut State<N>, client: usize, node: usize) {
         let me = state.clients[client];
+        let id = state.id(client);
+        let node = &mut state.nodes[node];
+        if let Answer::Held(fence) = node.record.acquire(id, me.fence) {
+            node.attempts[client].vote = Some(Vote { fence, trust: node.trust });
+        }
+
+        if me.phase == Phase::Renewing {
+            self.decide_renewal(state, client);
+        } else {
+            self.decide_round(state, client);
+        }
+    }
+
+    fn propose_later_fence(&self, state: &mut State<N>, client: usize) -> Option<()> {
+        let latest_fence = state.granted_fences(client).max()?;
+        state.propose(client, latest_fence + 1);
+        Some(())
+    }
+
+    fn read_fence(&self, state: &mut State<N>, client: usize, node: usize) {
+        let me = state.clients[client];
+        let last_fence = state.nodes[node].record.fence;
+        if last_fence < me.fence {
+            state.nodes[node].attempts[client].was_read = true;
+            self.decide_round(state, client);
+        } else if me.round < self.rounds {
+            state.propose(client, last_fence + 1);
+        } else {
+            self.release(state, client);
+        }
+    }
+
+    fn renew(&self, state: &mut State<N>, client: usize) {
+        state.clients[client].phase = Phase::Renewing;
+        for attempt in state.attempts_mut(client) {
+            if attempt.deadline == Deadline::FromBeforeRestart {
+                attempt.deadline = Deadline::Renewing;
+            }
+        }
+    }
+
+    /// The client releases, gives up, or reaches its deadline.
+    fn release(&self, state: &mut State<N>, client: usize) {
+        state.clients[client] = Client { attempt: state.clients[client].attempt, ..Client::default() };
+        for attempt in state.attempts_mut(client) {
+            *attempt = AttemptAtNode::default();
+        }
+    }
+
+    fn expire(&self, state: &mut State<N>, node: usize) {
+        state.nodes[node].record.expire();
+    }
+
+    /// The server writes its data to disk.
+    fn save(&self, state: &mut State<N>, node: usize) {
+        state.may_save = false;
+        state.nodes[node].saved = Some(state.nodes[node].record);
+    }
+
+    fn restart(&self, state: &mut State<N>, node: usize, stale: bool) {
+        state.restarts_left -= 1;
+        let node = &mut state.nodes[node];
+        node.record = if stale { node.saved.unwrap_or_default() } else { MutexRecord::default() };
+        node.trust = if self.has(Bug::VotesAtOnce) { Trust::Full } else { Trust::NoVote };
+
+        for (attempt, me) in node.attempts.iter_mut().zip(&state.clients) {
+            if me.phase != Phase::Idle {
+                attempt.deadline = Deadline::FromBeforeRestart;
+            }
+        }
+    }
+
+    fn longest_ttl_ends(&self, state: &mut State<N>, node: usize) {
+        state.nodes[node].trust = if self.has(Bug::NoConfirmation) { Trust::Full } else { Trust::KnowsHolds };
+    }
+}
+
+impl<const N: usize> Restart<N> {
+    fn has(&self, bug: Bug) -> bool {
+        self.bug == Some(bug)
+    }
+
+    fn decide_round(&self, state: &mut State<N>, client: usize) {
+        let proposed = state.clients[client].fence;
+        let fully_trusted = state.granted_fences(client).find(|fence| state.is_agreed(client, *fence, Trust::Full));
+        let fence = match fully_trusted {
+            Some(fence) => fence,
+            None if state.is_agreed(client, proposed, Trust::KnowsHolds) && self.is_fence_confirmed(state, client) => {
+                proposed
+            }
+            None => return,
+        };
+
+        state.clients[client].phase = Phase::Held;
+        state.clients[client].fence = fence;
+        state.forget_answers(client);
+
+        state.needed_restarted_node |= fully_trusted.is_none();
+        state.was_fence_stale |= fence <= state.last_fence;
+        state.last_fence = fence;
+    }
+
+    fn decide_renewal(&self, state: &mut State<N>, client: usize) {
+        if !state.is_agreed(client, state.clients[client].fence, Trust::KnowsHolds) {
+            return;
+        }
+
+        state.clients[client].phase = Phase::Held;
+        state.clients[client].has_renewed = true;
+        for attempt in state.attempts_mut(client) {
+            attempt.vote = None;
+            if attempt.deadline == Deadline::Renewing {
+                attempt.deadline = Deadline::FromAfterRestart;
+            }
+        }
+    }
+
+    /// Whether each majority has a node that has kept its data, and knows no later fence than the proposed one.
+    fn is_fence_confirmed(&self, state: &State<N>, client: usize) -> bool {
+        let confirms =
+            |node: usize| state.nodes[node].attempts[client].was_read || self.has_reliably_granted(state, client, node);
+        let voters = voters(N, 1);
+        if self.has(Bug::TooFewRead) {
+            return (0..N).any(|unread| voters.overlap_with(|node| node == unread || confirms(node)));
+        }
+        voters.overlap_with(confirms)
+    }
+
+    fn has_reliably_granted(&self, state: &State<N>, client: usize, node: usize) -> bool {
+        let Some(vote) = state.vote(client, node) else { return false };
+        vote.trust == Trust::Full && (vote.fence == state.clients[client].fence || self.has(Bug::AnyVoteConfirms))
+    }
+
+    fn client_actions(&self, state: &State<N>, client: usize, actions: &mut Vec<Action>) {
+        let me = &state.clients[client];
+        if matches!(me.phase, Phase::Voting | Phase::Renewing) {
+            let pending = (0..N).filter(|node| state.vote(client, *node).is_none());
+            actions.extend(pending.map(|node| Action::AskNode { client, node }));
+        }
+        if me.phase != Phase::Idle {
+            actions.push(Action::Release(client));
+        }
+
         match me.phase {
-            Phase::Renewing if state.carries(client, me.token, Weight::Weak) => {
-                (state.clients[client].phase, state.clients[client].renewed) = (Phase::Held, true);
-                state.each_line(client, |line| {
-                    line.vote = None;
-                    if line.quarantine == Quarantine::Renewing {
-                        line.quarantine = Quarantine::Over;
-                    }
-                });
+            Phase::Idle if me.attempt < self.attempts[client] => actions.push(Action::Acquire(client)),
+            Phase::Voting if me.round < self.rounds && state.is_held_under_any_fence(client) => {
+                actions.push(Action::ProposeLaterFence(client));
             }
-            Phase::Asking => {
-                let tokens: Vec<u8> =
-                    state.lines(client).filter_map(|line| line.vote).map(|(token, _)| token).collect();
-                let fully = tokens.into_iter().find(|token| state.carries(client, *token, Weight::Full));
-                let weakly =
-                    || (state.carries(client, me.token, Weight::Weak) && self.knows(state, client)).then_some(me.token);
-                let Some(token) = fully.or_else(weakly) else { return };
-                state.was_weak |= fully.is_none();
-                (state.clients[client].phase, state.clients[client].token) = (Phase::Held, token);
-                state.fell |= token <= state.last;
-                state.last = token;
-                state.each_line(client, |line| (line.vote, line.was_read) = (None, false));
-            }
+            Phase::Held if self.renews && !me.has_renewed => actions.push(Action::Renew(client)),
             _ => {}
         }
-    }
 
-    /// Whether enough nodes that have kept their memory were asked what they remember; one that voted for the token
-    /// remembers none that is later.
-    fn knows(&self, state: &State<N>, client: usize) -> bool {
-        let asked = |node: usize| state.places[node].lines[client].was_read || self.votes_fully(state, client, node);
-        let who = majorities([(0..N).collect()]);
-        match self.bug {
-            Some(Bug::TooFewRead) => (0..N).any(|one| who.overlap_with(|node| node == one || asked(node))),
-            _ => who.overlap_with(asked),
+        if me.phase == Phase::Voting && state.is_agreed(client, me.fence, Trust::KnowsHolds) {
+            for node in 0..N {
+                if state.nodes[node].trust == Trust::Full && !self.has_reliably_granted(state, client, node) {
+                    actions.push(Action::ReadFence { client, node });
+                }
+            }
         }
     }
 
-    fn votes_fully(&self, state: &State<N>, client: usize, node: usize) -> bool {
-        let is_for = |token: u8| token == state.clients[client].token || self.bug == Some(Bug::AnyVoteKnows);
-        state.places[node].lines[client].vote.is_some_and(|(token, weight)| weight == Weight::Full && is_for(token))
+    fn node_actions(&self, state: &State<N>, node: usize, actions: &mut Vec<Action>) {
+        let Node { record, saved, trust, attempts } = state.nodes[node];
+        if record.holder.is_some_and(|holder| !state.is_in_use(holder.id)) {
+            actions.push(Action::Expire { node });
+        }
+        if state.may_save {
+            actions.push(Action::Save { node });
+        }
+
+        if state.restarts_left > 0 {
+            actions.push(Action::Restart { node, stale: false });
+            if saved.is_some() {
+                actions.push(Action::Restart { node, stale: true });
+            }
+        }
+        if trust == Trust::NoVote && attempts.iter().all(|attempt| attempt.deadline == Deadline::FromAfterRestart) {
+            actions.push(Action::LongestTtlEnds { node });
+        }
     }
 }
 
@@ -99,139 +265,56 @@ impl<const N: usize> Model for Restart<N> {
     type Action = Action;
 
     fn init_states(&self) -> Vec<State<N>> {
-        let place =
-            Place { node: Node::default(), saved: None, weight: Weight::Full, lines: [Line::default(); CLIENTS] };
-        let clients = [Client::default(); CLIENTS];
-        let (restarts, is_saved) = (self.restarts, !self.stale);
-        vec![State { places: [place; N], clients, restarts, is_saved, last: 0, fell: false, was_weak: false }]
+        let node =
+            Node { record: MutexRecord::default(), saved: None, trust: Trust::Full, attempts: Default::default() };
+        vec![State {
+            nodes: [node; N],
+            clients: [Client::default(); CLIENTS],
+            restarts_left: self.restarts,
+            may_save: self.stale,
+            last_fence: 0,
+            was_fence_stale: false,
+            needed_restarted_node: false,
+        }]
     }
 
     fn actions(&self, state: &State<N>, actions: &mut Vec<Action>) {
-        for (client, me) in state.clients.iter().enumerate() {
-            let asks = |node: &usize| state.places[*node].lines[client].vote.is_none();
-            let ask = (0..N).filter(asks).map(|node| Action::Ask { client, node });
-            match me.phase {
-                Phase::Idle if me.attempt < self.attempts[client] => actions.push(Action::Begin(client)),
-                Phase::Idle => {}
-                Phase::Asking => {
-                    actions.extend(ask);
-                    actions.push(Action::Leave(client));
-                    if me.round < self.rounds && state.outbid(client).is_some() {
-                        actions.push(Action::AskAgain(client));
-                    }
-                    if state.carries(client, me.token, Weight::Weak) {
-                        let full = |node: &usize| {
-                            state.places[*node].weight == Weight::Full && !self.votes_fully(state, client, *node)
-                        };
-                        actions.extend((0..N).filter(full).map(|node| Action::Read { client, node }));
-                    }
-                }
-                Phase::Held => {
-                    actions.push(Action::Leave(client));
-                    if self.renews && !me.renewed {
-                        actions.push(Action::Renew(client));
-                    }
-                }
-                Phase::Renewing => {
-                    actions.extend(ask);
-                    actions.push(Action::Leave(client));
-                }
-            }
+        for client in 0..CLIENTS {
+            self.client_actions(state, client, actions);
         }
-        for (node, place) in state.places.iter().enumerate() {
-            let is_of = |holder: Id, (client, me): (usize, &Client)| {
-                me.phase != Phase::Idle && id(client, me.attempt) == holder
-            };
-            let of_nobody = |holder: Id| !state.clients.iter().enumerate().any(|client| is_of(holder, client));
-            if place.node.holder.is_some_and(|holder| of_nobody(holder.id)) {
-                actions.push(Action::Expire { node });
-            }
-            if !state.is_saved {
-                actions.push(Action::Save { node });
-            }
-            if state.restarts > 0 {
-                actions.push(Action::Restart { node, stale: false });
-                actions.extend(place.saved.map(|_| Action::Restart { node, stale: true }));
-            }
-            if place.weight == Weight::None && place.lines.iter().all(|line| line.quarantine == Quarantine::Over) {
-                actions.push(Action::QuarantineEnds { node });
-            }
+        for node in 0..N {
+            self.node_actions(state, node, actions);
         }
     }
 
     fn next_state(&self, state: &State<N>, action: Action) -> Option<State<N>> {
         let mut next = *state;
         match action {
-            Action::Begin(client) => {
-                next.clients[client].attempt += 1;
-                next.propose(client, self.clocks[client]);
-            }
-            Action::AskAgain(client) => {
-                let latest = next.outbid(client)?;
-                next.propose(client, latest + 1);
-            }
-            Action::Ask { client, node } => {
-                let me = next.clients[client];
-                let place = &mut next.places[node];
-                // A renewal tops up where the claim is missing: that is an acquisition, which renews where it is not.
-                if let Answer::In(token) = place.node.acquire(id(client, me.attempt), me.token) {
-                    place.lines[client].vote = Some((token, place.weight));
-                }
-                self.decide(&mut next, client);
-            }
-            Action::Read { client, node } => {
-                let (latest, me) = (next.places[node].node.fence, next.clients[client]);
-                match latest >= me.token {
-                    true if me.round < self.rounds => next.propose(client, latest + 1),
-                    true => next.leave(client),
-                    false => {
-                        next.places[node].lines[client].was_read = true;
-                        self.decide(&mut next, client);
-                    }
-                }
-            }
-            Action::Renew(client) => {
-                next.clients[client].phase = Phase::Renewing;
-                next.each_line(client, |line| {
-                    if line.quarantine == Quarantine::Lasts {
-                        line.quarantine = Quarantine::Renewing;
-                    }
-                });
-            }
-            Action::Leave(client) => next.leave(client),
-            Action::Expire { node } => next.places[node].node.expire(),
-            Action::Save { node } => {
-                (next.is_saved, next.places[node].saved) = (true, Some(next.places[node].node));
-            }
-            Action::Restart { node, stale } => {
-                next.restarts -= 1;
-                let place = &mut next.places[node];
-                place.node = if stale { place.saved.unwrap_or_default() } else { Node::default() };
-                place.weight = if self.bug == Some(Bug::NoQuarantine) { Weight::Full } else { Weight::None };
-                for (line, me) in place.lines.iter_mut().zip(&next.clients) {
-                    let is_idle = me.phase == Phase::Idle;
-                    line.quarantine = if is_idle { Quarantine::Over } else { Quarantine::Lasts };
-                }
-            }
-            Action::QuarantineEnds { node } => {
-                next.places[node].weight = if self.bug == Some(Bug::NoReading) { Weight::Full } else { Weight::Weak };
-            }
+            Action::Acquire(client) => self.acquire(&mut next, client),
+            Action::AskNode { client, node } => self.ask_node(&mut next, client, node),
+            Action::ProposeLaterFence(client) => self.propose_later_fence(&mut next, client)?,
+            Action::ReadFence { client, node } => self.read_fence(&mut next, client, node),
+            Action::Renew(client) => self.renew(&mut next, client),
+            Action::Release(client) => self.release(&mut next, client),
+            Action::Expire { node } => self.expire(&mut next, node),
+            Action::Save { node } => self.save(&mut next, node),
+            Action::Restart { node, stale } => self.restart(&mut next, node, stale),
+            Action::LongestTtlEnds { node } => self.longest_ttl_ends(&mut next, node),
         }
-        if next.restarts == 0 {
-            next.places.iter_mut().for_each(|place| place.saved = None);
-        }
-        // Which node is which makes no difference.
-        next.places.sort_unstable();
+
+        next.normalize();
         (next != *state).then_some(next)
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
             Property::always("one hold at a time", |_, state: &State<N>| {
-                state.clients.iter().filter(|client| client.is_certain()).count() <= 1
+                state.clients.iter().filter(|client| client.holds()).count() <= 1
             }),
-            Property::always("later holds have later tokens", |_, state: &State<N>| !state.fell),
-            Property::sometimes("a hold by the vote of a restarted node", |_, state: &State<N>| state.was_weak),
+            Property::always("later holds have later fences", |_, state: &State<N>| !state.was_fence_stale),
+            Property::sometimes("a hold by the vote of a restarted node", |_, state: &State<N>| {
+                state.needed_restarted_node
+            }),
         ]
     }
 }
@@ -241,22 +324,29 @@ fn three(bug: Option<Bug>) -> Restart<3> {
 }
 
 #[test]
-fn a_node_that_forgot_breaks_nothing() {
+fn a_node_that_lost_its_data_breaks_nothing() {
     must_hold("restart, 3 nodes", Restart { renews: true, restarts: 2, stale: true, ..three(None) });
     must_hold("restart, 3 nodes, begun again", Restart { attempts: [2, 1], ..three(None) });
 }
 
 #[test]
-fn five_nodes_of_which_two_forgot_neither() {
-    let [attempts, clocks] = [[1, 1], [3, 1]];
-    let model = Restart::<5> { bug: None, attempts, rounds: 1, restarts: 2, stale: false, renews: false, clocks };
-    must_hold("restart, 5 nodes", Restart { clocks: [1, 3], ..model });
+fn five_nodes_survive_two_losses_of_data() {
+    let model = Restart::<5> {
+        bug: None,
+        attempts: [1, 1],
+        rounds: 1,
+        restarts: 2,
+        stale: false,
+        renews: false,
+        clocks: [1, 3],
+    };
+    must_hold("restart, 5 nodes", model);
 }
 
 #[test]
-fn every_shortcut_is_found() {
-    must_fail("restart, no quarantine", three(Some(Bug::NoQuarantine)));
-    must_fail("restart, no reading", three(Some(Bug::NoReading)));
-    must_fail("restart, any vote knows", Restart { attempts: [2, 1], ..three(Some(Bug::AnyVoteKnows)) });
+fn every_planted_bug_is_found() {
+    must_fail("restart, votes at once", three(Some(Bug::VotesAtOnce)));
+    must_fail("restart, no confirmation", three(Some(Bug::NoConfirmation)));
+    must_fail("restart, any vote confirms", Restart { attempts: [2, 1], ..three(Some(Bug::AnyVoteConfirms)) });
     must_fail("restart, too few read", three(Some(Bug::TooFewRead)));
 }

@@ -1,49 +1,55 @@
-//! Steps with compensations, taken by whoever has the lock.
+//! A saga: steps with compensations, which the holder of a lock runs.
 //!
 //! ```text
-//!   intend 1 ─▶ act 1 ─▶ intend 2 ─▶ act 2 ─▶ … ─▶ completed
-//!       │                    └── undo 2 ─▶ undo 1 ─▶ compensated
+//!   write: 1 begun ─▶ action 1 ─▶ write: 2 begun ─▶ action 2 ─▶ … ─▶ completed
+//!                                       └─▶ compensation 2 ─▶ compensation 1 ─▶ compensated
 //! ```
 //!
-//! **What it models.** A runner writes to the journal that a step may be done from now on, sends its action, hears that
-//! it was carried out, and writes the next. At any moment it may give up instead, without knowing what became of its
-//! last action; then it undoes that step, and all before it in reverse order, each until it has heard that it is
-//! undone. It may stop at any moment, or go on though its lock is lost; the next holder then takes over the record, by
-//! writing its later token into it, and goes on from there. The journal takes a write only if the record is as its
-//! writer last saw it. Actions and compensations may arrive at any time after they were sent, any number of times, also
-//! long after their runner was replaced, or never. All who send a step's action send it under the same key, by which
-//! the resource carries it out once.
+//! | action | code in `tenure-transactions/src/saga/` |
+//! | --- | --- |
+//! | `take_over` | `Run::take_over` in `run.rs` |
+//! | `attempt_step` | `Run::attempt_action` in `run.rs`, `Run::attempt_compensation` in `run.rs` |
+//! | `advance` | `finish_action_and_advance` in `status.rs`, `finish_compensation_and_advance` in `status.rs` |
+//! | `give_up` | `SagaStatus::give_up` in `status.rs` |
+//! | `write_arrives` | `Run::write_status` in `run.rs` |
+//! | `action_arrives`, `compensation_arrives` | the user's resource, which gets `Call::action_key` in `call.rs` |
 //!
-//! **What it leaves out.** Runners after the second one. What an action failed with: who gives up may have any reason.
+//! **What it models.** A run writes that a step is begun, sends its action, and advances when that has succeeded. It
+//! may give up at any moment, without knowing the result of its last action. Then it compensates that step and all
+//! earlier ones, the latest first. A run may crash at any moment, or go on after its lock is lost. The next holder
+//! takes the record over by writing its later fence. Each write is a compare-and-set. Actions and compensations arrive
+//! at any time, any number of times, or never. All runs send an action under the same idempotency key.
 //!
-//! **What it rests on.** The resource. A compensation whose action has not arrived must see to it that it never takes
-//! effect: no order of messages is on the saga's side. See `Bug::NoTrace`.
+//! **What it leaves out.** A third run. The reason for giving up. The real run marks one step as done and the next as
+//! begun in one write, which takes two here.
 //!
-//! **Bounds, and what was seen.** Three steps, two runners, any number of messages: 2,900 states. The shortcuts are
-//! found after 16 to 24 steps.
+//! **What it assumes.** The resource refuses an action that arrives after its compensation: see `Bug::NoTombstone`.
+//!
+//! **Bounds.** Three steps, two runs, any number of messages: 2,900 states. The planted bugs are found after 16 to 24
+//! steps.
 
 use stateright::{Model, Property};
 
-use self::state::{Action, At, Effect, RUNNERS, Record, Runner, STEPS, State};
+use self::state::{Effect, RUNS, Record, Run, STEPS, State, Status};
 use crate::{must_fail, must_hold};
 
 mod state;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Bug {
-    /// A step is written down when its action was sent.
-    RegisteredAfter,
+    /// The run records a step only after its action.
+    BegunNotWritten,
     /// Compensations begin with the first step.
     ForwardOrder,
-    /// What became of the last action is not known, so it is not undone.
+    /// An action with an unknown result is not compensated.
     UnknownLeftOut,
-    /// A step counts as undone before it is heard that it is.
+    /// The run does not wait for the result of a compensation.
     NotAwaited,
-    /// Whoever takes over sends actions under keys of its own.
+    /// Each run has idempotency keys of its own.
     NewKey,
-    /// A compensation that comes before its action leaves nothing.
-    NoTrace,
-    /// The journal takes whatever is written last.
+    /// A compensation that arrives before its action leaves nothing.
+    NoTombstone,
+    /// The journal takes every write.
     NoCompare,
 }
 
@@ -52,65 +58,157 @@ struct Saga {
     bug: Option<Bug>,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[allow(clippy::enum_variant_names, reason = "a saga's step has an action too")]
+enum Action {
+    LoseLock,
+    TakeOver(usize),
+    AttemptStep(usize),
+    Advance(usize),
+    GiveUp(usize),
+    WriteArrives(usize),
+    ActionArrives { step: usize, key: usize },
+    CompensationArrives { step: usize, key: usize },
+}
+
+/// The actions.
 impl Saga {
-    fn is(&self, bug: Bug) -> bool {
+    fn lose_lock(&self, state: &mut State) {
+        state.is_lost = true;
+    }
+
+    fn take_over(&self, state: &mut State, run: usize) -> Option<()> {
+        let holder = usize::from(state.is_lost);
+        if run != holder || state.runs[run] != Run::default() {
+            return None;
+        }
+
+        let fence = run as u8 + 1;
+        state.runs[run] = Run { known: Some(state.record), in_flight: Some(Record { fence, ..state.record }) };
+        Some(())
+    }
+
+    fn attempt_step(&self, state: &mut State, run: usize) -> Option<()> {
+        let key = self.key(run);
+        match state.runs[run].confirmed_record()?.status {
+            Status::Running { done, is_begun } if done < STEPS && (is_begun || self.has(Bug::BegunNotWritten)) => {
+                state.sent_actions[done][key] = true;
+            }
+            Status::Compensating { left, of } if left > 0 => {
+                state.sent_compensations[self.step_to_compensate(left, of)][key] = true;
+            }
+            _ => return None,
+        }
+        Some(())
+    }
+
+    fn advance(&self, state: &mut State, run: usize) -> Option<()> {
+        let key = self.key(run);
+        let record = state.runs[run].confirmed_record()?;
+        let status = match record.status {
+            Status::Running { done: STEPS, .. } => Status::Completed,
+            Status::Running { done, is_begun: false } if !self.has(Bug::BegunNotWritten) => {
+                Status::Running { done, is_begun: true }
+            }
+            Status::Running { done, .. } if state.has_acted(done, key) => {
+                Status::Running { done: done + 1, is_begun: false }
+            }
+            Status::Compensating { left: 0, .. } => Status::Compensated,
+            Status::Compensating { left, of }
+                if self.counts_as_undone(state, self.step_to_compensate(left, of), key) =>
+            {
+                Status::Compensating { left: left - 1, of }
+            }
+            _ => return None,
+        };
+
+        state.runs[run].in_flight = Some(Record { status, ..record });
+        Some(())
+    }
+
+    fn give_up(&self, state: &mut State, run: usize) -> Option<()> {
+        let record = state.runs[run].confirmed_record()?;
+        let Status::Running { done, is_begun } = record.status else { return None };
+
+        let left = if is_begun && !self.has(Bug::UnknownLeftOut) { done + 1 } else { done };
+        let of = if self.has(Bug::ForwardOrder) { left } else { 0 };
+        state.runs[run].in_flight = Some(Record { status: Status::Compensating { left, of }, ..record });
+        Some(())
+    }
+
+    fn write_arrives(&self, state: &mut State, run: usize) -> Option<()> {
+        let me = &mut state.runs[run];
+        let expected = me.known?;
+        let written = me.in_flight.take()?;
+
+        if state.record == expected || self.has(Bug::NoCompare) {
+            state.record = written;
+            me.known = Some(written);
+        } else {
+            me.known = None;
+        }
+        Some(())
+    }
+
+    fn action_arrives(&self, state: &mut State, step: usize, key: usize) -> Option<()> {
+        if !state.sent_actions[step][key] || state.effects[step][key] != Effect::None {
+            return None;
+        }
+
+        state.effects[step][key] = Effect::Done;
+        Some(())
+    }
+
+    fn compensation_arrives(&self, state: &mut State, step: usize, key: usize) -> Option<()> {
+        let is_ignored = self.has(Bug::NoTombstone) && state.effects[step][key] == Effect::None;
+        if !state.sent_compensations[step][key] || is_ignored {
+            return None;
+        }
+
+        state.effects[step][key] = Effect::Undone;
+        Some(())
+    }
+}
+
+impl Saga {
+    fn has(&self, bug: Bug) -> bool {
         self.bug == Some(bug)
     }
 
-    /// Under which key a runner sends a step's action.
-    fn key(&self, runner: usize) -> usize {
-        if self.is(Bug::NewKey) { runner } else { 0 }
+    /// The idempotency key under which a run sends a step's action.
+    fn key(&self, run: usize) -> usize {
+        if self.has(Bug::NewKey) { run } else { 0 }
     }
 
-    /// Which step is to be undone next.
-    fn undone_next(&self, left: usize, of: usize) -> usize {
-        if self.is(Bug::ForwardOrder) { of - left } else { left - 1 }
+    fn step_to_compensate(&self, left: usize, of: usize) -> usize {
+        if self.has(Bug::ForwardOrder) { of - left } else { left - 1 }
     }
 
-    /// What a runner would write next, by what it knows of the record and what it has heard.
-    fn next_record(&self, state: &State, runner: usize) -> Option<At> {
-        let key = self.key(runner);
-        match state.runners[runner].seen?.at {
-            At::Running { done: STEPS, .. } => Some(At::Completed),
-            At::Running { done, intended: false } if self.is(Bug::RegisteredAfter) => {
-                state.has_acted(done, key).then_some(At::Running { done: done + 1, intended: false })
-            }
-            At::Running { done, intended: false } => Some(At::Running { done, intended: true }),
-            At::Running { done, intended: true } => {
-                state.has_acted(done, key).then_some(At::Running { done: done + 1, intended: false })
-            }
-            At::Compensating { left: 0, .. } => Some(At::Compensated),
-            At::Compensating { left, of } => {
-                let step = self.undone_next(left, of);
-                let is_undone = match state.effects[step][key] {
-                    Effect::Undone => true,
-                    Effect::None => self.is(Bug::NotAwaited) || self.is(Bug::NoTrace) && state.undoes[step][key],
-                    Effect::Done => self.is(Bug::NotAwaited),
-                };
-                is_undone.then_some(At::Compensating { left: left - 1, of })
-            }
-            At::Completed | At::Compensated => None,
+    fn counts_as_undone(&self, state: &State, step: usize, key: usize) -> bool {
+        match state.effects[step][key] {
+            Effect::Undone => true,
+            Effect::None if self.has(Bug::NoTombstone) => state.sent_compensations[step][key],
+            Effect::None | Effect::Done => self.has(Bug::NotAwaited),
         }
     }
 
-    fn given_up(&self, at: At) -> Option<At> {
-        let At::Running { done, intended } = at else { return None };
-        let left = if intended && !self.is(Bug::UnknownLeftOut) { done + 1 } else { done };
-        Some(At::Compensating { left, of: if self.is(Bug::ForwardOrder) { left } else { 0 } })
-    }
-
-    /// Whether the next holder brings it to an end, if it is not disturbed.
+    /// Whether the next holder ends the saga, if nothing fails from now on.
     fn ends(&self, state: &State) -> bool {
+        let mut actions = vec![Action::LoseLock];
+        actions.extend(arrivals_at_resource());
+        actions.extend([Action::TakeOver(1), Action::WriteArrives(1), Action::AttemptStep(1), Action::Advance(1)]);
+
         let mut after = *state;
-        let mine = [Action::Take(1), Action::Write(1), Action::Send(1), Action::Advance(1)];
-        let arrives = (0..STEPS)
-            .flat_map(|step| (0..RUNNERS).flat_map(move |key| [Action::Act { step, key }, Action::Undo { step, key }]));
-        let all: Vec<Action> = [Action::Lose].into_iter().chain(arrives).chain(mine).collect();
-        while let Some(next) = all.iter().find_map(|action| self.next_state(&after, *action)) {
+        while let Some(next) = actions.iter().find_map(|action| self.next_state(&after, *action)) {
             after = next;
         }
-        matches!(after.record.at, At::Completed | At::Compensated)
+        matches!(after.record.status, Status::Completed | Status::Compensated)
     }
+}
+
+fn arrivals_at_resource() -> impl Iterator<Item = Action> {
+    let calls = (0..STEPS).flat_map(|step| (0..RUNS).map(move |key| (step, key)));
+    calls.flat_map(|(step, key)| [Action::ActionArrives { step, key }, Action::CompensationArrives { step, key }])
 }
 
 impl Model for Saga {
@@ -121,134 +219,78 @@ impl Model for Saga {
         vec![State::new()]
     }
 
-    fn actions(&self, state: &State, actions: &mut Vec<Action>) {
-        actions.push(Action::Lose);
-        for runner in 0..RUNNERS {
-            let own = [Action::Take, Action::Send, Action::Advance, Action::GiveUp, Action::Write];
-            actions.extend(own.map(|action| action(runner)));
+    fn actions(&self, _: &State, actions: &mut Vec<Action>) {
+        actions.push(Action::LoseLock);
+        for run in 0..RUNS {
+            let own = [Action::TakeOver, Action::AttemptStep, Action::Advance, Action::GiveUp, Action::WriteArrives];
+            actions.extend(own.map(|action| action(run)));
         }
-        for step in 0..STEPS {
-            for key in 0..RUNNERS {
-                if state.acts[step][key] {
-                    actions.push(Action::Act { step, key });
-                }
-                if state.undoes[step][key] {
-                    actions.push(Action::Undo { step, key });
-                }
-            }
-        }
+        actions.extend(arrivals_at_resource());
     }
 
     fn next_state(&self, state: &State, action: Action) -> Option<State> {
         let mut next = *state;
         match action {
-            Action::Lose => next.is_lost = true,
-            Action::Take(runner) => {
-                if (runner == 1) != next.is_lost || next.runners[runner] != Runner::default() {
-                    return None;
-                }
-                let fence = runner as u8 + 1;
-                next.runners[runner] =
-                    Runner { seen: Some(next.record), writes: Some(Record { fence, ..next.record }) };
-            }
-            Action::Advance(runner) | Action::GiveUp(runner) => {
-                let me = next.runners[runner];
-                let seen = me.seen.filter(|_| me.writes.is_none())?;
-                let at = match action {
-                    Action::GiveUp(_) => self.given_up(seen.at)?,
-                    _ => self.next_record(&next, runner)?,
-                };
-                next.runners[runner].writes = Some(Record { at, ..seen });
-            }
-            Action::Send(runner) => {
-                let me = next.runners[runner];
-                let key = self.key(runner);
-                match me.seen.filter(|_| me.writes.is_none())?.at {
-                    At::Running { done, intended } if done < STEPS && (intended || self.is(Bug::RegisteredAfter)) => {
-                        next.acts[done][key] = true;
-                    }
-                    At::Compensating { left, of } if left > 0 => {
-                        next.undoes[self.undone_next(left, of)][key] = true;
-                    }
-                    _ => return None,
-                }
-            }
-            Action::Write(runner) => {
-                let me = &mut next.runners[runner];
-                let (seen, written) = (me.seen?, me.writes?);
-                me.writes = None;
-                match next.record == seen || self.is(Bug::NoCompare) {
-                    true => (next.record, me.seen) = (written, Some(written)),
-                    // Somebody else goes on.
-                    false => me.seen = None,
-                }
-            }
-            Action::Act { step, key } => {
-                let effect = &mut next.effects[step][key];
-                if !next.acts[step][key] || *effect != Effect::None {
-                    return None;
-                }
-                *effect = Effect::Done;
-            }
-            Action::Undo { step, key } => {
-                if !next.undoes[step][key] {
-                    return None;
-                }
-                let effect = &mut next.effects[step][key];
-                match *effect {
-                    Effect::None if self.is(Bug::NoTrace) => {}
-                    _ => *effect = Effect::Undone,
-                }
-            }
+            Action::LoseLock => self.lose_lock(&mut next),
+            Action::TakeOver(run) => self.take_over(&mut next, run)?,
+            Action::AttemptStep(run) => self.attempt_step(&mut next, run)?,
+            Action::Advance(run) => self.advance(&mut next, run)?,
+            Action::GiveUp(run) => self.give_up(&mut next, run)?,
+            Action::WriteArrives(run) => self.write_arrives(&mut next, run)?,
+            Action::ActionArrives { step, key } => self.action_arrives(&mut next, step, key)?,
+            Action::CompensationArrives { step, key } => self.compensation_arrives(&mut next, step, key)?,
         }
+
         (next != *state).then_some(next)
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
-            Property::always("what is done is a beginning of the steps", |_, state: &State| {
-                let done: Vec<bool> = (0..STEPS).map(|step| state.times(step) > 0).collect();
+            Property::always("the done steps are a prefix", |_, state: &State| {
+                let done: Vec<bool> = (0..STEPS).map(|step| state.times_done(step) > 0).collect();
                 done.is_sorted_by(|before, after| before >= after)
             }),
-            Property::always("no step is done twice", |_, state: &State| (0..STEPS).all(|step| state.times(step) <= 1)),
-            Property::always("what is done is in the record", |_, state: &State| {
-                let known = match state.record.at {
-                    At::Running { done, intended } => done + usize::from(intended),
-                    At::Compensating { left, .. } => left,
-                    At::Completed => STEPS,
-                    At::Compensated => 0,
-                };
-                (known..STEPS).all(|step| state.times(step) == 0)
+            Property::always("no step is done twice", |_, state: &State| {
+                (0..STEPS).all(|step| state.times_done(step) <= 1)
             }),
-            Property::always("what is completed is done", |_, state: &State| {
-                state.record.at != At::Completed || (0..STEPS).all(|step| state.times(step) == 1)
+            Property::always("the record covers each effect", |_, state: &State| {
+                let known = match state.record.status {
+                    Status::Running { done, is_begun } => done + usize::from(is_begun),
+                    Status::Compensating { left, .. } => left,
+                    Status::Completed => STEPS,
+                    Status::Compensated => 0,
+                };
+                (known..STEPS).all(|step| state.times_done(step) == 0)
+            }),
+            Property::always("a completed saga has all effects", |_, state: &State| {
+                state.record.status != Status::Completed || (0..STEPS).all(|step| state.times_done(step) == 1)
             }),
             Property::always("the next holder can end it", |model: &Self, state: &State| model.ends(state)),
             Property::sometimes("completed by the next holder", |_, state: &State| {
-                state.record == Record { fence: 2, at: At::Completed }
+                state.record == Record { fence: 2, status: Status::Completed }
             }),
             Property::sometimes("compensated before its last action came", |_, state: &State| {
-                let late = |step: usize| state.acts[step][0] && state.undoes[step][0];
-                state.record.at == At::Compensated && late(0) && late(STEPS - 1)
+                let late = |step: usize| state.sent_actions[step][0] && state.sent_compensations[step][0];
+                state.record.status == Status::Compensated && late(0) && late(STEPS - 1)
             }),
         ]
     }
 }
 
 #[test]
-fn a_saga_is_completed_or_undone_by_whoever_has_the_lock() {
+fn a_saga_is_completed_or_compensated_by_a_holder_of_its_lock() {
     must_hold("saga, 3 steps", Saga { bug: None });
 }
 
 #[test]
-fn every_shortcut_is_found() {
+fn every_planted_bug_is_found() {
     for bug in [
-        Bug::RegisteredAfter,
+        Bug::BegunNotWritten,
         Bug::ForwardOrder,
         Bug::UnknownLeftOut,
         Bug::NotAwaited,
         Bug::NewKey,
-        Bug::NoTrace,
+        Bug::NoTombstone,
         Bug::NoCompare,
     ] {
         must_fail(&format!("saga, {bug:?}"), Saga { bug: Some(bug) });

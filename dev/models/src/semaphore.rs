@@ -1,24 +1,30 @@
-//! A semaphore over several nodes: how many votes a permit takes.
+//! A semaphore on a quorum: the number of votes that a permit needs.
 //!
-//! **What it models.** Three clients, each after one of two permits: they ask, are outbid, hold and leave. Each node
-//! lets in as many as there are permits, so claims meet at a node without excluding each other; only that each needs so
-//! many nodes keeps their number down.
+//! | action | code in `tenure/src/store/builtin/quorum/` |
+//! | --- | --- |
+//! | `acquire` | `Inner::acquire` in `locks/acquire.rs` |
+//! | `proposal_arrives` | `Round::agreed_grant` in `locks/votes.rs`, `votes_needed` in `voters.rs` |
+//! | `propose_later_fence` | `Inner::vote` in `locks/acquire.rs`, after `Decision::Outbid` |
+//! | `release` | `Inner::release` in `locks/release.rs` |
 //!
-//! A token says less than a mutex' does: of two that hold at once either may have the later one. But who begins to ask
-//! when another holds already has a later one, and no two have the same.
+//! **What it models.** Three clients each want one of two permits. Each node grants both permits, so two requests can
+//! meet at a node without excluding each other. Only the number of votes limits the holders.
 //!
-//! **What it leaves out.** Messages that come late, renewals, restarts: `ballot.rs` and `restart.rs` have them, and
-//! nothing there depends on the number of votes but that two sets of them meet.
+//! A fence promises less than for a mutex: either of two concurrent holders may have the later one. But no two have the
+//! same fence, and a request that begins after a grant gets a later one.
 //!
-//! **Bounds, and what was seen.** Three nodes, two permits, an attempt each, of two rounds for one client: 240,000
-//! states, 2 s. The shortcuts are found after 8 and 12 steps, in at most 45,000 states.
+//! **What it leaves out.** Drawn fences. Late messages, renewals and restarts: `ballot.rs` and `restart.rs` have them,
+//! and only need any two sets of votes to overlap.
+//!
+//! **Bounds.** Three nodes, one request each, and a second round for one client: 240,000 states. The planted bugs are
+//! found after 8 and 12 steps.
 
 use stateright::{Model, Property};
-use tenure::internals::{Group, Voters, votes_needed};
+use tenure::internals::Voters;
 
-use crate::crowd::{Answer, Crowd};
-use crate::node::Id;
-use crate::{must_fail, must_hold};
+use crate::mutex_record::Id;
+use crate::semaphore_record::{Answer, SemaphoreRecord};
+use crate::{must_fail, must_hold, voters};
 
 const CLIENTS: usize = 3;
 const PERMITS: u32 = 2;
@@ -27,7 +33,7 @@ const PERMITS: u32 = 2;
 enum Bug {
     /// A majority is enough, as for a mutex.
     Majority,
-    /// As is whoever is in at enough nodes, under whatever tokens.
+    /// Grants under different fences count together.
     MixedVotes,
 }
 
@@ -40,18 +46,19 @@ struct Semaphore<const N: usize> {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct State<const N: usize> {
-    places: [Place; N],
+    nodes: [Node; N],
     clients: [Client; CLIENTS],
-    /// The latest token of a hold.
-    last: u8,
-    fell: bool,
+    /// The latest fence of a hold.
+    last_fence: u8,
+    was_fence_stale: bool,
 }
 
-/// A node, which clients have a request under way to it, and the tokens under which it has said that they are in.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
-struct Place {
-    node: Crowd,
-    asks: [bool; CLIENTS],
+struct Node {
+    record: SemaphoreRecord,
+    /// Whether each client's proposal is in flight to this node.
+    in_flight: [bool; CLIENTS],
+    /// The fence that it has granted to each client in this round, or zero.
     votes: [u8; CLIENTS],
 }
 
@@ -59,71 +66,107 @@ struct Place {
 struct Client {
     phase: Phase,
     round: u8,
-    token: u8,
-    /// The latest token of a hold when it began.
-    before: u8,
+    fence: u8,
+    /// `State::last_fence` when the request began.
+    last_fence_at_start: u8,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 enum Phase {
     #[default]
     Idle,
-    Asking,
+    Voting,
     Held,
-    Left,
+    Released,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Action {
-    Begin(usize),
-    Ask {
-        client: usize,
-        node: usize,
-    },
-    AskAgain(usize),
-    /// By its own will, or because its time has passed.
-    Leave(usize),
-    Expire {
-        client: usize,
-        node: usize,
-    },
+    Acquire(usize),
+    ProposalArrives { client: usize, node: usize },
+    ProposeLaterFence(usize),
+    Release(usize),
+    Expire { client: usize, node: usize },
+}
+
+/// The actions.
+impl<const N: usize> Semaphore<N> {
+    fn acquire(&self, state: &mut State<N>, client: usize) {
+        state.clients[client].last_fence_at_start = state.last_fence;
+        self.propose(state, client, 1);
+    }
+
+    fn proposal_arrives(&self, state: &mut State<N>, client: usize, node: usize) {
+        let me = state.clients[client];
+        let node = &mut state.nodes[node];
+        node.in_flight[client] = false;
+        let answer = node.record.acquire(PERMITS, client as Id, me.fence, false);
+
+        if let (Answer::Held(fence), Phase::Voting) = (answer, me.phase) {
+            node.votes[client] = fence;
+            self.decide(state, client);
+        }
+    }
+
+    fn propose_later_fence(&self, state: &mut State<N>, client: usize) -> Option<()> {
+        let latest_fence = state.nodes.iter().map(|node| node.votes[client]).max()?;
+        self.propose(state, client, latest_fence + 1);
+        Some(())
+    }
+
+    /// The client releases, gives up, or reaches its deadline.
+    fn release(&self, state: &mut State<N>, client: usize) {
+        state.clients[client] = Client { phase: Phase::Released, ..Client::default() };
+        for node in &mut state.nodes {
+            node.in_flight[client] = false;
+            node.votes[client] = 0;
+        }
+    }
+
+    /// An entry expires, or its release arrives.
+    fn expire(&self, state: &mut State<N>, client: usize, node: usize) {
+        state.nodes[node].record.release(PERMITS, client as Id);
+    }
 }
 
 impl<const N: usize> Semaphore<N> {
-    fn who(&self) -> Voters {
-        let limit = if self.bug == Some(Bug::Majority) { 1 } else { PERMITS };
-        Voters(vec![Group { members: (0..N).collect(), votes: votes_needed(N, limit) }])
+    fn voters(&self) -> Voters {
+        voters(N, if self.bug == Some(Bug::Majority) { 1 } else { PERMITS })
     }
 
-    fn is_in(&self, state: &State<N>, client: usize) -> bool {
-        self.who().agree(|node| state.places[node].votes[client] > 0)
+    fn is_held_under_any_fence(&self, state: &State<N>, client: usize) -> bool {
+        self.voters().agree(|node| state.nodes[node].votes[client] > 0)
     }
 
-    fn send(&self, state: &mut State<N>, client: usize, token: u8) {
+    /// Begins a round.
+    fn propose(&self, state: &mut State<N>, client: usize, fence: u8) {
         let me = &mut state.clients[client];
-        if me.round == 0 {
-            me.before = state.last;
-        }
-        (me.phase, me.round, me.token) = (Phase::Asking, me.round + 1, token);
-        for place in &mut state.places {
-            (place.asks[client], place.votes[client]) = (true, 0);
+        me.phase = Phase::Voting;
+        me.round += 1;
+        me.fence = fence;
+
+        for node in &mut state.nodes {
+            node.in_flight[client] = true;
+            node.votes[client] = 0;
         }
     }
 
+    /// Begins the hold if enough nodes have granted one fence.
     fn decide(&self, state: &mut State<N>, client: usize) {
-        let votes = |node: usize| state.places[node].votes[client];
-        let carries = |token: u8| token > 0 && self.who().agree(|node| votes(node) == token);
-        let token = match self.bug {
-            Some(Bug::MixedVotes) => Some(state.clients[client].token).filter(|_| self.is_in(state, client)),
-            _ => (0..N).map(votes).find(|token| carries(*token)),
+        let vote = |node: usize| state.nodes[node].votes[client];
+        let is_agreed = |fence: &u8| *fence > 0 && self.voters().agree(|node| vote(node) == *fence);
+        let agreed_fence = match self.bug {
+            Some(Bug::MixedVotes) => self.is_held_under_any_fence(state, client).then_some(state.clients[client].fence),
+            _ => (0..N).map(vote).find(is_agreed),
         };
-        let Some(token) = token else { return };
-        let others = state.clients.iter().filter(|other| other.phase == Phase::Held);
-        state.fell |= others.into_iter().any(|other| other.token == token);
+        let Some(fence) = agreed_fence else { return };
+
+        let is_duplicate = state.clients.iter().any(|other| other.phase == Phase::Held && other.fence == fence);
         let me = &mut state.clients[client];
-        (me.phase, me.token) = (Phase::Held, token);
-        state.fell |= token <= me.before;
-        state.last = state.last.max(token);
+        me.phase = Phase::Held;
+        me.fence = fence;
+        state.was_fence_stale |= is_duplicate || fence <= me.last_fence_at_start;
+        state.last_fence = state.last_fence.max(fence);
     }
 }
 
@@ -132,29 +175,30 @@ impl<const N: usize> Model for Semaphore<N> {
     type Action = Action;
 
     fn init_states(&self) -> Vec<State<N>> {
-        let (places, clients) = ([Place::default(); N], [Client::default(); CLIENTS]);
-        vec![State { places, clients, last: 0, fell: false }]
+        let clients = [Client::default(); CLIENTS];
+        vec![State { nodes: [Node::default(); N], clients, last_fence: 0, was_fence_stale: false }]
     }
 
     fn actions(&self, state: &State<N>, actions: &mut Vec<Action>) {
         for (client, me) in state.clients.iter().enumerate() {
+            // The clients begin in order. The last two are interchangeable.
+            let is_next = client == 0 || state.clients[client - 1].phase != Phase::Idle;
             match me.phase {
-                // In this order: which of the last two is which makes no difference.
-                Phase::Idle if client == 0 || state.clients[client - 1].phase != Phase::Idle => {
-                    actions.push(Action::Begin(client));
-                }
-                Phase::Idle => {}
-                Phase::Asking | Phase::Held => actions.push(Action::Leave(client)),
-                Phase::Left => {}
+                Phase::Idle if is_next => actions.push(Action::Acquire(client)),
+                Phase::Voting | Phase::Held => actions.push(Action::Release(client)),
+                Phase::Idle | Phase::Released => {}
             }
-            if me.phase == Phase::Asking && me.round < self.rounds[client] && self.is_in(state, client) {
-                actions.push(Action::AskAgain(client));
+
+            let has_round_left = me.phase == Phase::Voting && me.round < self.rounds[client];
+            if has_round_left && self.is_held_under_any_fence(state, client) {
+                actions.push(Action::ProposeLaterFence(client));
             }
-            for (node, place) in state.places.iter().enumerate() {
-                if place.asks[client] {
-                    actions.push(Action::Ask { client, node });
+
+            for (node, Node { record, in_flight, .. }) in state.nodes.iter().enumerate() {
+                if in_flight[client] {
+                    actions.push(Action::ProposalArrives { client, node });
                 }
-                if me.phase == Phase::Left && place.node.token(client as Id).is_some() {
+                if me.phase == Phase::Released && record.fence_of(client as Id).is_some() {
                     actions.push(Action::Expire { client, node });
                 }
             }
@@ -164,41 +208,25 @@ impl<const N: usize> Model for Semaphore<N> {
     fn next_state(&self, state: &State<N>, action: Action) -> Option<State<N>> {
         let mut next = *state;
         match action {
-            Action::Begin(client) => self.send(&mut next, client, 1),
-            Action::AskAgain(client) => {
-                let latest = next.places.iter().map(|place| place.votes[client]).max()?;
-                self.send(&mut next, client, latest + 1);
-            }
-            Action::Ask { client, node } => {
-                let me = next.clients[client];
-                let place = &mut next.places[node];
-                place.asks[client] = false;
-                let answer = place.node.acquire(PERMITS, client as Id, me.token, false);
-                if let (Answer::In(token), Phase::Asking) = (answer, me.phase) {
-                    place.votes[client] = token;
-                    self.decide(&mut next, client);
-                }
-            }
-            Action::Leave(client) => {
-                next.clients[client].phase = Phase::Left;
-                next.places.iter_mut().for_each(|place| (place.asks[client], place.votes[client]) = (false, 0));
-                let me = &mut next.clients[client];
-                (me.round, me.token, me.before) = (0, 0, 0);
-            }
-            Action::Expire { client, node } => next.places[node].node.release(PERMITS, client as Id),
+            Action::Acquire(client) => self.acquire(&mut next, client),
+            Action::ProposalArrives { client, node } => self.proposal_arrives(&mut next, client, node),
+            Action::ProposeLaterFence(client) => self.propose_later_fence(&mut next, client)?,
+            Action::Release(client) => self.release(&mut next, client),
+            Action::Expire { client, node } => self.expire(&mut next, client, node),
         }
-        // Which node is which makes no difference.
-        next.places.sort_unstable();
+
+        // The nodes are interchangeable.
+        next.nodes.sort_unstable();
         (next != *state).then_some(next)
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
             Property::always("no more holds than permits", |_, state: &State<N>| state.held() <= PERMITS as usize),
-            Property::always("who asks later has a later token", |_, state: &State<N>| !state.fell),
-            Property::sometimes("all permits are had", |_, state: &State<N>| state.held() == PERMITS as usize),
-            Property::sometimes("a permit is had again", |_, state: &State<N>| {
-                state.held() == PERMITS as usize && state.clients.iter().any(|client| client.phase == Phase::Left)
+            Property::always("a later request has a later fence", |_, state: &State<N>| !state.was_fence_stale),
+            Property::sometimes("all permits are held", |_, state: &State<N>| state.held() == PERMITS as usize),
+            Property::sometimes("a permit is held again", |_, state: &State<N>| {
+                state.held() == PERMITS as usize && state.clients.iter().any(|client| client.phase == Phase::Released)
             }),
         ]
     }
@@ -211,12 +239,12 @@ impl<const N: usize> State<N> {
 }
 
 #[test]
-fn a_semaphore_lets_in_as_many_as_it_has_permits() {
+fn a_semaphore_grants_as_many_holds_as_it_has_permits() {
     must_hold("semaphore, 3 nodes", Semaphore::<3> { bug: None, rounds: [2, 1, 1] });
 }
 
 #[test]
-fn every_shortcut_is_found() {
+fn every_planted_bug_is_found() {
     must_fail("semaphore, a majority", Semaphore::<3> { bug: Some(Bug::Majority), rounds: [2, 1, 1] });
     must_fail("semaphore, mixed votes", Semaphore::<3> { bug: Some(Bug::MixedVotes), rounds: [2, 1, 1] });
 }

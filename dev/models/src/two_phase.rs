@@ -1,40 +1,55 @@
-//! Transactions over several participants: two phases, and a decision that is written once.
+//! Two-phase transactions: several participants, and a decision that is written once.
 //!
 //! ```text
-//!   record       absent ──▶ preparing ──▶ committed ──▶ done ──▶ forgotten
+//!   journal      absent ──▶ preparing ──▶ committed ──▶ done ──▶ expired
 //!                               └───────▶ aborted ────────┘
-//!   participant  nothing ─▶ staged ─────▶ committed ──▶ forgotten, once its token has moved on
+//!   participant  nothing ─▶ staged ─────▶ committed ──▶ forgotten, once a newer fence was seen
 //!                     └────────┴────────▶ rolled back ────┘
 //! ```
 //!
-//! **What it models.** The protocol of `tenure::transaction::coordinator`. A holder of the lock writes the record, has
-//! all participants prepare, and writes the decision if all did and it is still certain of its hold. Whoever wants to,
-//! and as many at once as like, recovers: it aborts what is undecided, by the same compare-and-set, and drives what is
-//! decided until all participants have acknowledged it. The next holder, under a later token, looks at what the lock
-//! protects once the journal has nothing unfinished; or it begins a transaction of its own at once, and each
-//! participant refuses to prepare that as long as something of the first holder is staged there. Any of them may crash
-//! at any step, which is to take no further one. Whatever was sent may arrive at any time, any number of times, in any
-//! order, also after recovery, or never; an answer too. What a participant has answered survives its restart.
+//! | action in `two_phase/actions.rs` | code in `tenure-transactions/src/` |
+//! | --- | --- |
+//! | `begin`, `give_up` | `TwoPhase::run` in `coordinator/transaction.rs` |
+//! | `prepare_all` | `TwoPhase::prepare_all` in `coordinator/transaction.rs` |
+//! | `decide` | `TwoPhase::decide_and_tell` in `coordinator/transaction.rs` |
+//! | `resolve` | `Coordinator::resolve` in `coordinator/recover.rs` |
+//! | `tell_all`, `finish` | `Coordinator::tell_all_and_finish` in `coordinator/settle.rs` |
+//! | `list_shares` | `Coordinator::announce_fence_and_list_shares` in `coordinator/recover.rs` |
+//! | `reconcile_share` | `Coordinator::reconcile_share` in `coordinator/recover.rs` |
+//! | `first_record_arrives`, `decision_arrives` | `Journal::write` in `journal/mod.rs` |
+//! | `prepare_arrives` | `Participant::prepare` in `participant/mod.rs` |
+//! | `commit_arrives` | `Participant::commit` in `participant/mod.rs` |
+//! | `rollback_arrives` | `Participant::rollback` in `participant/mod.rs` |
+//! | `forget_share` | `Participant::forget` in `participant/mod.rs` |
 //!
-//! Somebody who finds a transaction staged at a participant, and *after that* no record of it, rolls it back.
+//! **What it models.** The holder of the lock writes the record, prepares all participants, and decides to commit if
+//! all have prepared and it still holds the lock. Any number of recoveries run at once. Each aborts an undecided
+//! transaction by the same compare-and-set, and tells the decision until all participants have acknowledged it. A
+//! recovery that lists a staged share, and *after that* finds no record, rolls the share back.
 //!
-//! **What it leaves out.** More holders than two: the second is to a third what the first is to the second. The
-//! payload. Reads of the journal are single steps; what a reader does by what it read may happen at any later time.
+//! The next holder reads the protected data once the journal has nothing unfinished. Or it begins a transaction at
+//! once, which a participant refuses while work of the first holder is staged there. Any process may crash, and then
+//! takes no further action. Each message arrives at any time, any number of times, or never. A participant's data is
+//! durable.
 //!
-//! **What it rests on.** A record that is done is kept for longer than a write to it may be under way: see
-//! `Bug::ForgottenTooSoon`.
+//! **What it leaves out.** A third holder, to which the second is what the first is to the second. The work itself. The
+//! fence that a recovery announces: here only a prepare raises a participant's fence. A read of the journal is one
+//! action, but the reader's messages may arrive at any later time.
 //!
-//! **Bounds, and what was seen.** A transaction by each of two holders, and any number of messages and of those who
-//! recover. Two participants: 310,000 states, 3 s; three: 790,000, 8 s. The shortcuts are found after 10 to 17 steps,
-//! in at most 29,000 states.
+//! **What it assumes.** The retention of a record is longer than any write to it is in flight: see
+//! `Bug::ShortRetention`.
+//!
+//! **Bounds.** One transaction by each of two holders. Two participants: 310,000 states; three: 790,000. The planted
+//! bugs are found after 10 to 17 steps.
 
 use stateright::{Model, Property};
 
-use self::state::{Action, Lock, Outcome, Phase, Place, Record, Row, Sent, State, TRANSACTIONS};
+use self::actions::Action;
+use self::state::{Decision, Lock, Participant, Phase, Record, ShareState, State, TRANSACTIONS};
 use crate::{must_fail, must_hold};
 
+mod actions;
 mod state;
-mod steps;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Bug {
@@ -42,34 +57,34 @@ enum Bug {
     NoCompare,
     /// Commits go out with the decision, and not after it.
     CommitFirst,
-    /// Who decides does not look whether the hold is still certain.
-    NoLook,
+    /// The coordinator decides without checking that it still holds the lock.
+    NoHoldCheck,
     /// A rollback of what was never prepared leaves nothing.
     NoTombstone,
-    /// A participant forgets what became of a transaction while it would still take its prepare.
-    ForgottenRow,
-    /// It does so while its coordinator may still ask it.
+    /// A participant forgets a share while its fence would still allow the prepare.
+    ForgottenShare,
+    /// A participant forgets a share before the coordinator allows it.
     ForgottenUnasked,
-    /// A participant prepares under any token.
+    /// A participant prepares under any fence.
     NoFence,
-    /// A participant that has said yes forgets so when it restarts.
+    /// A participant loses its staged work when it restarts.
     Volatile,
-    /// Who recovers commits what is undecided.
+    /// Recovery commits an undecided transaction.
     PresumesCommit,
     /// A record is done before all have acknowledged.
     DoneEarly,
-    /// A record is forgotten while a write of it is under way.
-    ForgottenTooSoon,
-    /// Who finds no record any more says that it was rolled back.
+    /// A record expires while a write of it is in flight.
+    ShortRetention,
+    /// `resolve` reports a rollback if the record has expired.
     GoneIsRolledBack,
-    /// Who finds no record yet says so, too.
+    /// `resolve` reports a rollback if the record has not arrived yet.
     NotYetIsRolledBack,
-    /// Who looks for what has no record asks the journal before the participants.
+    /// Recovery reads the journal before it lists the shares.
     JournalFirst,
-    /// The next holder looks at what the lock protects while the journal has something unfinished.
+    /// The next holder reads the protected data while the journal has something unfinished.
     NoRecovery,
     /// A participant prepares while something of an earlier holder is staged.
-    NoDoubt,
+    IgnoresInDoubt,
 }
 
 #[derive(Clone, Debug)]
@@ -78,61 +93,27 @@ struct TwoPhase<const N: usize> {
 }
 
 impl<const N: usize> TwoPhase<N> {
-    fn is(&self, bug: Bug) -> bool {
+    fn has(&self, bug: Bug) -> bool {
         self.bug == Some(bug)
     }
 
-    /// Whether nothing is staged any more once somebody has recovered, and was heard.
+    /// Whether nothing is staged after a recovery whose messages all arrive.
     fn recovers(&self, state: &State<N>) -> bool {
         let mut after = *state;
-        for t in 0..TRANSACTIONS {
-            let of_journal = [Action::Resolve, Action::WriteAborted, Action::WriteCommitted, Action::Drive];
-            let of_journal = of_journal.map(|action| action(t));
-            let at_places = (0..N).flat_map(|at| [Action::CommitAt(t, at), Action::RollbackAt(t, at)]);
-            for action in of_journal.into_iter().chain(at_places) {
-                if self.is_sent(&after, action) {
-                    // What is refused or changes nothing is not the end of it.
-                    after = self.step(&after, action).unwrap_or(after);
-                }
+        for tx in 0..TRANSACTIONS {
+            let at_journal = [
+                Action::Resolve(tx),
+                Action::DecisionArrives(tx, Decision::RollBack),
+                Action::DecisionArrives(tx, Decision::Commit),
+                Action::TellAll(tx),
+            ];
+            let at_participants =
+                (0..N).flat_map(|at| [Action::CommitArrives(tx, at), Action::RollbackArrives(tx, at)]);
+            for action in at_journal.into_iter().chain(at_participants) {
+                after = self.apply(&after, action).unwrap_or(after);
             }
         }
-        !(0..TRANSACTIONS).any(|t| after.is_staged(t))
-    }
-
-    fn is_sent(&self, state: &State<N>, action: Action) -> bool {
-        let sent = |t: usize| -> Sent { state.transactions[t].sent };
-        match action {
-            Action::Resolve(t) => sent(t).begin,
-            Action::WriteAborted(t) => sent(t).aborted,
-            Action::WriteCommitted(t) => sent(t).committed,
-            Action::CommitAt(t, _) => sent(t).commit,
-            Action::RollbackAt(t, _) => sent(t).rollback,
-            Action::PrepareAt(t, _) => sent(t).prepare,
-            _ => true,
-        }
-    }
-
-    fn step(&self, state: &State<N>, action: Action) -> Option<State<N>> {
-        let mut next = *state;
-        match action {
-            Action::Lose
-            | Action::Grant
-            | Action::Begin(_)
-            | Action::Prepare(_)
-            | Action::Decide(_)
-            | Action::GiveUp(_)
-            | Action::Look => {
-                self.coordinate(&mut next, action)?;
-            }
-            Action::Resolve(_) | Action::Drive(_) | Action::Finish(_) | Action::Suspect(_) | Action::Presume(_) => {
-                self.recover(&mut next, action)?
-            }
-            Action::WriteBegin(_) | Action::WriteCommitted(_) | Action::WriteAborted(_) | Action::Forget(_) => {
-                self.write(&mut next, action)?;
-            }
-            _ => self.participate(&mut next, action)?,
-        }
-        (next != *state).then_some(next)
+        !(0..TRANSACTIONS).any(|tx| after.is_staged(tx))
     }
 }
 
@@ -145,81 +126,86 @@ impl<const N: usize> Model for TwoPhase<N> {
     }
 
     fn actions(&self, state: &State<N>, actions: &mut Vec<Action>) {
-        actions.extend([Action::Lose, Action::Grant, Action::Look]);
-        for (t, me) in state.transactions.iter().enumerate() {
+        actions.extend([Action::LoseLock, Action::GrantLock, Action::ReadData]);
+        for (tx, me) in state.transactions.iter().enumerate() {
             if me.phase == Phase::Idle {
-                actions.push(Action::Begin(t));
+                actions.push(Action::Begin(tx));
                 continue;
             }
-            let alone = [
-                Action::Prepare,
-                Action::Decide,
-                Action::GiveUp,
-                Action::Resolve,
-                Action::Drive,
-                Action::Finish,
-                Action::Suspect,
-            ];
-            let alone = alone.into_iter().chain([Action::Presume, Action::WriteBegin, Action::WriteCommitted]);
-            actions.extend(alone.chain([Action::WriteAborted, Action::Forget]).map(|action| action(t)));
-            let with_places = [Action::PrepareAt, Action::CommitAt, Action::RollbackAt, Action::ForgetRow];
-            let with_places = with_places.into_iter().flat_map(|action| (0..N).map(move |at| action(t, at)));
-            actions.extend(with_places.filter(|action| self.is_sent(state, *action)));
+
+            actions.extend([
+                Action::PrepareAll(tx),
+                Action::Decide(tx),
+                Action::GiveUp(tx),
+                Action::Resolve(tx),
+                Action::TellAll(tx),
+                Action::Finish(tx),
+                Action::ListShares(tx),
+                Action::ReconcileShare(tx),
+                Action::FirstRecordArrives(tx),
+                Action::DecisionArrives(tx, Decision::Commit),
+                Action::DecisionArrives(tx, Decision::RollBack),
+                Action::RecordExpires(tx),
+            ]);
+            for action in [Action::PrepareArrives, Action::CommitArrives, Action::RollbackArrives, Action::ForgetShare]
+            {
+                actions.extend((0..N).map(|at| action(tx, at)));
+            }
         }
-        if self.is(Bug::Volatile) {
+
+        if self.has(Bug::Volatile) {
             actions.extend((0..N).map(Action::Restart));
         }
     }
 
     fn next_state(&self, state: &State<N>, action: Action) -> Option<State<N>> {
-        self.step(state, action).map(State::normal)
+        self.apply(state, action).map(State::normalized)
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
-            Property::always("all participants go the same way", |_, state: &State<N>| {
-                state.each(|t, _| {
-                    let applied = state.branches(t).any(|branch| branch.applied > 0);
-                    !(applied && state.branches(t).any(|branch| branch.undone))
+            Property::always("all participants agree", |_, state: &State<N>| {
+                state.all_transactions(|tx, _| {
+                    let applied = state.shares(tx).any(|share| share.applied > 0);
+                    !(applied && state.shares(tx).any(|share| share.undone))
                 })
             }),
-            Property::always("what was told stays true", |_, state: &State<N>| {
-                state.each(|t, me| {
-                    let committed = state.branches(t).any(|branch| branch.applied > 0)
-                        || matches!(me.record, Record::Committed | Record::Done(Outcome::Committed));
-                    let rolled_back = state.branches(t).any(|branch| branch.undone)
-                        || matches!(me.record, Record::Aborted | Record::Done(Outcome::RolledBack));
-                    !(me.told_committed && (me.told_rolled_back || rolled_back) || me.told_rolled_back && committed)
+            Property::always("a reported outcome stays true", |_, state: &State<N>| {
+                state.all_transactions(|tx, me| {
+                    let committed = state.shares(tx).any(|share| share.applied > 0)
+                        || matches!(me.record, Record::Committed | Record::Done(Decision::Commit));
+                    let rolled_back = state.shares(tx).any(|share| share.undone)
+                        || matches!(me.record, Record::Aborted | Record::Done(Decision::RollBack));
+                    !(me.reported_committed && (me.reported_rolled_back || rolled_back)
+                        || me.reported_rolled_back && committed)
                 })
             }),
             Property::always("an effect is applied at most once", |_, state: &State<N>| {
-                state.each(|t, _| state.branches(t).all(|branch| branch.applied <= 1))
+                state.all_transactions(|tx, _| state.shares(tx).all(|share| share.applied <= 1))
             }),
-            Property::always("what is staged is in the journal", |_, state: &State<N>| {
-                state.each(|t, me| {
+            Property::always("staged work has an unfinished record", |_, state: &State<N>| {
+                state.all_transactions(|tx, me| {
                     let is_open = matches!(me.record, Record::Preparing | Record::Committed | Record::Aborted);
-                    is_open || !state.is_staged(t)
+                    is_open || !state.is_staged(tx)
                 })
             }),
-            Property::always("who recovers leaves nothing staged", |model: &Self, state: &State<N>| {
-                model.recovers(state)
-            }),
+            Property::always("recovery leaves nothing staged", |model: &Self, state: &State<N>| model.recovers(state)),
             Property::always("no stale prepare lands", |_, state: &State<N>| !state.was_stale),
-            Property::always("effects come in the order of their tokens", |_, state: &State<N>| !state.was_late),
-            Property::always("nobody goes his own way", |_, state: &State<N>| !state.is_heuristic),
+            Property::always("effects come in the order of their fences", |_, state: &State<N>| !state.was_late),
+            Property::always("no heuristic outcome", |_, state: &State<N>| !state.is_heuristic),
             Property::sometimes("both holders commit", |_, state: &State<N>| {
-                (0..TRANSACTIONS).all(|t| state.branches(t).all(|branch| branch.applied == 1))
+                (0..TRANSACTIONS).all(|tx| state.shares(tx).all(|share| share.applied == 1))
             }),
-            Property::sometimes("the next one commits what the first had decided", |_, state: &State<N>| {
+            Property::sometimes("recovery finishes the first holder's commit", |_, state: &State<N>| {
                 let [first, next] = state.transactions;
-                let crashed = state.lock == Lock::Second && first.phase == Phase::Deciding && !first.told_committed;
-                crashed && first.record == Record::Done(Outcome::Committed) && next.phase == Phase::Idle
+                let crashed = state.lock == Lock::Second && first.phase == Phase::Deciding && !first.reported_committed;
+                crashed && first.record == Record::Done(Decision::Commit) && next.phase == Phase::Idle
             }),
-            Property::sometimes("all is over, and forgotten", |_, state: &State<N>| {
-                let is_gone = |place: &Place| place.branches[0].row == Row::Nothing;
-                state.transactions[0].record == Record::Forgotten
-                    && state.branches(0).all(|branch| branch.applied == 1)
-                    && state.places.iter().all(is_gone)
+            Property::sometimes("a committed transaction is forgotten", |_, state: &State<N>| {
+                let is_gone = |participant: &Participant| participant.shares[0].state == ShareState::Nothing;
+                state.transactions[0].record == Record::Expired
+                    && state.shares(0).all(|share| share.applied == 1)
+                    && state.participants.iter().all(is_gone)
             }),
         ]
     }
@@ -232,25 +218,25 @@ fn participants_agree_whoever_crashes() {
 }
 
 #[test]
-fn every_shortcut_is_found() {
+fn every_planted_bug_is_found() {
     let name = |bug: Bug| format!("two-phase, {bug:?}");
     for bug in [
         Bug::NoCompare,
         Bug::CommitFirst,
-        Bug::NoLook,
+        Bug::NoHoldCheck,
         Bug::NoTombstone,
-        Bug::ForgottenRow,
+        Bug::ForgottenShare,
         Bug::ForgottenUnasked,
         Bug::NoFence,
         Bug::Volatile,
         Bug::PresumesCommit,
         Bug::DoneEarly,
-        Bug::ForgottenTooSoon,
+        Bug::ShortRetention,
         Bug::GoneIsRolledBack,
         Bug::NotYetIsRolledBack,
         Bug::JournalFirst,
         Bug::NoRecovery,
-        Bug::NoDoubt,
+        Bug::IgnoresInDoubt,
     ] {
         must_fail(&name(bug), TwoPhase::<2> { bug: Some(bug) });
     }

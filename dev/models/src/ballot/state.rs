@@ -1,133 +1,122 @@
-//! What clients, nodes and messages are in `ballot.rs`, and what may happen.
+//! The state of the model in `ballot.rs`.
 
-use tenure::internals::Voters;
-
-use crate::node::{Answer, Node};
+use crate::majority;
+use crate::mutex_record::{Answer, MutexRecord};
 
 pub(super) const CLIENTS: usize = 2;
 pub(super) const ATTEMPTS: usize = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct State<const N: usize> {
-    pub(super) places: [Place; N],
+    pub(super) nodes: [Node; N],
     pub(super) clients: [Client; CLIENTS],
-    /// The token of the last hold.
-    pub(super) last: u8,
-    pub(super) fell: bool,
-    pub(super) is_second: bool,
-}
-
-/// A node, and what is under way between it and each client.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(super) struct Place {
-    pub(super) node: Node,
-    pub(super) lines: [Line; CLIENTS],
+    /// The fence of the last hold.
+    pub(super) last_fence: u8,
+    pub(super) was_fence_stale: bool,
+    pub(super) had_earlier_hold: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(super) struct Line {
-    /// The last request of each attempt, until it was carried out.
-    pub(super) asks: [bool; ATTEMPTS],
-    /// The release of each attempt, where it matters which attempt it ends.
+pub(super) struct Node {
+    pub(super) record: MutexRecord,
+    pub(super) messages: [Messages; CLIENTS],
+}
+
+/// The messages between one node and one client.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub(super) struct Messages {
+    /// Whether the last proposal of each attempt is in flight.
+    pub(super) proposals: [bool; ATTEMPTS],
+    /// Whether the release of each attempt is in flight. Only `Bug::SameId` needs this.
     pub(super) releases: [bool; ATTEMPTS],
-    /// The token of the reply to the present question, and whether it was heard. Only who is in is told.
+    /// The fence that the node has granted in the present round or renewal. A refusal is like a lost reply.
     pub(super) reply: Option<u8>,
-    pub(super) is_heard: bool,
+    pub(super) has_reply_arrived: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Client {
     pub(super) phase: Phase,
+    /// The number of its present attempt, from 1.
     pub(super) attempt: u8,
     pub(super) round: u8,
-    /// What it proposed last in each attempt.
-    pub(super) tokens: [u8; ATTEMPTS],
-    pub(super) token: u8,
-    /// For how many terms it is certain, and how many have passed.
-    pub(super) terms: u8,
-    pub(super) passed: u8,
+    /// The last proposal of each attempt.
+    pub(super) proposed_fences: [u8; ATTEMPTS],
+    pub(super) fence: u8,
+    /// In ttls since the proposal, like `elapsed`.
+    pub(super) deadline: u8,
+    pub(super) elapsed: u8,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) enum Phase {
     #[default]
     Idle,
-    Asking,
+    Voting,
+    /// Only with `Bug::WriteBack`.
     WritingBack,
     Held,
     Renewing,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Action {
-    Begin(usize),
-    AskAgain(usize),
-    Leave(usize),
-    Renew(usize),
-    TermPasses(usize),
-    Hear { client: usize, node: usize },
-    Acquire { client: usize, attempt: u8, node: usize },
-    WriteBack { client: usize, node: usize },
-    Renewal { client: usize, node: usize },
-    Release { client: usize, attempt: u8, node: usize },
-    Expire { node: usize },
-}
-
 impl Client {
-    pub(super) fn is_certain(&self) -> bool {
-        matches!(self.phase, Phase::Held | Phase::Renewing) && self.passed < self.terms
+    pub(super) fn holds(&self) -> bool {
+        matches!(self.phase, Phase::Held | Phase::Renewing) && self.elapsed < self.deadline
     }
 
-    pub(super) fn proposed(&self) -> u8 {
-        self.tokens[self.attempt as usize - 1]
+    pub(super) fn proposed_fence(&self, attempt: u8) -> u8 {
+        self.proposed_fences[attempt as usize - 1]
     }
 }
 
-impl Line {
-    pub(super) fn heard(&self) -> Option<u8> {
-        self.reply.filter(|_| self.is_heard)
+impl Messages {
+    pub(super) fn vote(&self) -> Option<u8> {
+        self.reply.filter(|_| self.has_reply_arrived)
     }
 
-    pub(super) fn answer(&mut self, answer: Answer) {
-        if let (Answer::In(token), false) = (answer, self.is_heard) {
-            self.reply = Some(token);
+    pub(super) fn send_reply(&mut self, answer: Answer) {
+        if let Answer::Held(fence) = answer
+            && !self.has_reply_arrived
+        {
+            self.reply = Some(fence);
         }
     }
 }
 
 impl<const N: usize> State<N> {
-    pub(super) fn is_in(&self, who: &Voters, client: usize) -> bool {
-        who.agree(|node| self.places[node].lines[client].heard().is_some())
+    pub(super) fn is_held_under_any_fence(&self, client: usize) -> bool {
+        majority(N, |node| self.nodes[node].messages[client].vote().is_some())
     }
 
-    /// Sends all nodes a question, after which answers to the last one are not heard any more.
-    pub(super) fn send(&mut self, client: usize, token: u8) {
+    /// Begins a round.
+    pub(super) fn propose(&mut self, client: usize, fence: u8) {
         let me = &mut self.clients[client];
+        let index = me.attempt as usize - 1;
         me.round += 1;
-        me.tokens[me.attempt as usize - 1] = token;
-        let attempt = me.attempt as usize - 1;
-        for place in &mut self.places {
-            place.lines[client].asks[attempt] = true;
+        me.proposed_fences[index] = fence;
+
+        for node in &mut self.nodes {
+            node.messages[client].proposals[index] = true;
         }
     }
 
     pub(super) fn forget_replies(&mut self, client: usize) {
-        for place in &mut self.places {
-            (place.lines[client].reply, place.lines[client].is_heard) = (None, false);
+        for node in &mut self.nodes {
+            node.messages[client].reply = None;
+            node.messages[client].has_reply_arrived = false;
         }
     }
 
-    /// Which node is which makes no difference, nor what was proposed in an attempt of which nothing is left.
-    pub(super) fn normal(mut self) -> Self {
+    /// Merges equivalent states: the nodes are interchangeable, and the fence of a finished attempt does not matter.
+    pub(super) fn normalize(&mut self) {
         for (client, me) in self.clients.iter_mut().enumerate() {
-            for attempt in 0..ATTEMPTS {
-                let is_present = me.phase != Phase::Idle && me.attempt as usize == attempt + 1;
-                if !is_present && !self.places.iter().any(|place| place.lines[client].asks[attempt]) {
-                    me.tokens[attempt] = 0;
+            for index in 0..ATTEMPTS {
+                let is_present = me.phase != Phase::Idle && me.attempt as usize == index + 1;
+                if !is_present && !self.nodes.iter().any(|node| node.messages[client].proposals[index]) {
+                    me.proposed_fences[index] = 0;
                 }
             }
         }
-        self.places.sort_unstable();
-        self
+        self.nodes.sort_unstable();
     }
 }

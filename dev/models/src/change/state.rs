@@ -1,18 +1,19 @@
-//! What views, nodes, clients and coordinators are in `change.rs`, and what may happen.
+//! The state of the model in `change.rs`.
 
 use tenure::internals::{Group, Voters, votes_needed};
 
-use crate::node::Node;
+use crate::mutex_record::MutexRecord;
 
 pub(super) const CLIENTS: usize = 2;
-pub(crate) const COORDINATORS: usize = 3;
+pub(super) const OPERATORS: usize = 3;
+pub(super) const MAX_NODES: usize = 4;
 
-/// Nodes, a bit each.
-pub(crate) type Set = u8;
+/// A set of nodes or of operators, one bit each.
+pub(super) type Set = u8;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(super) struct View {
-    pub(super) number: u8,
+    pub(super) epoch: u8,
     /// Empty in a final view.
     pub(super) old: Set,
     pub(super) new: Set,
@@ -20,103 +21,85 @@ pub(super) struct View {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct State<const N: usize> {
-    pub(super) places: [Place; N],
+    pub(super) nodes: [Node; N],
     pub(super) clients: [Client; CLIENTS],
-    pub(super) coordinators: [Coordinator; COORDINATORS],
-    /// The token of the last hold, and the coordinators that wait until it need not be remembered any more.
-    pub(super) last: u8,
-    pub(super) awaits: u8,
-    pub(super) fell: bool,
+    pub(super) operators: [Operator; OPERATORS],
+    /// The fence of the last hold, or zero after its retention.
+    pub(super) last_fence: u8,
+    /// The operators whose wait outlasts that retention.
+    pub(super) retention_awaited_by: Set,
+    pub(super) was_fence_stale: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(super) struct Place {
-    pub(super) node: Node,
+pub(super) struct Node {
+    pub(super) record: MutexRecord,
     pub(super) view: View,
-    /// Views under a lower number are refused.
+    /// The node refuses earlier epochs than this.
     pub(super) promised: u8,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(super) struct Client {
-    /// The view under which it may begin.
+    /// `None` after the members ttl.
     pub(super) view: Option<View>,
     pub(super) phase: Phase,
-    pub(super) attempted: bool,
+    pub(super) has_requested: bool,
     pub(super) round: u8,
     pub(super) renewals: u8,
-    pub(super) token: u8,
-    /// The view under which its claim was sent last, and the tokens under which it is in.
-    pub(super) permits: View,
-    pub(super) votes: [u8; 4],
-    /// The coordinators that wait for the end of its view, of its claim, and of its claim once it is renewed; a bit
-    /// each.
-    pub(super) awaits: [u8; 3],
+    pub(super) fence: u8,
+    /// The view under which it sent its last proposal or renewal.
+    pub(super) voting_view: View,
+    /// The fence that each node has granted, or zero.
+    pub(super) votes: [u8; MAX_NODES],
+    pub(super) awaited: Awaited,
+}
+
+/// The operators whose wait outlasts a client's view, its hold, and its hold after the renewal in flight.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub(super) struct Awaited {
+    pub(super) view: Set,
+    pub(super) hold: Set,
+    pub(super) renewal: Set,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(super) enum Phase {
     #[default]
     Idle,
-    Asking,
+    Voting,
     Held,
     Renewing,
 }
 
+/// One call of `Quorum::change_members`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(super) struct Coordinator {
+pub(super) struct Operator {
     pub(super) step: Step,
-    /// The nodes that answered in this step.
-    pub(super) done: Set,
+    /// The nodes that have answered in this step.
+    pub(super) answered: Set,
+    /// The latest view that it has read, and later the one that it writes.
     pub(super) view: Option<View>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(super) enum Step {
     #[default]
-    Reading,
+    GettingPromises,
     WritingJoint,
     Waiting,
     WritingFinal,
     GaveUp,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Action {
-    Follow {
-        client: usize,
-        node: usize,
-    },
-    LeaseEnds(usize),
-    Begin(usize),
-    AskAgain(usize),
-    Ask {
-        client: usize,
-        node: usize,
-    },
-    Renew(usize),
-    /// By its own will, or because its time has passed.
-    Leave(usize),
-    Expire {
-        node: usize,
-    },
-    Step {
-        coordinator: usize,
-        node: usize,
-    },
-    WaitEnds {
-        coordinator: usize,
-    },
-}
-
-pub(super) fn has(set: Set, node: usize) -> bool {
-    set >> node & 1 == 1
+pub(super) fn contains(set: Set, index: usize) -> bool {
+    set >> index & 1 == 1
 }
 
 impl View {
-    pub(super) fn who(&self) -> Voters {
+    pub(super) fn voters(&self) -> Voters {
         let group = |set: Set| {
-            let members: Vec<usize> = (0..8).filter(|node| has(set, *node)).collect();
+            let members: Vec<usize> = (0..MAX_NODES).filter(|node| contains(set, *node)).collect();
             Group { votes: votes_needed(members.len(), 1), members }
         };
         Voters([self.old, self.new].into_iter().filter(|set| *set != 0).map(group).collect())
@@ -125,67 +108,78 @@ impl View {
     pub(super) fn nodes(&self) -> Set {
         self.old | self.new
     }
+
+    pub(super) fn is_final(&self) -> bool {
+        self.old == 0
+    }
 }
 
 impl Client {
-    pub(super) fn is_certain(&self) -> bool {
+    pub(super) fn holds(&self) -> bool {
         matches!(self.phase, Phase::Held | Phase::Renewing)
     }
 
-    pub(super) fn send(&mut self, token: u8, view: View) {
-        (self.token, self.permits, self.votes) = (token, view, [0; 4]);
+    pub(super) fn propose(&mut self, fence: u8, view: View) {
+        self.fence = fence;
+        self.voting_view = view;
+        self.votes = [0; MAX_NODES];
     }
 
-    pub(super) fn outbid(&self) -> Option<u8> {
-        let is_in = self.permits.who().agree(|node| self.votes[node] > 0);
-        self.votes.iter().copied().max().filter(|_| is_in)
+    pub(super) fn is_held_under_any_fence(&self) -> bool {
+        self.voting_view.voters().agree(|node| self.votes[node] > 0)
     }
 
-    pub(super) fn agreed(&self) -> Option<u8> {
-        let carries = |token: u8| token > 0 && self.permits.who().agree(|node| self.votes[node] == token);
-        self.votes.into_iter().find(|token| carries(*token))
+    pub(super) fn agreed_fence(&self) -> Option<u8> {
+        let is_agreed = |fence: &u8| *fence > 0 && self.voting_view.voters().agree(|node| self.votes[node] == *fence);
+        self.votes.into_iter().find(is_agreed)
     }
 }
 
 impl<const N: usize> State<N> {
-    pub(super) fn decide(&mut self, client: usize) {
-        let me = &mut self.clients[client];
-        let Some(token) = me.agreed() else { return };
-        match me.phase {
-            Phase::Asking => {
-                (me.phase, me.token) = (Phase::Held, token);
-                self.fell |= token <= self.last;
-                (self.last, self.awaits) = (token, me.awaits[1]);
+    /// Records everything that the operator's wait will outlast.
+    pub(super) fn begin_wait(&mut self, operator: usize) {
+        self.operators[operator].step = Step::Waiting;
+        self.operators[operator].answered = 0;
+
+        self.retention_awaited_by |= 1 << operator;
+        for client in &mut self.clients {
+            if client.view.is_some() {
+                client.awaited.view |= 1 << operator;
             }
-            Phase::Renewing if token == me.token => {
-                (me.phase, me.awaits[1]) = (Phase::Held, me.awaits[2]);
-                self.awaits = me.awaits[1];
+            if client.phase != Phase::Idle {
+                client.awaited.hold |= 1 << operator;
             }
-            _ => return,
+            if client.phase == Phase::Renewing {
+                client.awaited.renewal |= 1 << operator;
+            }
         }
-        (me.votes, me.awaits[2]) = ([0; 4], 0);
     }
 
-    /// Nobody asks what a client's view is that will not begin again. Of four nodes the second and the third are
-    /// members before and after, and it makes no difference which is which.
-    pub(super) fn normal(mut self) -> Self {
-        for me in self.clients.iter_mut().filter(|me| me.attempted && me.phase == Phase::Idle) {
-            (me.view, me.awaits) = (None, [0; 3]);
-        }
-        if N < 4 {
-            return self;
-        }
-        let mut other = self;
-        other.places.swap(1, 2);
-        other.clients.iter_mut().for_each(|me| me.votes.swap(1, 2));
-        for me in &mut other.coordinators {
-            me.done = me.done & !0b110 | (me.done & 0b010) << 1 | (me.done & 0b100) >> 1;
-        }
-        self.min(other)
+    /// Whether a client that reads a majority of each of the view's groups may find no later view.
+    pub(super) fn may_seem_latest(&self, view: View) -> bool {
+        view.voters().agree(|node| self.nodes[node].view.epoch <= view.epoch)
     }
 
-    /// Whether who reads the nodes may find this to be the latest view.
-    pub(super) fn is_latest(&self, view: View) -> bool {
-        view.who().agree(|node| self.places[node].view.number <= view.number)
+    /// Merges equivalent states.
+    pub(super) fn normalize(&mut self) {
+        // A client that has finished needs no view.
+        for me in self.clients.iter_mut().filter(|me| me.has_requested && me.phase == Phase::Idle) {
+            me.view = None;
+            me.awaited = Awaited::default();
+        }
+        if N < MAX_NODES {
+            return;
+        }
+
+        // In `members.rs`, the nodes 1 and 2 are members before and after, so they are interchangeable.
+        let mut swapped = *self;
+        swapped.nodes.swap(1, 2);
+        for me in &mut swapped.clients {
+            me.votes.swap(1, 2);
+        }
+        for me in &mut swapped.operators {
+            me.answered = me.answered & !0b110 | (me.answered & 0b010) << 1 | (me.answered & 0b100) >> 1;
+        }
+        *self = swapped.min(*self);
     }
 }

@@ -1,108 +1,97 @@
-//! What clients and nodes are in `home.rs`, and what may happen.
+//! The state of the model in `home.rs`.
 
-use crate::crowd::{Answer, Crowd};
-use crate::node::Id;
+use crate::mutex_record::Id;
+use crate::semaphore_record::{Answer, SemaphoreRecord};
 
 pub(super) const CLIENTS: usize = 2;
 pub(super) const NODES: usize = 3;
-/// The node in whose queue everybody waits.
+/// The node in whose queue all clients wait.
 pub(super) const HOME: usize = 0;
-/// How many ids a client has at each node, one after the other: a new one whenever it was released there.
-pub(super) const GENERATIONS: usize = 3;
+/// How many ids a client has at each node. After a release at a node, the next attempt there has a new id.
+pub(super) const ATTEMPTS: usize = 3;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct State {
-    pub(super) nodes: [Crowd; NODES],
+    pub(super) nodes: [SemaphoreRecord; NODES],
     pub(super) clients: [Client; CLIENTS],
-    /// The token of the last hold.
-    pub(super) last: u8,
-    pub(super) fell: bool,
+    /// The fence of the last hold.
+    pub(super) last_fence: u8,
+    pub(super) was_fence_stale: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Client {
     pub(super) phase: Phase,
-    pub(super) attempt: u8,
+    /// The number of its present request, from 1.
+    pub(super) request: u8,
     pub(super) round: u8,
-    pub(super) token: u8,
-    /// Under which of its ids it is at the other nodes.
-    pub(super) generation: usize,
-    /// The last request under each id, until it was carried out: the token that it asks for.
-    pub(super) asks: [[Option<u8>; GENERATIONS]; NODES],
-    /// What it heard in this round.
+    pub(super) fence: u8,
+    /// Its present attempt at all nodes but the home.
+    pub(super) attempt: usize,
+    /// The fence of the last proposal of each attempt, until it arrives.
+    pub(super) in_flight: [[Option<u8>; ATTEMPTS]; NODES],
+    /// The answers in this round.
     pub(super) votes: [Option<Answer>; NODES],
-    /// It was let in at home, under that token, while it was in the queue.
-    pub(super) told: Option<u8>,
+    /// The fence under which the home has granted the lock to this waiter.
+    pub(super) notified_fence: Option<u8>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) enum Phase {
     #[default]
     Idle,
-    Asking,
+    Voting,
     Queued,
     Held,
-    Left,
+    Released,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Action {
-    Begin(usize),
-    /// It is in at enough nodes, under different tokens.
-    AskAgain(usize),
-    /// It cannot win this round, and waits.
-    Lose(usize),
-    /// It asks its home once more.
-    Look(usize),
-    /// It has heard that it was let in.
-    Told(usize),
-    Leave(usize),
-    Deliver {
-        client: usize,
-        node: usize,
-        generation: usize,
-    },
-    Expire {
-        client: usize,
-        node: usize,
-        generation: usize,
-    },
-}
-
-/// A claim's id.
-pub(super) fn id(client: usize, generation: usize) -> Id {
-    (client * GENERATIONS + generation) as Id
+pub(super) fn id(client: usize, attempt: usize) -> Id {
+    (client * ATTEMPTS + attempt) as Id
 }
 
 impl Client {
-    /// The generation of its present id at a node.
-    pub(super) fn at(&self, node: usize) -> usize {
-        // At home it stays until it leaves altogether.
-        if node == HOME { (self.attempt as usize).saturating_sub(1) } else { self.generation }
+    pub(super) fn attempt_at(&self, node: usize) -> usize {
+        // A request keeps its entry at the home until it ends.
+        if node == HOME { (self.request as usize).saturating_sub(1) } else { self.attempt }
     }
 
-    /// The tokens under which it is in.
-    pub(super) fn tokens(&self) -> impl Iterator<Item = u8> {
+    pub(super) fn end_attempt(&mut self) {
+        self.attempt = (self.attempt + 1).min(ATTEMPTS - 1);
+    }
+
+    pub(super) fn has_given_up(&self, node: usize, attempt: usize) -> bool {
+        self.phase == Phase::Released || self.attempt_at(node) != attempt
+    }
+
+    pub(super) fn granted_fences(&self) -> impl Iterator<Item = u8> {
         self.votes.into_iter().filter_map(|vote| match vote {
-            Some(Answer::In(token)) => Some(token),
+            Some(Answer::Held(fence)) => Some(fence),
             _ => None,
         })
+    }
+
+    /// Begins a round.
+    pub(super) fn propose(&mut self, fence: u8) {
+        self.phase = Phase::Voting;
+        self.round += 1;
+        self.fence = fence;
+        self.notified_fence = None;
+        self.votes = [None; NODES];
+
+        for node in 0..NODES {
+            self.in_flight[node][self.attempt_at(node)] = Some(fence);
+        }
     }
 }
 
 impl State {
-    /// The home tells whom it has let in from its queue.
-    pub(super) fn tell(&mut self) {
-        for (client, me) in self.clients.iter_mut().enumerate().filter(|(_, me)| me.phase == Phase::Queued) {
-            let token = self.nodes[HOME].token(id(client, me.at(HOME)));
-            me.told = me.told.or(token);
+    /// The home notifies the waiter to which it has granted the lock.
+    pub(super) fn notify(&mut self) {
+        for (client, me) in self.clients.iter_mut().enumerate() {
+            if me.phase == Phase::Queued && me.notified_fence.is_none() {
+                me.notified_fence = self.nodes[HOME].fence_of(id(client, me.attempt_at(HOME)));
+            }
         }
-    }
-
-    /// Whether nobody is about what would expire any more.
-    pub(super) fn is_left(&self, action: Action) -> bool {
-        let Action::Expire { client, node, generation } = action else { return false };
-        let me = &self.clients[client];
-        me.phase == Phase::Left || me.at(node) != generation
     }
 }

@@ -1,50 +1,60 @@
-//! What clients and nodes are in `restart.rs`, and what may happen.
+//! The state of the model in `restart.rs`.
 
-use crate::majorities;
-use crate::node::{Id, Node};
+use crate::majority;
+use crate::mutex_record::{Id, MutexRecord};
 
 pub(super) const CLIENTS: usize = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct State<const N: usize> {
-    pub(super) places: [Place; N],
+    pub(super) nodes: [Node; N],
     pub(super) clients: [Client; CLIENTS],
-    pub(super) restarts: u8,
-    pub(super) is_saved: bool,
-    pub(super) last: u8,
-    pub(super) fell: bool,
-    pub(super) was_weak: bool,
+    pub(super) restarts_left: u8,
+    pub(super) may_save: bool,
+    /// The fence of the last hold.
+    pub(super) last_fence: u8,
+    pub(super) was_fence_stale: bool,
+    /// A hold has needed a vote with `Trust::KnowsHolds`.
+    pub(super) needed_restarted_node: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(super) struct Place {
-    pub(super) node: Node,
-    pub(super) saved: Option<Node>,
-    pub(super) weight: Weight,
-    pub(super) lines: [Line; CLIENTS],
+pub(super) struct Node {
+    pub(super) record: MutexRecord,
+    pub(super) saved: Option<MutexRecord>,
+    pub(super) trust: Trust,
+    pub(super) attempts: [AttemptAtNode; CLIENTS],
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(super) struct Line {
-    pub(super) vote: Option<(u8, Weight)>,
+pub(super) struct AttemptAtNode {
+    pub(super) vote: Option<Vote>,
+    /// The client has read that the node's last fence is earlier than the proposed one.
     pub(super) was_read: bool,
-    pub(super) quarantine: Quarantine,
+    pub(super) deadline: Deadline,
 }
 
-/// Whether a client may be certain by what it sent before the node's restart.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub(super) struct Vote {
+    pub(super) fence: u8,
+    pub(super) trust: Trust,
+}
+
+/// From when a client's deadline counts. The longest ttl outlasts each deadline from before the node's restart.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(super) enum Quarantine {
+pub(super) enum Deadline {
+    /// Also if there is no deadline, or was no restart.
     #[default]
-    Over,
-    Lasts,
-    /// Until the renewal that is under way has succeeded: it was sent after the restart.
+    FromAfterRestart,
+    FromBeforeRestart,
+    /// From before the restart, until the renewal in flight succeeds, which was sent after it.
     Renewing,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(super) enum Weight {
-    None,
-    Weak,
+pub(super) enum Trust {
+    NoVote,
+    KnowsHolds,
     Full,
 }
 
@@ -53,90 +63,78 @@ pub(super) struct Client {
     pub(super) phase: Phase,
     pub(super) attempt: u8,
     pub(super) round: u8,
-    pub(super) token: u8,
-    pub(super) renewed: bool,
+    pub(super) fence: u8,
+    pub(super) has_renewed: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) enum Phase {
     #[default]
     Idle,
-    Asking,
+    Voting,
     Held,
     Renewing,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Action {
-    Begin(usize),
-    AskAgain(usize),
-    Ask {
-        client: usize,
-        node: usize,
-    },
-    Read {
-        client: usize,
-        node: usize,
-    },
-    Renew(usize),
-    /// By its own will, or because its time has passed.
-    Leave(usize),
-    Expire {
-        node: usize,
-    },
-    Save {
-        node: usize,
-    },
-    Restart {
-        node: usize,
-        stale: bool,
-    },
-    QuarantineEnds {
-        node: usize,
-    },
-}
-
-pub(super) fn id(client: usize, attempt: u8) -> Id {
-    client as Id * 2 + attempt
-}
-
 impl Client {
-    pub(super) fn is_certain(&self) -> bool {
+    pub(super) fn holds(&self) -> bool {
         matches!(self.phase, Phase::Held | Phase::Renewing)
     }
 }
 
 impl<const N: usize> State<N> {
-    pub(super) fn lines(&self, client: usize) -> impl Iterator<Item = &Line> {
-        self.places.iter().map(move |place| &place.lines[client])
+    /// The id of the client's present attempt.
+    pub(super) fn id(&self, client: usize) -> Id {
+        client as Id * 2 + self.clients[client].attempt
     }
 
-    pub(super) fn each_line(&mut self, client: usize, change: impl Fn(&mut Line)) {
-        self.places.iter_mut().for_each(|place| change(&mut place.lines[client]));
+    pub(super) fn is_in_use(&self, id: Id) -> bool {
+        (0..CLIENTS).any(|client| self.clients[client].phase != Phase::Idle && self.id(client) == id)
     }
 
-    pub(super) fn carries(&self, client: usize, token: u8, enough: Weight) -> bool {
-        let vote = |node: usize| self.places[node].lines[client].vote;
-        let who = majorities([(0..N).collect()]);
-        who.agree(|node| vote(node).is_some_and(|(other, weight)| other == token && weight >= enough))
+    pub(super) fn attempts_mut(&mut self, client: usize) -> impl Iterator<Item = &mut AttemptAtNode> {
+        self.nodes.iter_mut().map(move |node| &mut node.attempts[client])
     }
 
-    /// The latest token under which the claim is in, if it is in at a majority under no single one.
-    pub(super) fn outbid(&self, client: usize) -> Option<u8> {
-        let who = majorities([(0..N).collect()]);
-        let is_in = |node: usize| self.places[node].lines[client].vote.is_some_and(|(_, weight)| weight > Weight::None);
-        let latest = self.lines(client).filter_map(|line| line.vote).map(|(token, _)| token).max();
-        latest.filter(|_| who.agree(is_in))
+    pub(super) fn vote(&self, client: usize, node: usize) -> Option<Vote> {
+        self.nodes[node].attempts[client].vote
     }
 
-    pub(super) fn propose(&mut self, client: usize, token: u8) {
+    pub(super) fn granted_fences(&self, client: usize) -> impl Iterator<Item = u8> {
+        (0..N).filter_map(move |node| self.vote(client, node)).map(|vote| vote.fence)
+    }
+
+    pub(super) fn is_agreed(&self, client: usize, fence: u8, least_trust: Trust) -> bool {
+        majority(N, |node| self.vote(client, node).is_some_and(|vote| vote.fence == fence && vote.trust >= least_trust))
+    }
+
+    pub(super) fn is_held_under_any_fence(&self, client: usize) -> bool {
+        majority(N, |node| self.vote(client, node).is_some_and(|vote| vote.trust != Trust::NoVote))
+    }
+
+    /// Begins a round.
+    pub(super) fn propose(&mut self, client: usize, fence: u8) {
         let me = &mut self.clients[client];
-        (me.phase, me.round, me.token) = (Phase::Asking, me.round + 1, token);
-        self.each_line(client, |line| (line.vote, line.was_read) = (None, false));
+        me.phase = Phase::Voting;
+        me.round += 1;
+        me.fence = fence;
+        self.forget_answers(client);
     }
 
-    pub(super) fn leave(&mut self, client: usize) {
-        self.clients[client] = Client { attempt: self.clients[client].attempt, ..Client::default() };
-        self.each_line(client, |line| *line = Line::default());
+    pub(super) fn forget_answers(&mut self, client: usize) {
+        for attempt in self.attempts_mut(client) {
+            attempt.vote = None;
+            attempt.was_read = false;
+        }
+    }
+
+    /// Merges equivalent states: the nodes are interchangeable, and saved data only matters for a restart.
+    pub(super) fn normalize(&mut self) {
+        if self.restarts_left == 0 {
+            for node in &mut self.nodes {
+                node.saved = None;
+            }
+        }
+        self.nodes.sort_unstable();
     }
 }

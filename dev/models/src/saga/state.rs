@@ -1,38 +1,38 @@
-//! What runners, records and effects are in `saga.rs`, and what may happen.
+//! The state of the model in `saga.rs`.
 
 pub(super) const STEPS: usize = 3;
-/// The first holder of the lock, and the next one.
-pub(super) const RUNNERS: usize = 2;
+/// The run of the lock's first holder, and that of the next one.
+pub(super) const RUNS: usize = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct State {
     /// Whether the first holder has lost the lock, so that the next one may have it.
     pub(super) is_lost: bool,
     pub(super) record: Record,
-    pub(super) runners: [Runner; RUNNERS],
+    pub(super) runs: [Run; RUNS],
     /// Which actions and compensations were ever sent, under which keys.
-    pub(super) acts: [[bool; RUNNERS]; STEPS],
-    pub(super) undoes: [[bool; RUNNERS]; STEPS],
-    /// What they have come to at the resource.
-    pub(super) effects: [[Effect; RUNNERS]; STEPS],
+    pub(super) sent_actions: [[bool; RUNS]; STEPS],
+    pub(super) sent_compensations: [[bool; RUNS]; STEPS],
+    /// Their effects at the resource.
+    pub(super) effects: [[Effect; RUNS]; STEPS],
 }
 
-/// What the journal has.
+/// The saga's record in the journal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Record {
-    /// The token of whoever goes on with it.
+    /// The fence of the run that has taken the saga over.
     pub(super) fence: u8,
-    pub(super) at: At,
+    pub(super) status: Status,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum At {
-    /// So many steps are done, and the next one may be.
+pub(super) enum Status {
+    /// So many steps are done. If the next one is begun, its action may have been carried out.
     Running {
         done: usize,
-        intended: bool,
+        is_begun: bool,
     },
-    /// So many steps are left to undo; of how many is only kept where it matters.
+    /// So many steps are left to compensate. Only `Bug::ForwardOrder` sets `of`, their number at the start.
     Compensating {
         left: usize,
         of: usize,
@@ -42,11 +42,11 @@ pub(super) enum At {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Runner {
-    /// The record as it last was to its knowledge; none before it has begun, and when it was replaced.
-    pub(super) seen: Option<Record>,
-    /// What it has sent to the journal, and has no answer to.
-    pub(super) writes: Option<Record>,
+pub(super) struct Run {
+    /// The record as this run last saw it. `None` before the run begins, and after a conflict.
+    pub(super) known: Option<Record>,
+    /// Its unanswered write to the journal.
+    pub(super) in_flight: Option<Record>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -58,40 +58,27 @@ pub(super) enum Effect {
     Undone,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Action {
-    Lose,
-    /// A holder of the lock makes the record its own.
-    Take(usize),
-    Send(usize),
-    Advance(usize),
-    GiveUp(usize),
-    // What arrives.
-    Write(usize),
-    Act {
-        step: usize,
-        key: usize,
-    },
-    Undo {
-        step: usize,
-        key: usize,
-    },
+impl Run {
+    /// The record that the run acts on. `None` while it waits for a write.
+    pub(super) fn confirmed_record(&self) -> Option<Record> {
+        self.known.filter(|_| self.in_flight.is_none())
+    }
 }
 
 impl State {
     pub(super) fn new() -> Self {
         Self {
             is_lost: false,
-            record: Record { fence: 0, at: At::Running { done: 0, intended: false } },
-            runners: [Runner::default(); RUNNERS],
-            acts: Default::default(),
-            undoes: Default::default(),
+            record: Record { fence: 0, status: Status::Running { done: 0, is_begun: false } },
+            runs: [Run::default(); RUNS],
+            sent_actions: Default::default(),
+            sent_compensations: Default::default(),
             effects: Default::default(),
         }
     }
 
     /// How many times a step's effect is there.
-    pub(super) fn times(&self, step: usize) -> usize {
+    pub(super) fn times_done(&self, step: usize) -> usize {
         self.effects[step].iter().filter(|effect| **effect == Effect::Done).count()
     }
 
