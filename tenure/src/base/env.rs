@@ -334,10 +334,7 @@ static BLOCK_ON_RUNTIME: PerProcess<OnceLock<Runtime>> = PerProcess::new();
 ///
 /// In async code, whose thread it would block, and if the operating system refuses to start the thread.
 pub fn block_on<F: IntoFuture>(future: F) -> F::Output {
-    let runtime = block_on_runtime();
-    let mut output = None;
-    runtime.block_on(future.into_future().map(|value| output = Some(value)).boxed_local());
-    output.expect("the future has ended")
+    block_on_runtime().block_on(future.into_future())
 }
 
 fn block_on_runtime() -> &'static Runtime {

@@ -3,6 +3,9 @@
 use std::cmp::Ordering;
 
 pub(crate) fn by_key<T, K: Ord>(items: &mut [T], key: impl Fn(&T) -> K) {
+    if items.len() < 2 {
+        return;
+    }
     let positions = sorted_positions(items.len(), &|one, other| key(&items[one]).cmp(&key(&items[other])));
     reorder(items, positions);
 }

@@ -7,13 +7,12 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::{Duration, SystemTime};
 
-use futures_util::future::select_all;
+use futures_util::future::{join_all, select_all};
 use tracing::Span;
 
 use crate::acquire::held_lock::HeldLock;
 use crate::base::env::Trace;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::join::join_all;
 use crate::base::key::Key;
 use crate::base::loss::Loss;
 use crate::hold::hold::HoldState;
@@ -244,7 +243,8 @@ impl Guard {
     /// of `tokio-postgres` or, with the feature `sqlx-09` or `sqlx`, of sqlx.
     ///
     /// ```no_run
-    /// # async fn example(client: &tenure::Client, database: &mut tokio_postgres::Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// # async fn example(client: &tenure::Client, database: &mut tokio_postgres::Client)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
     /// let guard = client.lock("account-7").await?;
     /// let mut transaction = database.transaction().await?;
     /// guard.verify(&mut transaction).await?;

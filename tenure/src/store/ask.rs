@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{BoxFuture, FutureExt};
+use futures_util::future::BoxFuture;
 
 use crate::base::error::Result;
 use crate::base::key::Key;
@@ -98,7 +98,7 @@ pub(crate) fn read_or_write<'a, T: Send + 'static>(
     limit: Duration,
     operation: impl for<'b> Fn(&'b dyn Store, &'b Key) -> BoxFuture<'b, Result<T>> + Send + Sync + 'static,
 ) -> BoxFuture<'a, Result<T>> {
-    answer_to(store, purpose, Some(key), limit, sender_of(key.clone(), Arc::new(operation)))
+    answer_to(store, purpose, key, limit, sender_of(key.clone(), Arc::new(operation)))
 }
 
 /// A late answer may be awaited after the call has ended, so each future owns its key and operation.
@@ -114,11 +114,11 @@ fn sender_of<T: 'static>(key: Key, operation: Operation<T>) -> Sender<T> {
 fn answer_to<'a, T: Send + 'static>(
     store: &'a Arc<ClientStore>,
     purpose: Purpose,
-    key: Option<&'a Key>,
+    key: &'a Key,
     limit: Duration,
     send: Sender<T>,
 ) -> BoxFuture<'a, Result<T>> {
-    Box::pin(async move { Ok(one_attempt(store, purpose, key, limit, send).await?.value) })
+    Box::pin(async move { Ok(one_attempt(store, purpose, Some(key), limit, send).await?.value) })
 }
 
 /// Lists names, or reads many records. That may take [several times](LISTING_LIMIT_FACTOR) as long as `limit`.
@@ -132,7 +132,8 @@ where
     F: Future<Output = Result<T>> + Send + 'static,
 {
     // Our limit covers only the whole listing, so the store has to limit each round trip.
-    let send = move |inner| under_limits_of_store(list_from(inner)).boxed();
+    let send = move |inner| under_limits_of_store(list_from(inner));
     let no_key = None;
-    answer_to(store, Purpose::Listing, no_key, LISTING_LIMIT_FACTOR * limit, Box::new(send)).await
+    let answer = one_attempt(store, Purpose::Listing, no_key, LISTING_LIMIT_FACTOR * limit, send).await?;
+    Ok(answer.value)
 }

@@ -283,7 +283,7 @@ impl<'a> Slot<'a> {
 
         let Some(state) = State::read(&self.plan.client, &self.plan.key).await? else { return Ok(()) };
         // We only need the gaps that this records, and not its decision.
-        Box::pin(latest.decide_and_record_gaps(&state)).await?;
+        latest.decide_and_record_gaps(&state).await?;
         Ok(())
     }
 

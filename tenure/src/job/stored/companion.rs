@@ -212,6 +212,8 @@ pub(in crate::job) fn data_of<T: DeserializeOwned>(note: &Note) -> Option<T> {
 }
 
 fn read_note<'a>(client: &'a Client, key: &'a Key, purpose: ReadFor) -> BoxFuture<'a, Result<Option<Note>>> {
+    // In a store of several nodes, an earlier write may have reached only some of them. `get` completes that write,
+    // so it needs the right to write. `peek` never writes, but a later read may then return an older note.
     match purpose {
         ReadFor::Decision => with_notes(client, key, |notes, key| notes.get(key)),
         ReadFor::Display => with_notes(client, key, |notes, key| notes.peek(key)),
@@ -221,8 +223,6 @@ fn read_note<'a>(client: &'a Client, key: &'a Key, purpose: ReadFor) -> BoxFutur
 impl<T: Default + Serialize + DeserializeOwned> Companion<T> {
     pub(in crate::job) async fn read(client: &Client, job: &Key, part: Part, purpose: ReadFor) -> Result<Self> {
         let key = part.key(job);
-        // In a store of several nodes, an earlier write may have reached only some of them. `get` completes that write,
-        // so it needs the right to write. `peek` never writes, but a later read may then return an older note.
         let note = read_note(client, &key, purpose).await?;
 
         let mut companion = Self { key, version: 0, data: T::default(), is_damaged: false };

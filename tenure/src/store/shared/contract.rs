@@ -4,6 +4,7 @@ use std::fmt::Debug;
 use std::sync::Weak;
 
 use async_trait::async_trait;
+use futures_util::future::join_all;
 
 use super::commit::CommitStore;
 use super::notes::NoteStore;
@@ -13,7 +14,6 @@ use super::notifications::{HoldListener, Watch};
 use super::properties::Properties;
 use crate::base::error::Result;
 use crate::base::health::NodeHealth;
-use crate::base::join::join_all;
 use crate::base::key::Key;
 use crate::record::{Micros, Notification, Op, Record, Reply, RequestId};
 

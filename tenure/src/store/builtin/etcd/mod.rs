@@ -191,9 +191,9 @@ impl Store for Etcd {
         let op = op.clone();
         let work = async move {
             let operation = Operation::new(&connection, &inbox, &key).await?;
-            operation.apply(&op).boxed().await
+            operation.apply(&op).await
         };
-        self.0.connection.executor.run(Box::pin(work)).await
+        self.0.connection.executor.run(work.boxed()).await
     }
 
     async fn read(&self, key: &Key) -> Result<Snapshot> {

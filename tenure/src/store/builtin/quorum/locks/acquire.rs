@@ -20,7 +20,6 @@ use crate::base::backoff::Backoff;
 use crate::base::error::{Error, Result, invalid};
 use crate::base::join::join_all;
 use crate::base::key::Key;
-use crate::base::sort;
 use crate::record::{Acquire, Inbox, Micros, Op, Outcome, Refusal, Reply, micros};
 use crate::store::builtin::quorum::node::error_with_reasons;
 use crate::store::builtin::quorum::{Inner, unavailable};
@@ -408,14 +407,14 @@ impl Inner {
     /// Chooses the node in whose queue clients wait: the first of the candidates that is well and has a vote. The
     /// candidates must be in order of preference, so that all clients that see the same nodes up choose the same one. A
     /// node that failed is tried again by requests that need not wait for it.
-    pub(crate) fn choose_home(&self, mut candidates: Vec<usize>) -> Option<usize> {
+    pub(crate) fn choose_home(&self, candidates: Vec<usize>) -> Option<usize> {
         let now = self.env.wall();
         let view = self.view();
         // A home grants the lock to a waiter under a fence from its own clock. If that clock is far ahead, later fences
         // would be lower once the nodes have forgotten this one. So such nodes come last.
         let has_clock_ahead = |node: &usize| view.with_clock_ahead.contains(node);
-        sort::by_key(&mut candidates, has_clock_ahead);
-        candidates.into_iter().find(|node| self.node(*node).is_well() && self.has_vote_at(*node, now))
+        let usable = candidates.into_iter().filter(|node| self.node(*node).is_well() && self.has_vote_at(*node, now));
+        usable.min_by_key(has_clock_ahead)
     }
 }
 

@@ -244,9 +244,7 @@ impl Inner {
         // compared.
         let ops = &[Op::Acquire(op_to_add_entry(OPTIONS, &self.options(&latest_view)))];
         let must_answer = latest_view.majority();
-        // Each acquisition and renewal awaits this function, but few get here. The box keeps their futures small.
-        let write_and_read_back = Box::pin(self.ask_all(&must_answer, |store| apply_and_read(store, ops)));
-        let snapshots = write_and_read_back.await?;
+        let snapshots = self.ask_all(&must_answer, |store| apply_and_read(store, ops)).await?;
 
         let agreement = self.compare_options(&latest_view, &snapshots);
         self.adopt_view(View { options_agreement: agreement.clone(), ..View::clone(&latest_view) });

@@ -23,6 +23,7 @@ pub(crate) trait Transport: Send + Sync {
 
     /// The same for commands that only a master may carry out.
     fn write(&self, commands: &[Cmd]) -> impl Future<Output = Result<Vec<Value>>> + Send {
+        // The result cannot name the one lifetime that `send` has for both references.
         async { self.send(commands).await }
     }
 
