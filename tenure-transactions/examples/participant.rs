@@ -1,6 +1,7 @@
 //! A participant of your own: a folder in which files appear when a transaction commits.
 //!
-//! Run it with `cargo run -p tenure-transactions --example participant`. `tests/participants` runs the conformance test on it.
+//! Run it with `cargo run -p tenure-transactions --features sqlite --example participant`.
+//! `tests/participants` runs the conformance test on it.
 //!
 //! ```text
 //!   folder/report.txt           a committed file

@@ -3,6 +3,8 @@
 //! ```sh
 //! cargo run -p tenure --example job -- redis://127.0.0.1
 //! ```
+//!
+//! Without the URL, it runs alone and needs no server.
 
 use std::time::Duration;
 

@@ -3,6 +3,8 @@
 //! ```sh
 //! cargo run -p tenure --example leader -- redis://127.0.0.1
 //! ```
+//!
+//! Without the URL, it runs alone and needs no server.
 
 #![allow(clippy::disallowed_methods, reason = "an example uses tokio's time and tasks")]
 
