@@ -11,7 +11,8 @@ async fn with_both_locks(
     work: impl AsyncFnOnce(&tokio_postgres::Transaction<'_>) -> Result<(), tenure::WorkError>,
 ) -> Result<(), tenure::WorkError> {
     let guard = client.lock("billing").await?;
-    let mut transaction = database.transaction().await?;
+    let level = tokio_postgres::IsolationLevel::ReadCommitted;
+    let mut transaction = database.build_transaction().isolation_level(level).start().await?;
     transaction.execute("SELECT pg_advisory_xact_lock(42)", &[]).await?; // the second deployment removes this line
     guard.verify(&mut transaction).await?;
 
@@ -30,6 +31,11 @@ async fn new_gets_in(new: &Client) -> bool {
     let Some(guard) = new.lock("billing").try_lock().await.unwrap() else { return false };
     guard.release().await.unwrap();
     true
+}
+
+async fn until_one_waits(old: &tokio_postgres::Client) {
+    let waiters = "SELECT FROM pg_locks WHERE locktype = 'advisory' AND NOT granted";
+    until("it waits for the advisory lock", async || old.execute(waiters, &[]).await.unwrap() == 1).await;
 }
 
 async fn must_not_begin(_: &tokio_postgres::Transaction<'_>) -> Result<(), WorkError> {
@@ -71,8 +77,7 @@ async fn no_work_begins_if_the_lock_was_lost_in_the_wait_for_an_old_instance() {
     old.batch_execute("SELECT pg_advisory_lock(42)").await.unwrap();
 
     let break_and_unlock = async {
-        let waiters = "SELECT FROM pg_locks WHERE locktype = 'advisory' AND NOT granted";
-        until("it waits for the advisory lock", async || old.execute(waiters, &[]).await.unwrap() == 1).await;
+        until_one_waits(&old).await;
         between.break_lock("billing").await.unwrap();
         old.batch_execute("SELECT pg_advisory_unlock(42)").await.unwrap();
     };
@@ -81,6 +86,27 @@ async fn no_work_begins_if_the_lock_was_lost_in_the_wait_for_an_old_instance() {
 
     assert!(error.downcast_ref().is_some_and(tenure::Error::is_lost), "{error}");
     until("the advisory lock is released", async || old_gets_in(&old).await).await;
+}
+
+#[tokio::test]
+async fn the_work_sees_what_an_old_instance_wrote_during_the_wait() {
+    let server = server();
+    let old = database(&server).await;
+    let between = client(&server).await;
+    let mut connection = database(&server).await;
+    connection.batch_execute("SET default_transaction_isolation = 'repeatable read'").await.unwrap();
+    old.batch_execute("CREATE TABLE bill (id int); SELECT pg_advisory_lock(42)").await.unwrap();
+
+    let bill_and_unlock = async {
+        until_one_waits(&old).await;
+        old.batch_execute("INSERT INTO bill VALUES (1)").await.unwrap();
+        old.batch_execute("SELECT pg_advisory_unlock(42)").await.unwrap();
+    };
+    let work = with_both_locks(&between, &mut connection, async |transaction| {
+        assert_eq!(transaction.execute("SELECT FROM bill", &[]).await?, 1);
+        Ok(())
+    });
+    within(async { tokio::join!(work, bill_and_unlock) }).await.0.unwrap();
 }
 
 #[test]
