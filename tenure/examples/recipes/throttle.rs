@@ -25,20 +25,20 @@ pub(crate) async fn show(store: &Arc<dyn Store>) -> Result<()> {
         sent.fetch_add(1, SeqCst);
     };
 
-    let hour = Duration::from_secs(3600);
-    try_join_all((0..10).map(|call| remind(&machines[call % 2], 1, hour, &send))).await?;
+    let minute = Duration::from_secs(60);
+    try_join_all((0..10).map(|call| remind(&machines[call % 2], 1, minute, &send))).await?;
     machines[0].close().await;
     machines[1].close().await;
 
     let restarted = Client::builder(store.clone()).build()?;
-    remind(&restarted, 1, hour, &send).await?;
+    remind(&restarted, 1, minute, &send).await?;
     assert_eq!(sent.swap(0, SeqCst), 1, "neither another machine nor a restart begins a new period");
 
     let period = Duration::from_secs(2);
     remind(&restarted, 2, period, &send).await?;
     // This waits until the lease has expired.
     restarted.lock("reminder-2").await?.release().await?;
-    remind(&restarted, 2, hour, &send).await?;
+    remind(&restarted, 2, minute, &send).await?;
     assert_eq!(sent.load(SeqCst), 2, "the next period has a reminder of its own");
 
     // The leases would outlast this program, and hold back the reminders of its next run.
