@@ -190,7 +190,7 @@ impl Job {
     /// How long [`run_once`](Self::run_once) waits for the store and for the lock: one period by default.
     ///
     /// **It does not limit a run**, as [`max_hold`](Self::max_hold) does. All other methods ignore it. Those that keep
-    /// the schedule warn of that, unless the job has a `max_hold` of its own.
+    /// the schedule warn of that, unless the job has a `max_hold`.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = Some(timeout);
         self
@@ -577,8 +577,7 @@ impl Job {
 
     fn build_for_schedule(&self) -> Result<(Plan, Lock)> {
         // A job with both limits has not mistaken one for the other, and may also serve `run_once`.
-        let has_own_max_hold = self.max_hold != self.client.options.max_hold;
-        if self.timeout.is_some() && !has_own_max_hold {
+        if self.timeout.is_some() && self.max_hold.is_none() {
             tracing::warn!(
                 lock = self.name.as_ref(),
                 "the job's `timeout` is ignored, because it only limits the wait of `run_once`. To stop a run that \

@@ -128,7 +128,7 @@ async fn the_defaults_of_a_client_and_options_in_use_cause_no_warning() -> Resul
 
     let job = client.job("job").every(secs(60)).timeout(secs(5));
     let _outcome = job.run_once(work).await?;
-    job.max_hold(secs(30)).run_until(sleep(100), work).await?;
+    job.max_hold(secs(600)).run_until(sleep(100), work).await?;
 
     assert_eq!(warnings.take(), [""; 0]);
     Ok(())
