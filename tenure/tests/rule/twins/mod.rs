@@ -5,8 +5,6 @@
 //! of an earlier release carries out some of the operations.
 //!
 //! `TENURE_SEED` selects other operations, and `TENURE_OPS` is their number.
-//!
-//! Tier: ci, weight 4.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,8 +19,10 @@ use tenure::record::{
 };
 
 mod draw;
+mod oracle;
 
 #[test]
+#[ignore = "ci, weight 4"]
 fn the_script_answers_publishes_and_stores_the_same_as_the_rule() {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     let seed = number("TENURE_SEED").unwrap_or(0);
@@ -79,17 +79,13 @@ impl Twins {
             let source = [include_str!("server.lua"), source].concat();
             redis::cmd("SCRIPT").arg("LOAD").arg(source).query(&mut server).unwrap()
         };
-        let small_crowds = |source: &str| {
-            assert!(source.contains("CROWD = 16") && source.contains("32, 64, 2 ^ 53"));
-            source.replace("CROWD = 16", "CROWD = 2").replace("32, 64, 2 ^ 53", "32, 4, 2 ^ 53")
-        };
         let sources = [
             script::LOCK.source,
             include_str!("../../redis/released/b513435.lua"),
             include_str!("../../redis/released/5b34e3f.lua"),
         ];
         let scripts = sources.map(|source| match source.contains("CROWD") {
-            true => [load(source), load(&small_crowds(source))],
+            true => [load(source), load(&with_small_crowds(source))],
             false => [load(source), load(source)],
         });
         let (rng, now) = (StdRng::seed_from_u64(seed), 1_700_000_000_000_000);
@@ -250,6 +246,17 @@ impl Twins {
             _ => {}
         }
     }
+}
+
+/// The script with crowds from three entries on, and with four rows in a page of their index.
+fn with_small_crowds(source: &str) -> String {
+    let source = replace_once(source, "CROWD = 16\n", "CROWD = 2\n");
+    replace_once(&source, " 64, 2 ^ 53\n", " 4, 2 ^ 53\n")
+}
+
+fn replace_once(source: &str, old: &str, new: &str) -> String {
+    assert_eq!(source.matches(old).count(), 1, "the script must contain {old:?} once");
+    source.replace(old, new)
 }
 
 /// A hold that is alone expires with its key, which lives for up to a millisecond longer.
