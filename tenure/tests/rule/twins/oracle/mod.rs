@@ -96,7 +96,7 @@ impl Scripts {
         };
 
         let old_small = replace_once(&with_small_crowds(OLD_LOCK), ">= 10000 ", ">= 12 ");
-        let new_small = replace_once(&with_small_crowds(LOCK.source), ">= 10000 ", ">= 12 ");
+        let new_small = replace_once(&with_small_crowds(LOCK.source), "REQUESTS = 10000\n", "REQUESTS = 12\n");
         Self {
             lock: load(OLD_LOCK, LOCK.source),
             commit: load(OLD_COMMIT, COMMIT.source),

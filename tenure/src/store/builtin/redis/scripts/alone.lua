@@ -1,36 +1,45 @@
--- The first part of the script for locks: it reads the key, and answers a holder that is alone. `record.lua`, `crowd.lua`,
--- `legacy.lua` and `lock.lua` follow. They come later because Lua would create their functions in each call.
+-- A shortcut for an exclusive holder without waiters, whose value begins with its id: see `read.lua`. It comes before
+-- all functions, because Lua would create them in each call.
 --
---   KEYS   the lock, and the clocks for fences
---   ARGV   acquire  id  fence  ttl  inbox  meta  queue_ttl  permits  limit  owner  owner_limit  retention
---          renew    id  fence  ttl
---          release  id  fence  tombstone
---          and at last 'whole', if this user may not call GETRANGE and SETRANGE
---
--- Times are in microseconds, but in milliseconds in ARGV. A fence has the form of the clock: 'milliseconds-number'. While a
--- cluster moves the slot, operations come without a clock. Then nobody new is granted the lock.
+-- Takes   arguments.lua   key, has_ranges, ttl_ms, NO_FENCE, arg_*
+-- Gives   value, PREFIX_SIZE
 
-local call = redis.call
-local op, id, ms, has_ranges = ARGV[1], ARGV[2], tonumber(ARGV[4]), ARGV[#ARGV] ~= 'whole'
-local text = has_ranges and redis.pcall('GETRANGE', KEYS[1], '0', '511') or redis.pcall('GET', KEYS[1])
+-- A crowd is too large to read whole, but this prefix includes the head of its index. The offset is a text, because
+-- Redis is slow to format a number.
+local PREFIX_SIZE, PREFIX_LAST = 512, '511'
 
-if type(text) == 'string' then
-  if op == 'release' and ms == 0 and ARGV[3] == '0-0' and string.find(text, id .. ' ', 1, true) == 1 then
-    return call('DEL', KEYS[1])
-  elseif op == 'renew' and string.find(text, id .. ' ' .. ARGV[3] .. ' ', 1, true) == 1 then
-    ms = math.max(call('PTTL', KEYS[1]), ms)
-    call('PEXPIRE', KEYS[1], ms)
-    return ms
-  elseif op == 'acquire' and ARGV[3] == '0-0' and ARGV[12] == '0' and string.find(text, id .. ' ', 1, true) == 1 then
-    -- The waiter confirms its grant.
-    local fence_ms, number = string.match(text, '^(%d+)%-(%d+) ', #id + 2)
+-- The key's value or its prefix. If the key has another type, this is the server's error, a table.
+local value
+if has_ranges then value = redis.pcall('GETRANGE', key, '0', PREFIX_LAST) end
+if not value then value = redis.pcall('GET', key) end
+
+if type(value) == 'string' and string.find(value, arg_id .. ' ', 1, true) == 1 then
+  if arg_name == 'release' and ttl_ms == 0 and arg_fence == NO_FENCE then return redis.call('DEL', key) end
+
+  local fence_at = #arg_id + #' ' + 1
+  if arg_name == 'renew' and string.find(value, arg_fence .. ' ', fence_at, true) == fence_at then
+    local left_ms = math.max(redis.call('PTTL', key), ttl_ms)
+    redis.call('PEXPIRE', key, left_ms)
+    return left_ms
+  end
+
+  -- A waiter confirms its grant.
+  if arg_name == 'acquire' and arg_fence == NO_FENCE and arg_retention == '0' then
+    local fence_ms, number = string.match(value, '^(%d+)%-(%d+) ', fence_at)
     if number then
-      local time, left = call('TIME'), call('PTTL', KEYS[1])
-      -- It always writes: a replica must refuse this, and WAIT only asks the replicas for the connection's last write.
-      call('PEXPIRE', KEYS[1], left > ms and left or ARGV[4])
+      local time = redis.call('TIME')
       local now = time[1] * 1000000 + time[2]
+      local left_ms = redis.call('PTTL', key)
+
+      -- It always writes: a replica must refuse this, and WAIT only asks the replicas for the connection's last write.
+      if left_ms > ttl_ms then
+        redis.call('PEXPIRE', key, left_ms)
+      else
+        redis.call('PEXPIRE', key, arg_ttl)
+      end
+
       -- A key lives until the end of its last millisecond.
-      local ends = math.max(now + ms * 1000, now - now % 1000 + (left + 1) * 1000)
+      local ends = math.max(now + ttl_ms * 1000, now - now % 1000 + (left_ms + 1) * 1000)
       return { 'held', fence_ms * 1000 + number, ends, 0, now }
     end
   end

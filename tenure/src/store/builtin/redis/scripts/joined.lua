@@ -1,45 +1,83 @@
 
--- The last part of the script for locks. The parts before it are the function `apply`, which carries out one operation. This
--- part carries out several renewals and releases in their order. `connection/join.rs` makes such calls.
+-- The entry of the script for locks. It carries out one operation, or a batch of renewals and releases in their order.
+-- `connection/join.rs` makes the batches.
+--
+-- Takes   apply, the function that all other fragments form
 --
 --   KEYS   the locks, and the clocks that they share
 --   ARGV   joined  count  a head for each lock  a ttl for each renewal
 --
--- The head is the beginning of the lock's value if its holder is alone: 'id ' for a release, and 'id fence ' for a renewal. Each
--- lock gets the answer of `apply`, or an error as a string, because some clients take an error in an array for that of the call.
+-- The head is the beginning of the lock's value if its holder is alone: 'id ' for a release, and 'id fence ' for a
+-- renewal. Each lock gets the reply of `apply`, or an error as a string, because some clients take an error in an array
+-- for that of the call.
 
 if ARGV[1] ~= 'joined' then return apply(KEYS, ARGV) end
 
-local keys, args, try, find = KEYS, ARGV, redis.pcall, string.find
-local count, answers = tonumber(args[2]), {}
--- Redis 7.0 added both this function and the option GT.
-local has_gt, last_ttl = redis.acl_check_cmd, count + 2
+local ID_SIZE = #'t:' + 32
+-- The offsets of the last bytes of 'id ' and 'id 1700000000000-999 '. Redis is slow to format a number.
+local RELEASE_HEAD_LAST, RENEWAL_HEAD_LAST = '34', '52'
+local NO_KEY = -2
 
+-- Locals are faster than globals.
+local keys, args, try_call, find = KEYS, ARGV, redis.pcall, string.find
+-- Redis 7.0 added both this function and the option GT.
+local has_gt = redis.acl_check_cmd
+
+local count = tonumber(args[2])
+local next_ttl_at = 2 + count + 1
+local replies = {}
 for n = 1, count do
-  local lock, head, ttl = keys[n], args[n + 2], nil
-  if #head == 35 then
-    if try('GETRANGE', lock, '0', '34') == head and try('DEL', lock) == 1 then answers[n] = 1 end
-  else
-    last_ttl = last_ttl + 1
-    ttl = args[last_ttl]
-    local text = has_gt and try('GETRANGE', lock, '0', '52')
-    if type(text) == 'string' and find(text, head, 1, true) == 1 and try('PEXPIRE', lock, ttl, 'GT') == 1 then answers[n] = ttl + 0 end
+  local key, head = keys[n], args[2 + n]
+  local is_release = #head == ID_SIZE + #' '
+  local ttl_ms
+  if not is_release then
+    ttl_ms = args[next_ttl_at]
+    next_ttl_at = next_ttl_at + 1
   end
-  if not answers[n] and n > 1 and try('PTTL', lock) == -2 then
+
+  -- The shortcuts of `alone.lua`.
+  local reply
+  if is_release then
+    local is_alone = try_call('GETRANGE', key, '0', RELEASE_HEAD_LAST) == head
+    if is_alone and try_call('DEL', key) == 1 then reply = 1 end
+  elseif has_gt then
+    local prefix = try_call('GETRANGE', key, '0', RENEWAL_HEAD_LAST)
+    local is_alone = type(prefix) == 'string' and find(prefix, head, 1, true) == 1
+    if is_alone and try_call('PEXPIRE', key, ttl_ms, 'GT') == 1 then reply = ttl_ms + 0 end
+  end
+
+  if reply then
+    replies[n] = reply
+  elseif n > 1 and try_call('PTTL', key) == NO_KEY then
     -- A proxy may have sent the call to the shard of its first key. The client sends this operation again, alone.
-    answers[n] = false
-  elseif not answers[n] then
-    local op = { ttl and 'renew' or 'release', string.sub(head, 1, 34), ttl and string.sub(head, 36, -2) or '0-0', ttl or '0' }
-    local is_done, answer = pcall(apply, { lock, keys[count + 1], keys[count + 2] }, op)
-    local failure = type(answer) == 'table' and answer.err or not is_done and tostring(answer)
+    replies[n] = false
+  else
+    local id = string.sub(head, 1, ID_SIZE)
+    local op
+    if is_release then
+      op = { 'release', id, '0-0', '0' }
+    else
+      local fence = string.sub(head, ID_SIZE + #' ' + 1, #head - #' ')
+      op = { 'renew', id, fence, ttl_ms }
+    end
+    local is_done, result = pcall(apply, { key, keys[count + 1], keys[count + 2] }, op)
+
+    local failure
+    if type(result) == 'table' and result.err then
+      failure = result.err
+    elseif not is_done then
+      failure = tostring(result)
+    end
+
     if failure then
       -- Before 7.0, Redis puts the line of the script before the code of an error.
       failure = string.gsub(failure, '^.*user_script: ?%d+: %-?', '')
       -- A replica has changed none of the locks, and the client has to leave it.
       if find(failure, '^READONLY ') then return { err = failure } end
-      answer = (find(failure, '^%u%u+ ') and '' or 'ERR ') .. failure .. ' (in the script)'
+      if not find(failure, '^%u%u+ ') then failure = 'ERR ' .. failure end
+      result = failure .. ' (in the script)'
     end
-    answers[n] = answer
+    replies[n] = result
   end
 end
-return answers
+return replies

@@ -1,8 +1,18 @@
 //! The sources of the Lua scripts, and their SHA-1 hashes for `EVALSHA`. `locks/` has the arguments and answers.
 //!
-//! The script for locks is `alone.lua`, then `record.lua`, `crowd.lua` and `legacy.lua`, which read and write records,
-//! and then the rule in `lock.lua`. Together they are one function, which `joined.lua` calls for one operation or for several.
-//! The other scripts are named after their job.
+//! The script for locks consists of these fragments, in this order. They share one scope, so each says at its top what
+//! it takes from the others.
+//!
+//! | fragment | job |
+//! | --- | --- |
+//! | `arguments.lua` | names the arguments |
+//! | `alone.lua` | answers an exclusive holder without waiters |
+//! | `record.lua`, `crowd.lua`, `legacy.lua` | the record in memory, and its stored forms |
+//! | `clock.lua` | the clocks for fences |
+//! | `read.lua` | reads the operation and the record |
+//! | `lock.lua` | **the rule**, to be read beside `record/rule.rs` |
+//! | `write.lua` | stores the record, and notifies |
+//! | `joined.lua` | calls all of the above as one function, for one operation or for a batch |
 
 #![allow(unreachable_pub, reason = "tests and benchmarks reach the scripts through the `internals` feature")]
 
@@ -48,7 +58,7 @@ impl Script {
     }
 }
 
-/// The parts of a script that read and write records.
+/// The fragments that read and write records.
 macro_rules! records {
     () => {
         concat!(include_str!("record.lua"), include_str!("crowd.lua"), include_str!("legacy.lua"))
@@ -59,9 +69,13 @@ macro_rules! records {
 pub static LOCK: LazyLock<Script> = LazyLock::new(|| {
     Script::new(concat!(
         "local function apply(KEYS, ARGV) ",
+        include_str!("arguments.lua"),
         include_str!("alone.lua"),
         records!(),
+        include_str!("clock.lua"),
+        include_str!("read.lua"),
         include_str!("lock.lua"),
+        include_str!("write.lua"),
         "end\n",
         include_str!("joined.lua")
     ))
@@ -74,7 +88,7 @@ pub static COMMIT: LazyLock<Script> =
 /// Raises a note.
 pub(super) static NOTE: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("note.lua")));
 
-/// Checks the user's rights.
+/// Checks the user's permissions.
 pub(super) static PROBE: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("probe.lua")));
 
 /// Returns the outcome of a transaction, or rolls it back.
@@ -100,13 +114,14 @@ impl<'a> ScriptCalls<'a> {
 
     /// Plain commands that are to take the same way to the master as the calls of a script.
     pub(super) fn without_script(commands: &'a [Cmd]) -> Self {
-        // A script is only loaded when the server misses it, which never happens for a plain command. So any script will do.
+        // A script is only loaded when the server misses it, which never happens for a plain command. So any script
+        // will do.
         Self::new(&LOCK, commands)
     }
 }
 
-/// Sends the calls, and returns their replies. A reply may say that the server lacks the script, and so has not run that call. We then
-/// load the script and repeat the call, or repeat it with the text of the script.
+/// Sends the calls, and returns their replies. A reply may say that the server lacks the script, and so has not run
+/// that call. We then load the script and repeat the call, or repeat it with the text of the script.
 ///
 /// # Errors
 ///
@@ -120,27 +135,29 @@ pub(super) async fn run(transport: &impl Transport, calls: ScriptCalls<'_>) -> R
     if !replies.iter().any(is_script_missing) {
         return Ok(replies);
     }
+
     // Loading is rare and its future is large. The box keeps it out of the future of each operation.
     let result_of_repeat = Box::pin(load_and_repeat(transport, calls, &mut replies)).await;
+
     // The slice leaves out the reply to `WAIT`.
     let has_run_some = replies[..calls.commands.len()].iter().any(|reply| !is_script_missing(reply));
     match result_of_repeat {
         Ok(()) => Ok(replies),
-        // The repeat has failed, but the server has already run some of the calls. The caller must learn that an operation may have had
-        // an effect, and only the kind `NoReply` says that.
+        // Only the kind `NoReply` tells the caller that an operation may have had an effect.
         Err(error) if has_run_some => Err(error.with_kind(ErrorKind::NoReply)),
         Err(error) => Err(error),
     }
 }
 
-/// Loads the script, and repeats the calls that lacked it, and then the `WAIT`. Their new replies replace those in `replies`.
+/// Loads the script, and repeats the calls that lacked it, and then the `WAIT`. Their new replies replace those in
+/// `replies`.
 async fn load_and_repeat(transport: &impl Transport, calls: ScriptCalls<'_>, replies: &mut [Value]) -> Result<()> {
     let ScriptCalls { script, commands, wait } = calls;
     for attempt in 1..=MAX_LOADS {
         let reply_to_load = transport.send_one(&script.load()).await.map_err(errors::no_reply_as_unavailable)?;
         let is_load_refused = matches!(reply_to_load, Value::ServerError(_));
-        // `EVAL` carries the text of the script, and so works without loading. The last attempt always uses it, because a proxy may
-        // load the script into another shard than the one that gets the call.
+        // `EVAL` carries the text of the script, and so works without loading. The last attempt always uses it, because
+        // a proxy may load the script into another shard than the one that gets the call.
         let sends_text = is_load_refused || attempt == MAX_LOADS;
 
         // `positions[n]` is the index in `replies` where the reply to `repeated[n]` belongs.
@@ -159,9 +176,8 @@ async fn load_and_repeat(transport: &impl Transport, calls: ScriptCalls<'_>, rep
 
         let new_replies = transport.write(&repeated).await?;
         for (position, new_reply) in positions.into_iter().zip(new_replies) {
-            // Users normally allow `SCRIPT LOAD` and not `EVAL`. So a refusal of `EVAL` is to be expected, and would hide why the script
-            // is missing. We report the refusal of `SCRIPT LOAD` if there was one, and otherwise keep the old reply that the script is
-            // missing.
+            // Users normally allow `SCRIPT LOAD` and not `EVAL`. So a refusal of `EVAL` is to be expected, and would
+            // hide why the script is missing.
             if !is_refusal_of_eval(&new_reply) {
                 replies[position] = new_reply;
             } else if is_load_refused {
@@ -180,7 +196,6 @@ fn is_refusal_of_eval(reply: &Value) -> bool {
     error.details().is_some_and(|detail| detail.contains("'eval'")) && !errors::may_have_run(error)
 }
 
-/// Whether the reply says that the server lacks the script.
 fn is_script_missing(value: &Value) -> bool {
     matches!(value, Value::ServerError(error) if error.kind() == Some(ServerErrorKind::NoScript))
 }

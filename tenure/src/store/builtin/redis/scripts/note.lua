@@ -3,17 +3,27 @@
 --   KEYS   the note
 --   ARGV   'n:', the version in 32 hex digits, a space and the value; whether to write the old note again, for WAIT
 
-local old, new = redis.call('GET', KEYS[1]), ARGV[1]
-if old and not string.find(old, '^n:' .. string.rep('[0-9a-f]', 32) .. ' ') then return old end
+local VERSION_DIGITS = 32
+
+local key = KEYS[1]
+local new = ARGV[1]
+local writes_again = ARGV[2] == '1'
+
+local old = redis.call('GET', key)
+if old and not string.find(old, '^n:' .. string.rep('[0-9a-f]', VERSION_DIGITS) .. ' ') then return old end
 
 -- Digit by digit: a Lua number has only 53 bits, and the order of strings depends on the server's locale.
 local function is_higher()
-  for at = 3, 34 do
+  for at = #'n:' + 1, #'n:' + VERSION_DIGITS do
     local ours, theirs = string.byte(new, at), string.byte(old, at)
     if ours ~= theirs then return ours > theirs end
   end
 end
 
-local note = old and not is_higher() and old or new
-if note ~= old or ARGV[2] == '1' then redis.call('SET', KEYS[1], note) end
-return note
+if not old or is_higher() then
+  redis.call('SET', key, new)
+  return new
+end
+
+if writes_again then redis.call('SET', key, old) end
+return old

@@ -1,18 +1,30 @@
--- Checks that this user may run the commands in ARGV, because a script that lacks a right would stop halfway. Returns 1 if the
--- user may also run the commands that only a crowd needs.
+-- Checks that this user may run the commands in ARGV, because a script that lacks a permission would stop halfway.
+-- Returns 1 if the user may also run the commands that only a crowd needs, on the key of the first command.
 
-for _, line in ipairs(redis.acl_check_cmd and ARGV or {}) do
-  local words = {}
-  for word in string.gmatch(line, '%S+') do words[#words + 1] = word end
-  local is_known, is_allowed = pcall(redis.acl_check_cmd, unpack(words))
-  if not is_known then return redis.error_reply('ERR unknown command ' .. words[1]) end
-  if not is_allowed then return redis.error_reply('NOPERM ' .. line) end
+local lines = ARGV
+
+if redis.acl_check_cmd then
+  for _, line in ipairs(lines) do
+    local words = {}
+    for word in string.gmatch(line, '%S+') do words[#words + 1] = word end
+
+    local is_known, is_allowed = pcall(redis.acl_check_cmd, unpack(words))
+    if not is_known then return redis.error_reply('ERR unknown command ' .. words[1]) end
+    if not is_allowed then return redis.error_reply('NOPERM ' .. line) end
+  end
 end
 
 local function may(command)
-  if redis.acl_check_cmd then return select(2, pcall(redis.acl_check_cmd, command, string.match(ARGV[1], ' (.*)'), 0, 0)) == true end
+  if redis.acl_check_cmd then
+    local key = string.match(lines[1], ' (.*)')
+    local _, is_allowed = pcall(redis.acl_check_cmd, command, key, 0, 0)
+    return is_allowed == true
+  end
+
   -- Before Redis 7.0 we have to try. The offset is no number, so the command changes nothing.
   local refusal = redis.pcall(command, KEYS[1] or '', '', '').err
   return not string.find(refusal, "can't run") and not string.find(refusal, 'Unknown')
 end
-return may('GETRANGE') and may('SETRANGE') and 1 or 0
+
+if may('GETRANGE') and may('SETRANGE') then return 1 end
+return 0
