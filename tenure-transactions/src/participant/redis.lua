@@ -4,10 +4,11 @@
 --   clean   the fence of the last prepare. Nothing of an older hold was staged then
 --   open    the number of shares that must not be forgotten yet
 --   sweep   the cursor at which the next prepare goes on deleting the finished shares of older holds
---   an id   the transaction's share: a letter for the state (staged, committed, rolled back), 1 if it may be forgotten, the
---           fence, a space, the work
+--   an id   the transaction's share: a letter for the state (staged, committed, rolled back), 1 if it may be forgotten,
+--           the fence, a space, the work
 --
 -- Redis does not roll a script back. So the script checks everything that can fail before it writes.
+
 local key, step, id, fence, work = KEYS[1], ARGV[1], ARGV[2], tonumber(ARGV[3]), ARGV[4]
 local WEEK = 7 * 24 * 3600 * 1000
 local LIMIT = 2 ^ 53
@@ -25,7 +26,6 @@ if share then
   state, finished, _, staged = split(share)
 end
 
--- The Redis command for an operation.
 local function command(op)
   local by = op.by and string.format('%d', op.by)
   if op.op == 'take' then return { 'DECRBY', op.key, by } end
@@ -43,15 +43,17 @@ local function whole(text)
   if number and string.format('%d', number) == text then return number end
 end
 
+local WANTED = { take = 'string', add = 'string', set = 'string', del = 'any', ['hash-set'] = 'hash',
+  ['set-add'] = 'set', push = 'list' }
+
 -- Why the operations cannot be carried out, one after another; nil if they can.
-local WANTED = { take = 'string', add = 'string', set = 'string', del = 'any', ['hash-set'] = 'hash', ['set-add'] = 'set',
-  push = 'list' }
 local function fault(ops)
   local kinds, numbers = {}, {}
   for _, op in ipairs(ops) do
     local name, want = op.key, WANTED[op.op]
     if not want then return 'no command is called ' .. tostring(op.op) end
     if not redis.acl_check_cmd(unpack(command(op))) then return 'this user may not ' .. op.op .. ' ' .. name end
+
     kinds[name] = kinds[name] or redis.call('TYPE', name).ok
     if op.op == 'del' then
       kinds[name], numbers[name] = 'none', 0
@@ -66,7 +68,7 @@ local function fault(ops)
         if number == nil then number = whole(redis.call('GET', name) or '0') end
         if not number then return name .. ' is not a whole number' end
         if op.op == 'take' and number < op.by then return name .. ' has not enough: ' .. string.format('%d', number) end
-        number = op.op == 'take' and number - op.by or number + op.by
+        if op.op == 'take' then number = number - op.by else number = number + op.by end
         if math.abs(number) >= LIMIT then return name .. ' would be too large a number' end
         numbers[name] = number
       end
@@ -84,7 +86,11 @@ end
 
 -- The hash expires a week after its last share may be forgotten, because messages can be late.
 local function open(by)
-  if redis.call('HINCRBY', key, 'open', by) > 0 then redis.call('PERSIST', key) else redis.call('PEXPIRE', key, WEEK) end
+  if redis.call('HINCRBY', key, 'open', by) > 0 then
+    redis.call('PERSIST', key)
+  else
+    redis.call('PEXPIRE', key, WEEK)
+  end
 end
 
 -- One page of the hash, and the cursor of the next. A user who may not HSCAN gets all of it.
@@ -110,7 +116,9 @@ if step == 'list' then
       found[#found + 1] = fields[i + 1]
     end
   end
-  return { is_nothing_open() and '0' or cursor, found }
+
+  if is_nothing_open() then cursor = '0' end
+  return { cursor, found }
 end
 
 if step == 'learn' then
@@ -125,6 +133,7 @@ if step == 'prepare' then
   if state == 's' or state == 'c' then return { 'prepared' } end
   if state == 'r' then return { 'rolled-back' } end
   if newest > fence then return { 'stale', string.format('%d', newest) } end
+
   local is_first_of_hold = tonumber(redis.call('HGET', key, 'clean') or '0') < fence
   local sweep = redis.call('HGET', key, 'sweep')
   local fields, cursor = {}, '0'
@@ -134,6 +143,7 @@ if step == 'prepare' then
   elseif is_first_of_hold or sweep then
     fields, cursor = page(sweep or '0', 500)
   end
+
   local old = {}
   for i = 1, #fields, 2 do
     if #fields[i] == 32 then
@@ -142,6 +152,7 @@ if step == 'prepare' then
       if older < fence and done then old[#old + 1] = fields[i] end
     end
   end
+
   local ops = cjson.decode(work)
   ops.reserve = ops.reserve or {}
   -- The commit and the rollback follow the reservation, so they are checked together with it.
@@ -152,8 +163,9 @@ if step == 'prepare' then
     local wrong = fault(both)
     if wrong then return { 'unable', wrong } end
   end
-  -- This user may lack a permission for the hash. So the share is written last there, and the data after it: a rollback takes the
-  -- data of a share for reserved.
+
+  -- This user may lack a permission for the hash. So the share is written last there, and the data after it: a
+  -- rollback takes the data of a share for reserved.
   redis.call('HSET', key, 'fence', string.format('%d', fence), 'clean', string.format('%d', fence))
   for _, gone in ipairs(old) do redis.call('HDEL', key, gone) end
   if cursor ~= '0' then
@@ -168,8 +180,10 @@ if step == 'prepare' then
 end
 
 if step == 'commit' or step == 'rollback' then
-  local letter = step == 'commit' and 'c' or 'r'
+  local letter = 'r'
+  if step == 'commit' then letter = 'c' end
   if state == letter then return { 'done' } end
+
   if state == 's' then
     local ops = cjson.decode(staged)[step] or {}
     local wrong = fault(ops)
@@ -178,8 +192,11 @@ if step == 'commit' or step == 'rollback' then
     carry_out(ops)
     return { 'done' }
   end
-  if state then return { 'heuristic', state == 'c' and 'commit' or 'roll-back' } end
+
+  if state == 'c' then return { 'heuristic', 'commit' } end
+  if state then return { 'heuristic', 'roll-back' } end
   if step == 'commit' then return { 'heuristic', 'lose' } end
+
   -- A late prepare is refused by the newer fence, or by this tombstone.
   if newest <= fence then
     put('r', '0', '')
