@@ -1,7 +1,7 @@
 -- A shortcut for an exclusive holder without waiters, whose value begins with its id: see `read.lua`. It comes before
 -- all functions, because Lua would create them in each call.
 --
--- Takes   arguments.lua   key, has_ranges, ttl_ms, NO_FENCE, arg_*
+-- Takes   arguments.lua   key, has_ranges, NO_FENCE, arg_*
 -- Gives   value, PREFIX_SIZE
 
 -- A crowd is too large to read whole, but this prefix includes the head of its index. The offset is a text, because
@@ -14,8 +14,9 @@ if has_ranges then value = redis.pcall('GETRANGE', key, '0', PREFIX_LAST) end
 if not value then value = redis.pcall('GET', key) end
 
 if type(value) == 'string' and string.find(value, arg_id .. ' ', 1, true) == 1 then
-  if arg_name == 'release' and ttl_ms == 0 and arg_fence == NO_FENCE then return redis.call('DEL', key) end
+  if arg_name == 'release' and arg_ttl == '0' and arg_fence == NO_FENCE then return redis.call('DEL', key) end
 
+  local ttl_ms = arg_ttl + 0
   local fence_at = #arg_id + #' ' + 1
   if arg_name == 'renew' and string.find(value, arg_fence .. ' ', fence_at, true) == fence_at then
     local left_ms = math.max(redis.call('PTTL', key), ttl_ms)

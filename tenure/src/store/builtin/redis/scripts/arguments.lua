@@ -25,6 +25,5 @@ if arg_name == 'acquire' then
   arg_owner, arg_owner_limit = ARGV[10], ARGV[11]
   arg_retention = ARGV[12]
 end
-local ttl_ms = tonumber(arg_ttl)
 local has_ranges = ARGV[#ARGV] ~= 'whole'
 

@@ -1,6 +1,6 @@
 -- Reads the input of the rule: the operation, the time, and the record without what has expired.
 --
--- Takes   arguments.lua   key, has_ranges, ttl_ms, NO_FENCE, arg_*
+-- Takes   arguments.lua   key, has_ranges, NO_FENCE, arg_*
 --         alone.lua       value, PREFIX_SIZE
 --         record.lua      HOLDERS, RECORD_TAG, new_record, put, unpack_record
 --         crowd.lua       is_crowd, new_index
@@ -26,16 +26,16 @@ local NO_KEY = -2
 local op
 if arg_name == 'acquire' then
   op = {
-    name = arg_name, id = arg_id, fence = 0, ttl = ttl_ms * 1000,
+    name = arg_name, id = arg_id, fence = 0, ttl = arg_ttl * 1000,
     inbox = arg_inbox, meta = arg_meta, queue_ttl = arg_queue_ttl * 1000,
     permits = arg_permits + 0, limit = arg_limit + 0,
     owner = arg_owner, owner_limit = arg_owner_limit + 0,
     retention = arg_retention * 1000,
   }
 elseif arg_name == 'renew' then
-  op = { name = arg_name, id = arg_id, fence = 0, ttl = ttl_ms * 1000 }
+  op = { name = arg_name, id = arg_id, fence = 0, ttl = arg_ttl * 1000 }
 else
-  op = { name = arg_name, id = arg_id, fence = 0, tombstone = ttl_ms * 1000 }
+  op = { name = arg_name, id = arg_id, fence = 0, tombstone = arg_ttl * 1000 }
 end
 if arg_fence ~= NO_FENCE then op.fence = parse_fence(arg_fence) end
 
