@@ -37,6 +37,19 @@ struct Lengths {
 
 /// The lengths of the first value in `bytes`; `None` if it is incomplete.
 fn measure(bytes: &[u8]) -> Option<Lengths> {
+    let (mut lengths, mut values_left) = measure_head(bytes)?;
+
+    // With recursion, a deeply nested reply would overflow the stack, which aborts the process.
+    while values_left > 0 {
+        let (head, nested_values) = measure_head(&bytes[lengths.whole..])?;
+        lengths.whole += head.whole;
+        values_left = (values_left - 1).saturating_add(nested_values);
+    }
+    Some(lengths)
+}
+
+/// The lengths of the first value without the values in it, and the number of those.
+fn measure_head(bytes: &[u8]) -> Option<(Lengths, usize)> {
     let newline_at = bytes.iter().position(|byte| *byte == b'\n')?;
     let first_line = newline_at + 1;
     // RESP2 sends the count -1 for a missing string or array.
@@ -47,7 +60,7 @@ fn measure(bytes: &[u8]) -> Option<Lengths> {
         // A string, an error, or a text with a format: the count is that of its bytes.
         (b'$' | b'!' | b'=', Some(count)) => {
             let whole = first_line + count + LINE_END.len();
-            return if bytes.len() >= whole { Some(Lengths { first_line, whole }) } else { None };
+            return if bytes.len() >= whole { Some((Lengths { first_line, whole }, 0)) } else { None };
         }
         // An array, a set, or a push.
         (b'*' | b'~' | b'>', Some(count)) => count,
@@ -58,13 +71,7 @@ fn measure(bytes: &[u8]) -> Option<Lengths> {
         // All other values, also a missing string or array, consist of their first line.
         _ => 0,
     };
-
-    let mut whole = first_line;
-    for _ in 0..nested_values {
-        let nested = measure(bytes.get(whole..)?)?;
-        whole += nested.whole;
-    }
-    Some(Lengths { first_line, whole })
+    Some((Lengths { first_line, whole: first_line }, nested_values))
 }
 
 /// The number in a line such as `:42`.
@@ -104,5 +111,12 @@ mod tests {
             let (value, length) = parse(&more).unwrap().expect(reply);
             assert_eq!((value, length), (redis::parse_redis_value(bytes).unwrap(), bytes.len()));
         }
+    }
+
+    #[test]
+    fn deep_nesting_does_not_overflow_the_stack() {
+        let open_arrays = "*1\r\n".repeat(100_000);
+        assert_eq!(parse(open_arrays.as_bytes()).unwrap(), None);
+        assert!(parse(format!("{open_arrays}:1\r\n").as_bytes()).is_err());
     }
 }
