@@ -139,3 +139,16 @@ fn option_without_secrets(option: &Pair<'_>) -> Option<String> {
 
     if option.is_secret() { None } else { Some(option.written.to_owned()) }
 }
+
+#[cfg(all(test, feature = "postgres", feature = "redis"))]
+mod tests {
+    use crate::store::Lazy;
+
+    #[test]
+    fn the_error_for_a_sqlite_url_with_a_login_has_no_password() {
+        for url in ["sqlite://al:s3cret@db/shop", "sqlite://al:s3cret?x@db", "ring:?node=sqlite://al:s3cret@db"] {
+            let error = Lazy::new(url).unwrap_err();
+            assert!(!format!("{error:?}").contains("s3cret"), "{error}");
+        }
+    }
+}

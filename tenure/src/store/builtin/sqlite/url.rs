@@ -80,7 +80,8 @@ fn decode_path(written: &str) -> Result<PathBuf> {
     // After `//`, a URL has its host. That must be empty, so a third slash has to follow.
     let encoded = match written.strip_prefix("//") {
         Some(absolute) if absolute.starts_with('/') => absolute,
-        Some(_) => return Err(invalid(format!("{url:?} names a host. Use sqlite:path or sqlite:///path"))),
+        // A password may stand before the host, so the error does not quote the URL.
+        Some(_) => return Err(invalid("the sqlite URL names a host. Use sqlite:path or sqlite:///path")),
         None => written,
     };
 
