@@ -123,6 +123,10 @@ fn user_may_be_password(url: &Url<'_>) -> bool {
 }
 
 fn has_nested_secrets(option: &Pair<'_>) -> bool {
+    // Unlike a node, `listen_url` may be invalid within a valid URL. A password may then be anywhere in it.
+    if option.name == "listen_url" && check_url(&option.value).is_err() {
+        return true;
+    }
     OPTIONS_WITH_URLS.contains(&option.name.as_str()) && has_secrets(&option.value)
 }
 
@@ -142,6 +146,7 @@ fn option_without_secrets(option: &Pair<'_>) -> Option<String> {
 
 #[cfg(all(test, feature = "postgres", feature = "redis"))]
 mod tests {
+    use super::{has_secrets, without_secrets};
     use crate::store::Lazy;
 
     #[test]
@@ -150,5 +155,17 @@ mod tests {
             let error = Lazy::new(url).unwrap_err();
             assert!(!format!("{error:?}").contains("s3cret"), "{error}");
         }
+    }
+
+    #[test]
+    fn only_a_valid_listen_url_is_shown() {
+        for invalid in ["postgres:al:s3cret@db", "postgres:/al:s3cret@db", "sqlite://al:s3cret@db"] {
+            let url = format!("postgres://pooler/shop?listen_url={invalid}");
+            assert_eq!(without_secrets(&url), "postgres://pooler/shop");
+            assert!(has_secrets(&url), "{url}");
+        }
+
+        let valid = "postgres://pooler/shop?listen_url=postgres://al@db/shop";
+        assert_eq!(without_secrets(valid), valid);
     }
 }
