@@ -168,4 +168,12 @@ mod tests {
         let valid = "postgres://pooler/shop?listen_url=postgres://al@db/shop";
         assert_eq!(without_secrets(valid), valid);
     }
+
+    #[test]
+    fn deeply_nested_urls_are_refused() {
+        for level in ["ring:?node=", "postgres://db/?listen_url="] {
+            let error = Lazy::new(&format!("{}postgres://db", level.repeat(20))).unwrap_err();
+            assert!(error.to_string().contains("fewer levels"), "{error}");
+        }
+    }
 }

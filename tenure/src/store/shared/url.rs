@@ -24,7 +24,7 @@ use crate::base::error::{Error, Result, invalid};
 
 /// The longest URL, in bytes.
 const MAX_URL_BYTES: usize = 64 * 1024;
-/// How often the URL of a node may contain further nodes.
+/// How often the URL in an option may contain further URLs.
 const MOST_LEVELS: usize = 8;
 /// Options whose value is a URL, which may have secrets of its own.
 pub(crate) const OPTIONS_WITH_URLS: [&str; 2] = ["node", "listen_url"];
@@ -275,13 +275,14 @@ impl Pair<'_> {
         names_secret && !is_only_path
     }
 
-    /// Refuses a value that has too many levels of nodes within nodes.
+    /// Refuses a value that has too many levels of URLs within URLs.
     fn check_nesting(&self) -> Result<()> {
-        // Each `?node=` in a nested URL begins a further level.
+        // Each `?node=` or `?listen_url=` in a nested URL begins a further level.
         let is_url = OPTIONS_WITH_URLS.contains(&self.name.as_str());
-        if is_url && self.value.matches("?node=").count() > MOST_LEVELS {
+        let is_too_deep = |name: &&str| self.value.matches(&format!("?{name}=")).count() > MOST_LEVELS;
+        if is_url && OPTIONS_WITH_URLS.iter().any(is_too_deep) {
             return Err(invalid(format!(
-                "the store's URL has nodes within nodes more than {MOST_LEVELS} times: use fewer levels"
+                "the store's URL has URLs within URLs more than {MOST_LEVELS} times: use fewer levels"
             )));
         }
         Ok(())
