@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::process::Command;
 
+use crate::missing::missing;
+
 const RULES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/monitoring/alerts.yml");
 /// A case lasts so many minutes, with one scrape in each.
 const MINUTES: usize = 40;
@@ -91,7 +93,8 @@ pub fn check(group: &str, cases: &[Case]) {
 }
 
 fn promtool(args: &[&str]) {
-    let output = Command::new("promtool").args(args).output().expect("promtool starts; `cargo xtask test` installs it");
+    let output =
+        Command::new("promtool").args(args).output().unwrap_or_else(|error| missing("promtool", "prometheus", error));
     let [out, errors] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
     assert!(output.status.success(), "promtool {args:?}:\n{out}{errors}");
 }

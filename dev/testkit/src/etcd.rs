@@ -7,6 +7,7 @@ use std::process::{Child, Command, Output, Stdio};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use tempfile::TempDir;
 
+use crate::missing::missing;
 use crate::redis::in_memory;
 use crate::{Certificates, eventually, free_port, watch};
 
@@ -263,7 +264,7 @@ impl Etcd {
         let endpoint = format!("--endpoints=127.0.0.1:{}", self.port);
         let mut command = Command::new("etcdctl");
         command.env("ETCDCTL_API", "3").args([&endpoint, "--dial-timeout=30s", "--command-timeout=30s"]).args(args);
-        command.output().expect("etcdctl can be started")
+        command.output().unwrap_or_else(|error| missing("etcdctl", "etcd-client", error))
     }
 
     /// Waits until the member has a leader and no alarm.
@@ -292,5 +293,5 @@ impl Drop for Etcd {
 fn launch(options: &[String]) -> Child {
     let mut command = Command::new("etcd");
     command.args(options).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    command.spawn().unwrap_or_else(|error| panic!("etcd cannot be started: {error}; `cargo xtask test` installs it"))
+    command.spawn().unwrap_or_else(|error| missing("etcd", "etcd-server", error))
 }

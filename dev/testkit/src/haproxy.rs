@@ -10,6 +10,7 @@ use std::process::{Child, Command, Stdio};
 
 use tempfile::TempDir;
 
+use crate::missing::missing;
 use crate::{Etcd, Link, eventually, free_port};
 
 /// A proxy on a free loopback port.
@@ -35,7 +36,7 @@ impl Haproxy {
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn()
-            .expect("haproxy starts; `cargo xtask test` installs it");
+            .unwrap_or_else(|error| missing("haproxy", "haproxy", error));
         let proxy = Self { port, transactions, child, _dir: dir };
         eventually("haproxy listens", || TcpStream::connect(("127.0.0.1", port)).is_ok());
         proxy

@@ -14,6 +14,7 @@ mod gateway;
 mod haproxy;
 mod kubernetes;
 mod link;
+mod missing;
 mod patience;
 mod ports;
 mod postgres;

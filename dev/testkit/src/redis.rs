@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
+use crate::missing::missing;
 use crate::patience::Patience;
 use crate::resp::value_length;
 use crate::{Clock, TIMEOUT, eventually, free_port};
@@ -281,9 +282,7 @@ fn launch(dir: &Path, port: u16, options: &[String], environment: &[(&'static st
         .stdout(log.try_clone().expect("a file handle can be cloned"))
         .stderr(log)
         .spawn()
-        .unwrap_or_else(|error| {
-            panic!("{} cannot be started: {error}; `cargo xtask test` installs it", redis_server().display())
-        });
+        .unwrap_or_else(|error| missing(redis_server().display(), "redis-server", error));
     let deadline = Instant::now() + TIMEOUT;
     while Instant::now() < deadline {
         if child.try_wait().ok().flatten().is_some() {

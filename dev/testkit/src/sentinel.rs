@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
+use crate::missing::missing;
 use crate::patience::{ONCE_BROKEN, Patience, WHILE_WHOLE};
 use crate::redis::{in_memory, redis_server, roundtrip, roundtrip_within};
 use crate::tls::Certificates;
@@ -250,7 +251,7 @@ fn launch(dir: &TempDir, port: u16, master: u16, settings: &[(&str, String)]) ->
         .stdout(log.try_clone().expect("a file handle can be cloned"))
         .stderr(log)
         .spawn()
-        .unwrap_or_else(|error| panic!("{} cannot be started: {error}", redis_server().display()));
+        .unwrap_or_else(|error| missing(redis_server().display(), "redis-server", error));
     let deadline = Instant::now() + TIMEOUT;
     while Instant::now() < deadline {
         if child.try_wait().ok().flatten().is_some() {

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use tempfile::TempDir;
 
+use crate::missing::missing;
 use crate::postgres::give;
 use crate::{Postgres, Redis, free_port};
 
@@ -69,7 +70,7 @@ impl Certificates {
     /// Runs `openssl` in the folder of the files.
     pub fn openssl(&self, args: &str) {
         let output = std::process::Command::new("openssl").args(args.split(' ')).current_dir(&self.0).output();
-        let output = output.expect("openssl can be started");
+        let output = output.unwrap_or_else(|error| missing("openssl", "openssl", error));
         assert!(output.status.success(), "openssl {args}: {}", String::from_utf8_lossy(&output.stderr));
     }
 

@@ -4,6 +4,7 @@ use std::process::{Child, Command, Stdio};
 
 use tempfile::TempDir;
 
+use crate::missing::missing;
 use crate::redis::roundtrip;
 use crate::{Redis, eventually, free_port};
 
@@ -27,7 +28,7 @@ impl Twemproxy {
             .arg(file)
             .stderr(Stdio::null())
             .spawn()
-            .expect("nutcracker starts; `cargo xtask test` installs it");
+            .unwrap_or_else(|error| missing("nutcracker", "nutcracker", error));
         let proxy = Self { port, child, _dir: dir };
         eventually("twemproxy answers", || roundtrip(port, &["PING"]).is_ok_and(|reply| reply.starts_with("+PONG")));
         proxy

@@ -8,6 +8,7 @@ use tempfile::TempDir;
 
 use super::program::{account, give};
 use super::{Postgres, watch};
+use crate::missing::missing;
 use crate::{eventually, free_port};
 
 /// A PgBouncer process, for one test. Each transaction may get another connection to the server.
@@ -46,7 +47,7 @@ impl PgBouncer {
         if let Some((uid, gid)) = account() {
             command.uid(uid).gid(gid);
         }
-        let pooler = command.spawn().expect("pgbouncer can be started; `cargo xtask test` installs it");
+        let pooler = command.spawn().unwrap_or_else(|error| missing("pgbouncer", "pgbouncer", error));
         let watchman = watch(pooler.id(), dir.path());
         eventually("pgbouncer listens", || std::net::TcpStream::connect(("127.0.0.1", port)).is_ok());
         Self { dir, port, pooler, watchman }

@@ -7,6 +7,7 @@ use std::process::Command;
 
 use rustix::process::geteuid;
 
+use crate::missing::missing;
 use crate::redis::in_memory;
 
 /// The folder with `postgres` and `initdb`: `$POSTGRES_BIN`, or one in the path, or the newest of Debian's.
@@ -27,13 +28,13 @@ pub fn postgres_bin() -> PathBuf {
         let numbered = versions.filter_map(|entry| Some((entry.file_name().to_str()?.parse::<u32>().ok()?, entry)));
         numbered.max_by_key(|(version, _)| *version).map(|(_, entry)| entry.path().join("bin"))
     };
-    in_path.or_else(debian).expect("there is no Postgres; `cargo xtask test` installs it")
+    in_path.or_else(debian).unwrap_or_else(|| missing("postgres", "postgresql", "PATH has no initdb"))
 }
 
 /// A data folder that was just made, as it is copied for each server, with the password beside it.
 pub(super) fn template() -> PathBuf {
     let version = Command::new(postgres_bin().join("postgres")).arg("--version").output();
-    let version = version.expect("postgres can be started; `cargo xtask test` installs it").stdout;
+    let version = version.unwrap_or_else(|error| missing("postgres", "postgresql", error)).stdout;
     let version: String =
         String::from_utf8_lossy(&version).chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '-' }).collect();
     let tests = std::env::current_exe().expect("this program has a path");
