@@ -9,8 +9,8 @@ use crate::passed::Passed;
 use crate::run::{command, output, read, run, target_folder};
 use crate::test::{self, Tier};
 use crate::{
-    NOT_RUN, Outcome, compat, kubernetes, layers, lint, package, peers, publish, servers, simulate, subcommands,
-    systems, tree, versions,
+    NOT_RUN, Outcome, compat, floors, hosts, kubernetes, layers, lint, package, peers, publish, servers, simulate,
+    subcommands, systems, tree, versions,
 };
 
 /// A step returns a remark about what it checked, or could not check.
@@ -41,6 +41,8 @@ const OF_A_RELEASE: &[Step] = &[
     ("features", lint::features),
     ("systems", systems::check),
     ("msrv", lint::msrv),
+    ("hosts", hosts::main),
+    ("floors", floors::main),
     ("cfg", kubernetes::kubeconfig_by_cfg),
     ("crates", publish::crates),
     ("servers", versions::main),

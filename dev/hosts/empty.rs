@@ -1,0 +1,1 @@
+//! The source of each host that only has to resolve.

@@ -1,0 +1,36 @@
+//! The step `hosts`: adds tenure to the programs in `dev/hosts`, which have their own versions and features of our
+//! dependencies. Like a user's program, they do not have our lock file.
+
+use std::process::Command;
+
+use crate::run::{cargo, errors, run, run_some_tests, target_folder};
+use crate::{Outcome, servers};
+
+const RESOLVING: [&str; 4] = ["tokio-lts", "sqlite-sqlx-08", "sqlite-sqlx-09", "tls"];
+
+/// `docs/stores/sqlite.md` says that this host does not resolve, and quotes the error.
+const CONFLICTING: &str = "sqlite-sqlx-08-uuid";
+const CONFLICT: &str = "failed to select a version for `libsqlite3-sys`";
+
+pub(crate) fn main() -> Outcome {
+    for host in RESOLVING {
+        run(&mut resolve(host))?;
+    }
+
+    let printed = errors(&mut resolve(CONFLICTING))?;
+    if !printed.contains(CONFLICT) {
+        return Err(format!(
+            "{printed}\n{CONFLICTING} does not fail with \"{CONFLICT}\". Correct docs/stores/sqlite.md"
+        ));
+    }
+
+    servers::ensure(true)?;
+    let mut tls = cargo("test --manifest-path dev/hosts/tls/Cargo.toml --target-dir");
+    run_some_tests(tls.arg(target_folder().join("hosts")))?;
+    Ok(String::new())
+}
+
+/// Takes the newest versions, even if an earlier run has left a lock file.
+fn resolve(host: &str) -> Command {
+    cargo(&format!("generate-lockfile --quiet --manifest-path dev/hosts/{host}/Cargo.toml"))
+}
