@@ -20,6 +20,9 @@ const PROGRAMS: &str = "--lib --test lock --test stores --test table --test jour
 /// These tests would starve the others in a plain `cargo test`, which knows no weights.
 const NO_CROWDS: &str = "--skip many_tasks_never_exceed_the_limit --skip processes_killed_or_stopped";
 
+/// sqlx 0.9 and our own tests need newer versions of these crates, so `dev/hosts/tls` pins their floors instead.
+const PINNED_BY_HOST: [&str; 2] = ["futures-util", "tracing"];
+
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Floor {
     name: String,
@@ -35,7 +38,7 @@ pub(crate) fn main() -> Outcome {
     write_workspace(&copy, &floors)?;
     let manifest = copy.join("Cargo.toml");
     run(cargo("generate-lockfile --quiet --manifest-path").arg(&manifest))
-        .map_err(|error| format!("{error}. If another crate needs more than one of our floors, raise that floor"))?;
+        .map_err(|error| format!("{error}. If another crate needs more than one of our floors, see PINNED_BY_HOST"))?;
 
     let test = |programs, filters: &str| {
         let mut test = cargo_test(programs);
@@ -62,6 +65,10 @@ fn floors() -> Result<BTreeSet<Floor>, String> {
             continue;
         }
         let name = dependency["name"].as_str().unwrap_or_default();
+        if PINNED_BY_HOST.contains(&name) {
+            continue;
+        }
+
         let requirement = dependency["req"].as_str().unwrap_or_default();
         let version = lowest(requirement).ok_or_else(|| {
             format!("cannot tell the lowest version of {name} {requirement}. Write it as 1.2 or ~1.2")
