@@ -95,7 +95,7 @@ local function new_index(key, record)
   -- The role and the slot for which a row stands.
   local function slot_of(n)
     for role = #record, 1, -1 do
-      if n > record[role].base then return role, n - record[role].base end
+      if role == HOLDERS or n > record[role].base then return role, n - record[role].base end
     end
   end
 
