@@ -282,7 +282,7 @@ fn join_ticks(ticks: &[&Cmd]) -> Cmd {
 /// ```
 ///
 /// If an exclusive holder is alone, the lock's value usually begins with that holder's id and fence (see
-/// `scripts/lock.lua`). The *head* of an operation is the beginning that the operation expects: `id fence ` for a
+/// `scripts/read.lua`). The *head* of an operation is the beginning that the operation expects: `id fence ` for a
 /// renewal, and `id ` for a release. The script tells a renewal from a release by the length of the head. Only renewals
 /// have a ttl.
 pub(crate) fn join_calls(calls: &[&Cmd]) -> Cmd {

@@ -1,4 +1,4 @@
-//! The script `lock.lua`: its arguments, its answers, and the records that it stores.
+//! The script for locks: its arguments, its answers, and the records that it stores.
 //!
 //! A clock's entry id, `milliseconds-number`, gives the fence `milliseconds * 1000 + number`. All times of the type
 //! `Micros` are on the server's clock.
@@ -30,7 +30,7 @@ pub fn command(lock: &str, clock: Option<&str>, op: &Op, inbox: &str) -> Cmd {
 
 /// The call of the script that carries out an operation on `lock`. Notifications to the request go to the channel
 /// `inbox`, unless that is empty. New fences come from `clocks`, so without a clock nobody new is granted the lock.
-/// `scripts/alone.lua` lists the arguments.
+/// `scripts/arguments.lua` lists the arguments.
 pub(crate) fn command_with_clocks(lock: &str, clocks: &[&str], op: &Op, inbox: &str) -> Cmd {
     let mut cmd = match op {
         Op::Acquire(_) => Cmd::with_capacity(MAX_WORDS_OF_ACQUIRE, USUAL_BYTES_OF_ACQUIRE),
@@ -171,7 +171,7 @@ pub fn read_commands(lock: &str) -> [Cmd; 3] {
 /// How the value of a full record begins: `t=`, and the first byte of a map with six fields in MessagePack.
 const RECORD_START: &[u8] = b"t=\x86";
 
-/// A record as `lock.lua` stores it.
+/// A record as `write.lua` stores it.
 #[derive(Deserialize)]
 struct Stored {
     fence: u64,

@@ -1,8 +1,12 @@
 -- The rule of `record/rule.rs`, with the same steps and names. Lua defines a function before its callers, so begin at
 -- the end, with `Record::apply`. An entry's `until` is `ends` here. "Redis only" marks what the rule in Rust lacks.
 --
+-- Storage adds three differences. Expiries are rounded up to milliseconds, a crowd knows only bounds of its expiries,
+-- and the value of a sole holder has its fence in place of `since`.
+--
 -- Takes   arguments.lua   key, has_clock
 --         record.lua      HOLDERS, QUEUE, TOMBSTONES, first, find, holds_of, put, expiries
+--         legacy.lua      record.answer_legacy
 --         clock.lua       advance_clocks, fence_from_clocks
 --         read.lua        op, now, left_ms, record
 -- Gives   reply, granted, wanted, only_change, time_to_keep
@@ -26,7 +30,8 @@ local function fits(record, owner, permits)
   return taken_by_others + permits <= record.limit
 end
 
--- Only the client of a quorum proposes a fence. Otherwise `proposed_fence` is 0.
+-- Only the client of a quorum proposes a fence. Otherwise `proposed_fence` is 0. The clocks do not learn of a proposed
+-- fence, so only a retention keeps it after the release.
 local function add_holder(record, entry, proposed_fence, now)
   local permits_of_owner, fence_of_owner = holds_of(record, entry.owner)
   if permits_of_owner >= entry.permits then
@@ -141,6 +146,7 @@ local function answer_busy(record, op, now, entry, old_entry, old_slot, is_reent
 end
 
 local function acquire(record, op, now)
+  -- `Record::MAX_REQUESTS`.
   local MAX_REQUESTS = 10000
   local old_entry, role, slot = find(record, op.id)
   if role == TOMBSTONES then return { 'released', now } end
@@ -156,7 +162,8 @@ local function acquire(record, op, now)
     end
     extend(record, holder, slot, op.ttl, now)
 
-    -- Redis only: a client that took the free lock needs another fence if it got no reply. Otherwise it ignores this.
+    -- Redis only: only the client that took the free lock knows its fence, so it needs another one if it got no reply.
+    -- Otherwise it ignores this.
     local fence = holder.fence
     if fence == 0 then fence = fence_from_clocks() end
     return { 'held', fence, holder.ends, record[QUEUE].count, now }
@@ -271,6 +278,7 @@ if op.name ~= 'acquire' and left_ms > 0 then redis.call('PEXPIRE', key, string.f
 
 -- -- Record::apply ----------------------------------------------------------------------------------------------------
 
+-- Redis only: without a clock, no waiter can get a fence.
 local granted = {}
 if has_clock then grant_waiters(record, now, granted) end
 
