@@ -184,8 +184,13 @@ fn only_the_authority_of_ssl_cert_file_or_of_the_url_is_trusted() {
 fn an_invisible_end_of_a_url_leads_to_no_other_locks() {
     let store = Store::sqlite();
     let (file, port) = (format!("sqlite:{}", store.path("locks.db").display()), testkit::free_port());
-    let etcd = format!("etcd://127.0.0.1:{port}?prefix=app");
-    for url in [format!("{file}\r"), format!("{file} "), format!("{etcd}\r"), format!("redis://127.0.0.1:{port}\n")] {
+    for url in [
+        format!("{file}\r"),
+        format!("{file} "),
+        #[cfg(feature = "etcd")]
+        format!("etcd://127.0.0.1:{port}?prefix=app\r"),
+        format!("redis://127.0.0.1:{port}\n"),
+    ] {
         let output = store.output(&["--store", &url, "run", "-n", "x", "--", "true"]);
         assert!(code(output.status) == 64 && text(&output.stderr).contains("line break"), "{url:?}: {output:?}");
     }
