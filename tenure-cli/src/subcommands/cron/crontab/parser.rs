@@ -354,7 +354,8 @@ impl Parser {
 }
 
 fn is_user(word: &str) -> bool {
-    matches!(User::from_name(word), Ok(Some(_)))
+    // The lookup may ask a directory server, which a fuzzer's input must not reach.
+    !cfg!(fuzzing) && matches!(User::from_name(word), Ok(Some(_)))
 }
 
 /// The comment above a line counts towards its length.

@@ -17,8 +17,10 @@ const SEASONS: [i64; 2] = [1_894_665_600, 1_910_304_000];
 /// The system may have only some zones. Debian 13 lacks old names such as US/Eastern, which other machines may have
 /// stored.
 pub(in crate::job) fn find(name: &str) -> Result<TimeZone> {
-    match TimeZone::get(name).or_else(|_| TimeZoneDatabase::bundled().get(name)) {
-        Ok(zone) if !zone.is_unknown() => Ok(zone),
+    // A fuzzer's input must not choose a file to open.
+    let of_system = if cfg!(fuzzing) { None } else { TimeZone::get(name).ok() };
+    match of_system.or_else(|| TimeZoneDatabase::bundled().get(name).ok()) {
+        Some(zone) if !zone.is_unknown() => Ok(zone),
         _ => {
             let shortened = format!("{name:.64}");
             Err(invalid(format!("there is no time zone {shortened:?}: give a name such as Europe/Berlin or UTC")))
