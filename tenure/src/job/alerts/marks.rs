@@ -238,7 +238,7 @@ impl Reporter {
             && let Some(duration) = run.duration
         {
             let ended = micros(run.started + duration);
-            time = time.max(ended + HEAD_START);
+            time = time.max(ended.saturating_add(HEAD_START));
         }
         time
     }
@@ -307,5 +307,15 @@ mod tests {
         let stored = r#"{"seen":[[1,2],[3,0],[4,5]],"open":[[[9,[6,7]],1,8]]}"#;
         let marks: Marks = serde_json::from_str(stored).unwrap();
         assert_eq!(serde_json::to_string(&marks).unwrap(), stored);
+    }
+
+    #[test]
+    fn a_damaged_end_of_a_run_does_not_overflow() {
+        let mut alert = alerts().remove(0);
+        alert.run.as_mut().unwrap().duration = Some(Duration::from_micros(Micros::MAX));
+        let open = Open { kind: 0, position: Position::default(), tries_begun: 0, next_try_at: 0 };
+
+        let reporter = Reporter { host: "another".to_owned(), has_failed: false };
+        assert_eq!(reporter.may_try_at(&open, &alert), Micros::MAX);
     }
 }
