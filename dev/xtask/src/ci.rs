@@ -42,6 +42,7 @@ const OF_A_RELEASE: &[Step] = &[
     ("systems", systems::check),
     ("msrv", lint::msrv),
     ("hosts", hosts::main),
+    ("fuzz", || run(&mut command("dev/fuzz/lint")).map(|()| String::new())),
     ("floors", floors::main),
     ("cfg", kubernetes::kubeconfig_by_cfg),
     ("crates", publish::crates),
