@@ -24,5 +24,5 @@ libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
 
     let secret = ticket.id().to_string();
     let shown = format!("{ticket} {ticket:?}");
-    assert!(!shown.contains(&secret) || ticket.name().contains(&secret), "{shown}");
+    assert!(!shown.contains(&secret) || format!("{:?}", ticket.name()).contains(&secret), "{shown}");
 });
