@@ -226,9 +226,22 @@ mod connections {
         redis::Client::open(url).unwrap().get_multiplexed_async_connection_with_config(&patient()).await.unwrap()
     }
 
+    /// The deadpool-redis for our lowest version of redis takes no timeouts, so this opens all connections in advance.
     pub(crate) async fn deadpool(url: String) -> Deadpool {
-        let manager = deadpool_redis::Manager::new_with_config(url, patient()).unwrap();
-        Deadpool(deadpool_redis::Pool::builder(manager).build().unwrap())
+        let manager = deadpool_redis::Manager::new(url).unwrap();
+        let pool = deadpool_redis::Pool::builder(manager).max_size(4).build().unwrap();
+
+        let mut connections = Vec::new();
+        while connections.len() < pool.status().max_size {
+            match pool.get().await {
+                Err(deadpool_redis::PoolError::Backend(error)) if error.is_timeout() => {}
+                opened => connections.push(opened.unwrap()),
+            }
+        }
+        for connection in &mut connections {
+            connection.set_response_timeout(PATIENCE);
+        }
+        Deadpool(pool)
     }
 
     #[derive(Debug)]
