@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tenure::store::Store;
 use tenure::{Client, Result};
+use tokio::sync::Barrier;
 
 /// How many videos may be encoded at the same time.
 const PERMITS: u32 = 3;
@@ -21,9 +22,17 @@ pub(crate) async fn encode(client: &Client, video: u32, encoder: impl AsyncFn(u3
 /// Two machines and twenty videos.
 pub(crate) async fn show(store: &Arc<dyn Store>) -> Result<()> {
     let machines = [Client::builder(store.clone()).build()?, Client::builder(store.clone()).build()?];
-    let (now, most, done) = (AtomicU32::new(0), AtomicU32::new(0), AtomicU32::new(0));
+    let now = AtomicU32::new(0);
+    let most = AtomicU32::new(0);
+    let done = AtomicU32::new(0);
+    let first_workers = Barrier::new(PERMITS as usize);
     let encoder = async |_: u32| {
         most.fetch_max(now.fetch_add(1, SeqCst) + 1, SeqCst);
+        // The first workers wait for each other, so that all permits are in use at once however slow the store is.
+        if done.load(SeqCst) == 0 {
+            let met = tokio::time::timeout(Duration::from_secs(60), first_workers.wait()).await;
+            met.expect("exactly as many workers as permits begin together");
+        }
         tokio::time::sleep(Duration::from_millis(20)).await;
         now.fetch_sub(1, SeqCst);
         done.fetch_add(1, SeqCst);
