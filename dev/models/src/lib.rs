@@ -26,6 +26,8 @@
 //!
 //! `cargo test -p models -- --nocapture ballot` runs one model and prints its number of states. `MODELS_VERBOSE=1` also
 //! prints each counterexample. Interchangeable nodes are sorted after each action, so their numbers may change there.
+//!
+//! Tier: ci, weight 4.
 
 #![cfg(test)]
 #![allow(clippy::disallowed_methods, reason = "how long a model took is real time")]

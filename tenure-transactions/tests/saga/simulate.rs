@@ -29,6 +29,7 @@ async fn verify(shared: &Shared, what: &str) -> tenure_transactions::saga::SagaS
 }
 
 #[test]
+#[ignore = "ci, weight 4"]
 fn whatever_fails_a_saga_is_completed_or_compensated() {
     let given = |name: &str| std::env::var(name).ok().and_then(|value| value.parse::<u64>().ok());
     let seeds = match given("TENURE_SAGA_SEED") {
