@@ -466,7 +466,7 @@ pub struct ClientBuilder {
 impl ClientBuilder {
     option_setters!();
 
-    /// What the names of all metrics begin with: `tenure` by default. It has letters, digits and `_`, and no digit
+    /// The prefix of all metric names: `tenure` by default. It has letters, digits and `_`, and no digit
     /// first.
     #[doc(alias = "metrics_prefix")]
     pub fn metrics(mut self, prefix: impl Into<String>) -> Self {

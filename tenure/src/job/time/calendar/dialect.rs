@@ -123,7 +123,7 @@ fn read_period(text: &str) -> Option<Duration> {
     duration::parse(text).ok()
 }
 
-/// What to correct in words that are meant as a name such as `@daily`, but are none of the known ones. `None` if the
+/// The advice for words that are meant as a name such as `@daily`, but are none of the known ones. `None` if the
 /// words are not meant as a name.
 fn why_wrong_name(words: &[&str]) -> Option<String> {
     let why = match *words {

@@ -1,4 +1,4 @@
-//! What a quorum stores about itself at each node: lock records with reserved names, whose holders carry JSON. Pure
+//! A quorum's own data at each node: lock records with reserved names, whose holders carry JSON. Pure
 //! values.
 //!
 //! Each holder of such a record is an *entry*. An *epoch* numbers the lists of members, and is the fence of the list's
@@ -23,7 +23,7 @@ const REMEMBERED: Duration = Duration::from_secs(60 * 86_400);
 /// because the entries themselves stay for so long.
 const RETENTION_OF_EMPTY_RECORD: Duration = Duration::from_secs(60);
 
-/// What the stored names of a ring with weights begin with. A client that knows no weights would look for locks at the
+/// The prefix of the stored names of a ring with weights. A client that knows no weights would look for locks at the
 /// wrong nodes. It cannot use these names, and stops.
 const WEIGHTED: &str = "weighted: ";
 
