@@ -203,6 +203,9 @@ pub struct Acquire {
     pub meta: Bytes,
     /// The lowest fence for this grant. A request that already holds the lock takes this fence where it is later than
     /// the last one. Zero: the store chooses.
+    ///
+    /// Only a quorum proposes a fence, always with a `retention`. A store that wraps another must change neither.
+    /// Without a retention, Redis can forget the fence, and one of 10^16 or more can block the server.
     pub fence: u64,
 }
 
