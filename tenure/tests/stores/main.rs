@@ -231,10 +231,11 @@ mod connections {
         let manager = deadpool_redis::Manager::new(url).unwrap();
         let pool = deadpool_redis::Pool::builder(manager).max_size(4).build().unwrap();
 
+        let start = std::time::Instant::now();
         let mut connections = Vec::new();
         while connections.len() < pool.status().max_size {
             match pool.get().await {
-                Err(deadpool_redis::PoolError::Backend(error)) if error.is_timeout() => {}
+                Err(deadpool_redis::PoolError::Backend(error)) if error.is_timeout() && start.elapsed() < PATIENCE => {}
                 opened => connections.push(opened.unwrap()),
             }
         }
