@@ -149,7 +149,7 @@ impl FenceTable {
     /// # Errors
     ///
     /// [`ErrorKind::Stale`] for an old fence, [`ErrorKind::Retry`] if the transaction has to run again, and
-    /// [`ErrorKind::Invalid`] without the table, the rights or a transaction. After any error, do not commit.
+    /// [`ErrorKind::Invalid`] without the table, the permissions or a transaction. After any error, do not commit.
     ///
     /// # Cancel safety
     ///

@@ -32,7 +32,7 @@ const LOADS_AT_ONCE: usize = 100;
 /// `appendonly yes`, `appendfsync always`, and no `maxmemory-policy` that evicts keys without an expiry. It checks this
 /// once. Do not change the settings later, and use an address that does not move to a replica.
 ///
-/// A user with these rights is enough, for the prefix `tenure`:
+/// A user with these permissions is enough, for the prefix `tenure`:
 ///
 /// ```text
 /// ACL SETUSER transactions on >password ~tenure:journal:* +evalsha +script|load +scan +hmget +hget +hset +del

@@ -25,7 +25,7 @@ static SCRIPT: LazyLock<RedisScript> = LazyLock::new(|| RedisScript::new(include
 /// transaction under that lock is finished. The server must write to disk before it answers (`appendonly yes`,
 /// `appendfsync always`) and must not evict keys without an expiry. This is checked once.
 ///
-/// A user needs the rights to `prefix:share:*` and to the keys of the work:
+/// A user needs permissions for `prefix:share:*` and the keys of the work:
 ///
 /// ```text
 /// ACL SETUSER shares on >password ~tenure:share:* ~account:* +evalsha +script|load +scan +hget +hgetall +hscan +hset

@@ -159,7 +159,7 @@ impl Job {
     /// How often a slot may be started, on all machines together: 1 by default, which is at most once, and up to 1,000.
     ///
     /// With more, the slot is started again after a failure or a crash. The crash may have come after the work was
-    /// done, so the work must be safe to repeat.
+    /// done, so the work must be idempotent.
     pub fn attempts(mut self, attempts: u32) -> Self {
         self.attempts = attempts;
         self

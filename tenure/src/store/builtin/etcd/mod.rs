@@ -104,8 +104,8 @@ impl Etcd {
     /// # Errors
     ///
     /// [`ErrorKind::Invalid`] for an invalid URL, and for one that names separate clusters. [`ErrorKind::Denied`] for a
-    /// wrong login or missing rights. [`ErrorKind::Unavailable`] if no server answers whose cluster has more than half
-    /// of the URL's members.
+    /// wrong login or missing permissions. [`ErrorKind::Unavailable`] if no server answers whose cluster has more than
+    /// half of the URL's members.
     ///
     /// # Cancel safety
     ///

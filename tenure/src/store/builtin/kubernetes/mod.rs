@@ -57,8 +57,8 @@ mod url;
 /// | `?token_file=FILE` | the token, which is read again as it changes |
 /// | `?ca=FILE`, `?cert=FILE&key=FILE`, `?server_name=NAME` | the authorities to trust, the client's certificate, and the name in the server's |
 ///
-/// The account needs the rights `get`, `create` and `update` on `leases`. Listings need `list`, and cleaning up also
-/// needs `delete`.
+/// The account needs the permissions `get`, `create` and `update` on `leases`. Listings need `list`, and cleaning up
+/// also needs `delete`.
 ///
 /// # Expiry
 ///

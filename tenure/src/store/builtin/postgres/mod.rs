@@ -145,7 +145,7 @@ impl Postgres {
     /// # Errors
     ///
     /// [`ErrorKind::Missing`] without the table, [`ErrorKind::Invalid`] for an invalid URL, [`ErrorKind::Denied`] for a
-    /// wrong login or missing rights, [`ErrorKind::Mismatch`] if one table for locks hides another, and
+    /// wrong login or missing permissions, [`ErrorKind::Mismatch`] if one table for locks hides another, and
     /// [`ErrorKind::Unavailable`] if the server does not answer.
     ///
     /// # Cancel safety

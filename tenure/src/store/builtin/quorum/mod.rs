@@ -121,7 +121,7 @@ const NODE_TIMEOUT: Duration = Duration::from_millis(250);
 /// long as a majority of the nodes keeps its data and remembers the lock's last fence: for `retention` after the last
 /// use. After that the clients' clocks decide, and must not differ by more.
 ///
-/// The user of a node needs the rights to `INFO` and `CONFIG GET`, besides those of [`Redis`](crate::store::Redis).
+/// The user of a node needs permissions for `INFO` and `CONFIG GET`, besides those of [`Redis`](crate::store::Redis).
 /// Without them a client counts from its own connection how long a server has been running, and the node has no vote
 /// before `longest_ttl`.
 ///

@@ -60,7 +60,7 @@ impl RedisBuilder {
         self
     }
 
-    /// Checks the server's version and the user's rights.
+    /// Checks the server's version and the user's permissions.
     ///
     /// # Errors
     ///

@@ -203,7 +203,7 @@ struct Replicas {
 }
 
 impl Redis {
-    /// Connects to the server, and checks its version and the user's rights. Of a cluster, one master that can be
+    /// Connects to the server, and checks its version and the user's permissions. Of a cluster, one master that can be
     /// reached is enough.
     ///
     /// It takes no longer than `connect_timeout` and `response_timeout` together, with Sentinels twice the former.
@@ -213,7 +213,7 @@ impl Redis {
     /// # Errors
     ///
     /// [`Invalid`](ErrorKind::Invalid) for an invalid URL, [`Unavailable`](ErrorKind::Unavailable) if the server cannot
-    /// be reached or cannot serve now, [`Denied`](ErrorKind::Denied) for a wrong login or missing rights,
+    /// be reached or cannot serve now, [`Denied`](ErrorKind::Denied) for a wrong login or missing permissions,
     /// [`Unsupported`](ErrorKind::Unsupported) for a server older than 6.0, and for a proxy that hangs up on commands
     /// that it does not know.
     ///
