@@ -214,6 +214,11 @@ enum WriteOutcome {
     CommitFailed(rusqlite::Error),
 }
 
+fn failed_commit_error(path: &Path, error: rusqlite::Error) -> Error {
+    let message = format!("{} may or may not have been written: {error}", path.display());
+    Error::with_source(ErrorKind::NoReply, message, error)
+}
+
 fn thread_ended_error(path: &Path, kind: ErrorKind) -> Error {
     Error::new(kind, format!("the thread for {} has ended unexpectedly", path.display()))
 }
@@ -270,18 +275,21 @@ impl Journal for SqliteJournal {
         match self.run_on_thread(write).await? {
             WriteOutcome::Committed { version } => Ok(Written::Done(version)),
             WriteOutcome::Conflict => Ok(Written::Conflict),
-            WriteOutcome::CommitFailed(error) => {
-                let message = format!("{} may or may not have been written: {error}", self.path.display());
-                Err(Error::with_source(ErrorKind::NoReply, message, error))
-            }
+            WriteOutcome::CommitFailed(error) => Err(failed_commit_error(&self.path, error)),
         }
     }
 
     async fn forget(&self, id: &str, expected: u64) -> Result<bool> {
         const DELETE: &str = "DELETE FROM entry WHERE id = ?1 AND version = ?2";
         let id = id.to_owned();
-        let deleted_rows =
-            self.run_on_thread(move |connection| connection.execute(DELETE, params![id, expected as i64])).await?;
+        let delete = move |connection: &mut Connection| {
+            let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
+            let deleted_rows = tx.execute(DELETE, params![id, expected as i64])?;
+            Ok((deleted_rows, tx.commit()))
+        };
+
+        let (deleted_rows, commit) = self.run_on_thread(delete).await?;
+        commit.map_err(|error| failed_commit_error(&self.path, error))?;
         Ok(deleted_rows == 1)
     }
 

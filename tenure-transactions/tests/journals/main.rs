@@ -27,6 +27,22 @@ async fn sqlite_conforms() {
 }
 
 #[tokio::test]
+async fn a_deletion_whose_commit_fails_on_sqlite_has_an_unknown_outcome() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("journal.db");
+    let journal = SqliteJournal::connect(&format!("sqlite:{}", path.display())).await.unwrap();
+    journal.write("a", None, b"", Keep::UntilForgotten).await.unwrap();
+
+    // A deferred constraint lets the statement succeed, and its commit fail.
+    let pin = "CREATE TABLE pin (id TEXT REFERENCES entry DEFERRABLE INITIALLY DEFERRED); INSERT INTO pin VALUES ('a')";
+    rusqlite::Connection::open(&path).unwrap().execute_batch(pin).unwrap();
+
+    let error = journal.forget("a", 1).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::NoReply, "{error}");
+    assert!(journal.load("a").await.unwrap().is_some());
+}
+
+#[tokio::test]
 async fn redis_conforms() {
     let server = testkit::Redis::start();
     let url = testkit::patient(&format!("{}?prefix=shop", server.url()));
