@@ -252,10 +252,19 @@ impl Steps<'_> {
 
         // An error of `work` wins over the result of the release.
         let end = end?;
-        match verdict {
-            Verdict::KeepExitCode => Ok(end),
-            Verdict::FailAsLost => Ok(End::Code(LOST)),
+        if let Verdict::FailAsLost = verdict {
+            return Ok(End::Code(LOST));
         }
+
+        // A slow write can fail after `collect_output` has stopped waiting for it.
+        if let End::Code(0) = end
+            && let Some(error) = self.cleanup.tail.as_ref().and_then(Tail::write_error)
+        {
+            return Err(
+                Failure::system("the job has succeeded, but some of its output cannot be written", error).into()
+            );
+        }
+        Ok(end)
     }
 
     /// Opens the store. The time that this takes is deducted from the wait for the lock.

@@ -29,6 +29,28 @@ fn output_that_cannot_be_written_fails_the_attempt_and_does_not_kill_the_command
 }
 
 #[test]
+#[cfg(target_os = "linux")]
+fn output_that_is_lost_after_the_result_was_recorded_fails_the_run() {
+    use std::io::Write;
+    use std::os::fd::OwnedFd;
+    use std::os::unix::net::UnixDatagram;
+
+    // Once its reader is gone, a datagram socket fails with another error than a broken pipe.
+    let (reader, full) = UnixDatagram::pair().unwrap();
+    full.set_nonblocking(true).unwrap();
+    let mut full = File::from(OwnedFd::from(full));
+    while full.write_all(b"x").is_ok() {}
+
+    let store = Store::sqlite();
+    let mut running = Running::start(run(&store, "-c", "echo lost").stdout(full));
+    eventually("the result is recorded", || job(&store)["last_run"]["result"] == "succeeded");
+    drop(reader);
+
+    eventually("it has ended", || running.child().try_wait().unwrap().is_some());
+    assert_eq!(running.code(), 71);
+}
+
+#[test]
 fn stdout_and_stderr_keep_their_order_in_a_common_file() {
     let store = Store::sqlite();
     let log = File::create(store.path("log")).unwrap();
