@@ -66,9 +66,12 @@ async fn work(order: Order) {
     let history = History::begin(&order.folder, order.process);
     let seed = |task| order.seed ^ (u64::from(order.process) << 32) ^ u64::from(task);
     let start = |task, names: &[&str], keeps| {
+        let own_name = format!("own-{}-{task}", order.process);
+        let own_lock = order.url.starts_with("etcd").then(|| locks.lock(own_name).build().expect("a lock can be made"));
         let locks = names.iter().map(|name| locks.lock(*name).build().expect("a lock can be made")).collect();
         let (who, chance) = (Who(order.process, task), Chance::new(seed(task)));
-        tokio::spawn(Task { who, count: 0, locks, resource: order.resource, chance, keeps }.work(history.clone()))
+        let task = Task { who, count: 0, locks, own_lock, resource: order.resource, chance, keeps };
+        tokio::spawn(task.work(history.clone()))
     };
     let mut tasks: Vec<_> = (0..order.tasks).map(|task| start(task, &LOCKS[..3], None)).collect();
     for task in order.tasks..order.tasks + order.candidates {
@@ -97,6 +100,9 @@ struct Task {
     who: Who,
     count: u64,
     locks: Vec<Lock>,
+    /// A lock that nobody else wants. A client of etcd only guesses that a lock is free after an uncontended one, and
+    /// the shared locks hardly ever are.
+    own_lock: Option<Lock>,
     resource: u16,
     chance: Chance,
     /// For how long it keeps each lock, if that is not left to chance.
@@ -106,6 +112,13 @@ struct Task {
 impl Task {
     async fn work(mut self, history: History) {
         while !IS_OVER.load(Relaxed) {
+            if let Some(lock) = &self.own_lock
+                && self.chance.below(4) == 0
+                && let Ok(Some(guard)) = lock.try_lock().await
+            {
+                let _ = guard.release().await;
+            }
+
             let entry = self.take_one().await;
             history.add(&entry);
             let pause = if matches!(entry.end, End::Failed(_)) { 50 } else { self.chance.below(10) };
