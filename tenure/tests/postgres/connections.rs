@@ -54,19 +54,25 @@ async fn blocked_statements_take_at_most_twice_the_size_of_the_pool() {
 
 #[tokio::test]
 async fn renewals_and_releases_pass_a_backlog_of_requests() {
-    let server = server();
+    let server = server_without_lock_timeout();
     let (store, admin) = (store(&format!("{}?pool_size=2", server.url())).await, database(&server).await);
     hold(&store, "a", 1).await;
     hold(&store, "slow", 1).await;
+
     admin.batch_execute("BEGIN; SELECT FROM tenure_lock WHERE name = 'slow' FOR UPDATE").await.unwrap();
     let (slow, op) = (key("slow"), acquire(2));
     let mut backlog: Vec<_> = (0..4).map(|_| store.apply(&slow, &op)).collect();
     assert!(backlog.iter_mut().all(|request| futures_util::FutureExt::now_or_never(request).is_none()));
+    let is_blocked = format!("SELECT count(*) > 0 {OURS} AND wait_event_type = 'Lock'");
+    until("the backlog waits for the row", async || server.psql(&is_blocked) == "t").await;
+
+    // If these waited for the backlog, the transaction would never end.
     assert!(is_held(done(&store, "a", renew(1)).await));
     done(&store, "a", release(1)).await;
     admin.batch_execute("COMMIT").await.unwrap();
+
     let replies = join_all(backlog).await;
-    assert!(replies[2..].iter().all(Result::is_ok), "they were still waiting: {replies:?}");
+    assert!(replies.iter().all(Result::is_ok), "they were still waiting: {replies:?}");
 }
 
 #[tokio::test]

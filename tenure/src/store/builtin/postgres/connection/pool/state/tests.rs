@@ -263,6 +263,24 @@ fn a_direct_connection_is_shared_until_a_statement_may_wait() {
 }
 
 #[test]
+fn a_renewal_passes_the_statements_that_wait_for_rows_and_a_quick_one_does_unless_the_server_is_slow() {
+    for (class, slowest_answer, passes) in [
+        (RENEWAL, Duration::ZERO, true),
+        (RENEWAL, SLOW, true),
+        (StatementClass::QUICK, Duration::ZERO, true),
+        (StatementClass::QUICK, SLOW, false),
+    ] {
+        let mut pool = Pool::new(2, 2);
+        pool.state.set_direct();
+        let backlog = [(); 2].map(|()| pool.reserve(StatementClass::SLOW));
+        assert_eq!(backlog.map(|ticket| pool.has(ticket)), [true, false]);
+
+        let ticket = pool.report(|state, now| state.reserve(class, slowest_answer, now));
+        assert_eq!(pool.has(ticket), passes, "{class:?} {slowest_answer:?}");
+    }
+}
+
+#[test]
 fn a_new_connection_replaces_the_doubtful_ones() {
     let (mut pool, _) = Pool::in_doubt();
     let waiter = pool.reserve(StatementClass::QUICK);
