@@ -1,7 +1,7 @@
 //! Free locks in a second on each store, near and 20 ms away, and on Redis also 1 ms away, with 1, 128 and 1,000 tasks. Each lock has a new name.
 //!
 //! The peers are the cheapest locks of each server: `SET NX` and a script that deletes the key, an `INSERT` and a `DELETE` that are
-//! pipelined over eight connections, and etcd's own mutex. Postgres and etcd write to a disk.
+//! pipelined over eight connections, and etcd's own mutex. Only Postgres writes to a disk.
 //!
 //! It also overloads each store from 40 ms away. `cargo bench --bench rates -- postgres` measures one store.
 
