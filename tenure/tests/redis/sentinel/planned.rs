@@ -26,11 +26,14 @@ async fn the_documented_steps_keep_holds_and_grant_no_lock_twice() {
         until("the replica has caught up", async || info(replica, "master_repl_offset") >= offset).await;
     }
     until("a replica is promoted", async || {
-        let is_promoted = group.nodes[1..].iter().any(|node| node.command(&["ROLE"]).contains("master"));
-        if !is_promoted {
+        // A Sentinel closes the connections of each node that it reconfigures, so a reply can be missing. That is no
+        // reason for a second failover.
+        let role = |node: &testkit::Redis| node.try_command(&["ROLE"]).unwrap_or_default();
+        let roles: Vec<String> = group.nodes[1..].iter().map(role).collect();
+        if roles.iter().all(|role| role.contains("slave")) {
             group.fail_over();
         }
-        is_promoted
+        roles.iter().any(|role| role.contains("master"))
     })
     .await;
     let error = fence(&behind, "free", 1).await.expect_err("the new master would lack this grant");
