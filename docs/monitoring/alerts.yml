@@ -1,6 +1,7 @@
 # Alerts for Prometheus, on the figures of docs/monitoring.md. Each says why it is worth waking somebody, or only worth a look.
 groups:
-  # For programs with the library.
+  # For programs with the library. The alerts for nodes, TenureStoreFailsClaims and TenureHoldOutlasted need the Cargo feature `metrics`.
+  # Without it, TenureHoldLost also fires for `max_hold`.
   - name: tenure
     rules:
       - alert: TenureHoldLost
@@ -87,8 +88,8 @@ groups:
   # For `tenure exporter`.
   - name: tenure-exporter
     rules:
-      # A target counts as an exporter if it had tenure_store_up, so the job may have any name. The second half is for a job whose
-      # last exporter is no longer among the targets.
+      # A target counts as an exporter if it had tenure_store_up in the last week, so the job may have any name. The second half is for
+      # a job whose last exporter is no longer among the targets, so it fires for a day after you remove that one.
       - alert: TenureExporterDown
         expr: >-
           group by (job, instance) (up == 0 and on (job, instance) max_over_time(tenure_store_up[1w]))
@@ -99,6 +100,9 @@ groups:
           summary: "An exporter of {{ $labels.job }} does not answer{{ with $labels.instance }} at {{ . }}{{ end }}"
           reason: Without it, no alert fires for a store that is down, or for a job that fails or is overdue.
 
+      # tenure_store_up stays 1 if SQLite or a quorum's Postgres nodes refuse writes, or if Redis is out of memory and the exporter lacks
+      # `+info`. For a quorum, refused writes only count if half of the nodes or more refuse them, even with a higher `votes=` or with
+      # other nodes down.
       - alert: TenureStoreDown
         expr: min by (instance) (tenure_store_up) == 0
         for: 2m
