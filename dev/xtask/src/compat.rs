@@ -12,10 +12,11 @@ const THIRD: &str = "5b34e3f";
 const FOURTH: &str = "982d7cc";
 const FIFTH: &str = "a8ea089";
 const SIXTH: &str = "42902af";
-const LATEST: &str = "76db978";
-const RELEASES: [&str; 7] = ["2261b23", "b513435", THIRD, FOURTH, FIFTH, SIXTH, LATEST];
+const SEVENTH: &str = "76db978";
+const LATEST: &str = "775277f";
+const RELEASES: [&str; 8] = ["2261b23", "b513435", THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, LATEST];
 /// The releases that the part `network` and the step `semver` compare this tree with.
-const COMPARED: [&str; 2] = [SIXTH, LATEST];
+const COMPARED: [&str; 2] = [SEVENTH, LATEST];
 const PARTS: [&str; 4] = ["api", "fixtures", "fleet", "network"];
 const FOLDER: &str = "target/compat";
 
@@ -92,7 +93,7 @@ fn build(release: &str) -> Result<(), String> {
     let (folder, target) = (sources(release)?, Path::new(FOLDER).join("target"));
     copy_tree(Path::new("dev/compat"), &folder.join("tenure-cli/src/bin")).map_err(failed)?;
     let programs: &[&str] =
-        if COMPARED.contains(&release) { &["tenure", "worker", "service"] } else { &["tenure", "worker"] };
+        if COMPARED.contains(&release) { &["tenure", "worker", "service", "payer"] } else { &["tenure", "worker"] };
     let mut build = cargo("build --quiet --package tenure-cli --all-features --config profile.dev.debug=false");
     build.args(programs.iter().map(|program| format!("--bin={program}")));
     build.args(["--config", "profile.dev.package.\"*\".opt-level=0"]).env("CARGO_INCREMENTAL", "0");
@@ -116,7 +117,7 @@ fn api() -> Outcome {
             return Err(format!("{library} has lost the feature `{gone}` of {release}"));
         }
     }
-    let releases = [THIRD, FOURTH, FIFTH, SIXTH, LATEST];
+    let releases = [THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, LATEST];
     let count = releases.into_iter().map(old_programs).sum::<Result<usize, _>>()?;
     Ok(format!("{count} examples and test programs of {} compile", releases.join(", ")))
 }

@@ -14,8 +14,8 @@ use serde_json::Value;
 
 use crate::support::{Running, Store, code, eventually, text};
 
-const LATEST: &str = "76db978";
-const RELEASES: [&str; 7] = ["2261b23", "b513435", "5b34e3f", "982d7cc", "a8ea089", "42902af", LATEST];
+const LATEST: &str = "775277f";
+const RELEASES: [&str; 8] = ["2261b23", "b513435", "5b34e3f", "982d7cc", "a8ea089", "42902af", "76db978", LATEST];
 
 /// They run in this order, while one process holds `held` and another waits for it. The last one ends both.
 const CALLS: &[&str] = &[

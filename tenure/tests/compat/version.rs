@@ -17,7 +17,8 @@ pub(crate) const THIRD: &str = "5b34e3f";
 pub(crate) const FOURTH: &str = "982d7cc";
 pub(crate) const FIFTH: &str = "a8ea089";
 pub(crate) const SIXTH: &str = "42902af";
-pub(crate) const LATEST: &str = "76db978";
+pub(crate) const SEVENTH: &str = "76db978";
+pub(crate) const LATEST: &str = "775277f";
 pub(crate) const TODAY: &str = "today";
 
 pub(crate) fn program(release: &str, name: &str) -> Command {
