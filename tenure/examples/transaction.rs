@@ -5,8 +5,8 @@
 //! `cargo run -p tenure --example transaction` prints:
 //!
 //! ```text
-//! withdrawing 70: committed
-//! withdrawing 70: rolled back
+//! withdrawing 70 from a new account: rolled back
+//! withdrawing 70 of 100: committed
 //! the balance is 30
 //! 2 locks, 1 commit
 //! ```
@@ -31,8 +31,8 @@ async fn withdraw(client: &Client, redis: &mut ConnectionManager) -> Result<bool
     let mut tx = guard.begin_transaction()?;
     tx.incr("demo:balance", -70).rpush("demo:ledger", "70 withdrawn");
 
-    let balance: i64 = redis.get("demo:balance").await?;
-    if balance < 70 {
+    let balance: Option<i64> = redis.get("demo:balance").await?;
+    if balance.unwrap_or(0) < 70 {
         tx.rollback();
         return Ok(false);
     }
@@ -45,14 +45,14 @@ async fn main() -> Result<(), WorkError> {
     let url = std::env::args().nth(1).unwrap_or_else(|| "redis://127.0.0.1".to_owned());
     let connected = ConnectionManager::new(redis::Client::open(url)?).await;
     let mut redis = connected.map_err(|error| format!("cannot connect to Redis: {error}. Start `redis-server`"))?;
-    let () = redis.set("demo:balance", 100).await?;
-    let () = redis.del("demo:ledger").await?;
+    let () = redis.del(&["demo:balance", "demo:ledger"]).await?;
 
     let client = locks(redis.clone()).await?;
-    for _ in 0..2 {
-        let is_committed = withdraw(&client, &mut redis).await?;
-        println!("withdrawing 70: {}", if is_committed { "committed" } else { "rolled back" });
-    }
+    let outcome = |is_committed| if is_committed { "committed" } else { "rolled back" };
+    println!("withdrawing 70 from a new account: {}", outcome(withdraw(&client, &mut redis).await?));
+
+    let () = redis.set("demo:balance", 100).await?;
+    println!("withdrawing 70 of 100: {}", outcome(withdraw(&client, &mut redis).await?));
 
     let balance: i64 = redis.get("demo:balance").await?;
     println!("the balance is {balance}");

@@ -1,5 +1,8 @@
 //! Runs the commands of `docs/examples.md`, with the programs that `cargo test --workspace` has built anyway.
 
+#[cfg(feature = "redis")]
+mod readme;
+
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -62,11 +65,4 @@ fn the_index_has_a_command_for_each_example() {
         let name = path.file_stem().unwrap().to_str().unwrap();
         assert!(INDEX.contains(&format!("--example {name}`")), "docs/examples.md lacks {name}");
     }
-}
-
-#[test]
-fn the_readme_shows_the_code_of_the_example_with_a_transaction() {
-    let mut snippets = include_str!("../../../README.md").split("```").filter_map(|part| part.strip_prefix("rust\n"));
-    let snippet = snippets.find(|snippet| snippet.contains("begin_transaction")).unwrap();
-    assert!(include_str!("../../examples/transaction.rs").contains(snippet));
 }
