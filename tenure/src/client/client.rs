@@ -432,7 +432,8 @@ impl Client {
     /// grace, and for a job's run for up to the job's ttl. At last it waits up to 5 s for
     /// [`on_event`](ClientBuilder::on_event) to get all events.
     ///
-    /// While the store is down, this can take as long as the longest ttl.
+    /// While the store is down, or after a request without an answer, this can take as long as the longest ttl. So put
+    /// a timeout around it.
     ///
     /// # Cancel safety
     ///

@@ -322,7 +322,7 @@ impl Guard {
     ///
     /// [`ErrorKind::Lost`] if the hold was over before: somebody else may have held the lock during the work. Another
     /// kind if the store did not answer: then the release goes on in the background, until it is certain or the hold
-    /// has expired.
+    /// has expired. On a quorum or a ring, that can also happen if a node has closed an idle connection.
     ///
     /// # Cancel safety
     ///

@@ -57,6 +57,9 @@ impl Lock {
 
     /// Takes the lock if it is free now, without waiting for it. Returns `None` if it is busy.
     ///
+    /// The lock also counts as busy while another task of this process is only asking for it. This method ignores
+    /// [`retry`](LockBuilder::retry), which applies when you wait for the lock.
+    ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> tenure::Result<()> {

@@ -22,6 +22,9 @@ impl Client {
     /// Takes all of the locks if all are free now, or none. Returns `None` if one is busy. The requests are sent
     /// together.
     ///
+    /// Two calls for the same free locks at the same moment often both return `None`, because each gets a part of the
+    /// locks. If one of them must win, use [`lock_all`](Self::lock_all) with a [timeout](Wait::timeout).
+    ///
     /// This takes no longer than [`Lock::try_lock`] may take for one of them. Locks that cannot be released by then are
     /// released in the background.
     ///
@@ -82,7 +85,8 @@ impl Client {
     /// Waits until all of the locks are held. [`Wait::timeout`] limits the wait. [`lock_names`](Self::lock_names) takes
     /// names instead of locks.
     ///
-    /// It takes one after the other. If all are probably free, [`try_lock_all`](Self::try_lock_all) is faster.
+    /// It takes one after the other, so a timeout must allow one answer of the store for each lock. If all are probably
+    /// free, [`try_lock_all`](Self::try_lock_all) is faster.
     ///
     /// If a hold is lost while others are waited for, as may happen without renewals, it is taken again.
     /// [`max_hold`](crate::LockBuilder::max_hold) counts for each lock from when it was granted: allow enough time for

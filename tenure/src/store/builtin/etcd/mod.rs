@@ -74,7 +74,20 @@ mod url;
 ///
 /// # Limits
 ///
-/// A lock can have 1,000 holders.
+/// * A lock can have 1,000 holders.
+/// * If many readers or requests for permits arrive at once, some may wait although the lock could admit them, until
+///   the first waiter asks again. That usually takes a third of its `queue_ttl`, but after a long wait in a long queue
+///   up to about three times its `queue_ttl`.
+/// * A release and a `try_lock` read the lock's whole queue, so they cost more in a long one. Its reported length is
+///   then an estimate.
+/// * `resume` reports up to a second less than a lease has left. After etcd has elected a new leader, `resume` and a
+///   short extension report the restarted term, on which you cannot rely.
+/// * Two releases of one lease at the same moment may both succeed.
+/// * If a proxy repeats the release of a hold that has lasted less than a second, `release` can report the hold as lost
+///   although it was not.
+/// * After a change to any of etcd's users, one `try_lock` or `release` can fail as `Unavailable`.
+/// * In etcd 3.5.28 and 3.6.9, only root may list members and alarms. Other users see no alarms, and can only connect
+///   while more than half of the URL's addresses answer.
 #[derive(Clone)]
 pub struct Etcd(Arc<Inner>);
 

@@ -16,6 +16,8 @@ use crate::store::shared::{Capabilities, HoldListener, Hub, Note, NoteStore, Sna
 pub(super) mod driver;
 
 /// A store in memory, `memory:`. Clones share the records, which are gone with the last clone.
+///
+/// Setting the wall clock does not affect its locks.
 #[derive(Clone)]
 pub struct Memory(Arc<Inner>);
 

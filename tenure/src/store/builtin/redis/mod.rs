@@ -171,6 +171,19 @@ use self::url::Config;
 /// the consequences.
 ///
 /// Do not use an active-active database: each of its regions grants the same lock.
+///
+/// # Limits
+///
+/// * A proxy's own error, such as `upstream failure`, counts as an outage: `NoReply` for a write, and `Unavailable` for
+///   a read. But it is `Unsupported` while the store opens, and as the reply to `AUTH` or `SELECT`, so the command then
+///   exits instead of waiting.
+/// * If scripts lack `TIME`, `cmsgpack` or `struct`, the store opens and grants uncontended locks, but renewals,
+///   waiters or shared locks fail.
+/// * In `redis://password@host`, without the colon, the password is first tried as a user, and appears in the server's
+///   `ACL LOG`. The client then also works as with `protocol=2`, so its waiters poll.
+/// * TLS does not support the curve P-521.
+/// * Redis 7.2.4 [misreads round numbers in scripts](https://github.com/redis/redis/issues/13115), so it can refuse to
+///   renew a ttl that is a multiple of 100,000 s.
 #[derive(Clone)]
 pub struct Redis(Arc<Inner>);
 

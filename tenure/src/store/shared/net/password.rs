@@ -50,6 +50,10 @@ impl Password {
     /// the next connection. The message includes the function's error, so keep secrets out of that.
     ///
     /// The function runs in a tokio runtime of tenure, on a thread of its own.
+    ///
+    /// Its time counts towards the store's `connect_timeout`. **A function that takes longer is cancelled each time**,
+    /// so the store cannot connect, and holds are lost. Raise that option in the URL, or fetch tokens in a task of your
+    /// own, and return the latest one here.
     pub fn provider<F, E>(provide: impl Fn() -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = Result<String, E>> + Send + 'static,
