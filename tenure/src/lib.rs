@@ -252,7 +252,6 @@ mod manual {
         Kubernetes: "docs/stores/kubernetes.md",
         Leaders: "docs/leaders.md",
         Locks: "docs/locks.md",
-        Memory: "docs/stores/memory.md",
         Migrate: "docs/migrate.md",
         Monitoring: "docs/monitoring.md",
         Troubleshooting: "docs/troubleshooting.md",

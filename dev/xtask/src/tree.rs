@@ -12,10 +12,13 @@ const UNWANTED: &[&str] = &[concat!("/ro", "ot/"), concat!("/wo", "rk/"), concat
 /// Files that are not text.
 const IMAGES: &[&str] = &["png", "ico", "woff2"];
 
+/// The page that names a test for each feature.
+const FEATURES: &str = "docs/design/features.md";
+
 pub(crate) fn main() -> Outcome {
     let mut faults = Vec::new();
     let files = look(Path::new("."), &mut faults).map_err(|error| format!("cannot read the files: {error}"))?;
-    let features = fs::read_to_string("docs/features.md").unwrap_or_default();
+    let features = fs::read_to_string(FEATURES).map_err(|error| format!("cannot read {FEATURES}: {error}"))?;
     faults.extend(missing_tests(&features));
     if !faults.is_empty() {
         return Err(faults.join("\n"));
@@ -58,14 +61,14 @@ fn is_valid_on_windows(name: &str) -> bool {
     !is_device && !name.ends_with(['.', ' ']) && !name.contains(|c: char| c.is_control() || r#"<>:"\|?*"#.contains(c))
 }
 
-/// Tests that `docs/features.md` names but that are not in the linked file.
+/// Tests that [`FEATURES`] names but that are not in the linked file.
 fn missing_tests(page: &str) -> Vec<String> {
     let mut faults = Vec::new();
     for link in page.split("[`").skip(1) {
-        let Some((name, rest)) = link.split_once("`](../") else { continue };
+        let Some((name, rest)) = link.split_once("`](../../") else { continue };
         let path = rest.split(')').next().unwrap_or_default();
         if !fs::read_to_string(path).is_ok_and(|text| text.contains(&format!("fn {name}("))) {
-            faults.push(format!("docs/features.md: {path} has no test `{name}`"));
+            faults.push(format!("{FEATURES}: {path} has no test `{name}`"));
         }
     }
     faults

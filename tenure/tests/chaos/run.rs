@@ -143,7 +143,7 @@ pub(crate) fn run(plan: Plan) -> Result<Report, Interrupted> {
     })
 }
 
-/// The sums of one topology's runs, for the table in `docs/chaos.md`.
+/// The sums of one topology's runs, as a row of a Markdown table.
 pub(crate) fn row(topology: Topology, reports: &[Report]) -> String {
     let sum = |count: fn(&Report) -> usize| reports.iter().map(count).sum::<usize>();
     let columns = [

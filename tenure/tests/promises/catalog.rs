@@ -1,4 +1,4 @@
-//! The promises, and the exceptions that stores have. `docs/guarantees.md` shows both as they stand here.
+//! The promises, and the exceptions that stores have. `docs/design/promises.md` shows both as they stand here.
 
 use std::time::Duration;
 
@@ -61,7 +61,7 @@ pub(crate) const EXPIRES_LATE: &Exception = &Exception {
     stores: &[Etcd, Kubernetes],
     during: None,
     effect: Effect::Late(Duration::from_secs(3)),
-    text: "On etcd, a hold or a waiter expires up to 3 s late, and a new etcd leader [starts every ttl again](stores/etcd.md#limits). On Kubernetes, it expires up to [`skew` and 2 s](stores/kubernetes.md#guarantees) late.",
+    text: "On etcd, a hold or a waiter expires up to 3 s late, and a new etcd leader [starts every ttl again](../stores/etcd.md#limits). On Kubernetes, it expires up to [`skew` and 2 s](../stores/kubernetes.md#guarantees) late.",
 };
 const NO_NOTIFICATIONS: &Exception = &Exception {
     stores: &[Kubernetes],
@@ -79,7 +79,7 @@ const NO_CROWDS: &Exception = &Exception {
     stores: &[Kubernetes],
     during: None,
     effect: Effect::NotKept,
-    text: "Kubernetes takes [100 holders and waiters for each lock](stores/kubernetes.md#limits), and is not tested with thousands of locks.",
+    text: "Kubernetes takes [100 holders and waiters for each lock](../stores/kubernetes.md#limits), and is not tested with thousands of locks.",
 };
 const COPIES_IN_ETCD: &Exception = &Exception {
     stores: &[Kubernetes],
@@ -109,19 +109,19 @@ const REFUSED_AFTER_FORK: &Exception = &Exception {
     stores: &[Sqlite],
     during: None,
     effect: Effect::Refused,
-    text: "The child is refused a SQLite file that [was open at the fork](stores/sqlite.md#limits).",
+    text: "The child is refused a SQLite file that [was open at the fork](../stores/sqlite.md#limits).",
 };
 const NO_THREAD: &Exception = &Exception {
     stores: &[Memory],
     during: None,
     effect: Effect::NotKept,
-    text: "The memory store and a store over [your own connection](connect.md) renew and release in your runtime, and only while that has a free thread. So does a store of your own, [by default](writing-a-store.md#properties).",
+    text: "The memory store and a store over [your own connection](../connect.md) renew and release in your runtime, and only while that has a free thread. So does a store of your own, [by default](../writing-a-store.md#properties).",
 };
 const SEMAPHORE_NEEDS_VOTES: &Exception = &Exception {
     stores: &[RedisQuorum, PostgresQuorum],
     during: Some(Incident::MinorityDown),
     effect: Effect::NotKept,
-    text: "On a quorum, a semaphore needs [more votes than a majority](stores/quorum.md#guarantees). With three servers, none may be down.",
+    text: "On a quorum, a semaphore needs [more votes than a majority](../stores/quorum.md#guarantees). With three servers, none may be down.",
 };
 const RING_LISTS_ALL: &Exception = &Exception {
     stores: &[Ring],
@@ -145,7 +145,7 @@ const ONLY_REDIS: &Exception = &Exception {
     stores: &[Memory, Sqlite, Postgres, Etcd, Kubernetes, RedisQuorum, PostgresQuorum, Ring],
     during: None,
     effect: Effect::Unsupported,
-    text: "[Commits](commits.md) need a single Redis, Sentinels or a cluster.",
+    text: "[Commits](../commits.md) need a single Redis, Sentinels or a cluster.",
 };
 const ONLY_POSTGRES: &Exception = &Exception {
     stores: &[Memory, Sqlite, Etcd, Kubernetes, Redis, Sentinel, Cluster, RedisQuorum, PostgresQuorum, Ring],
@@ -275,7 +275,7 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
             waiting::a_kept_lock_goes_to_the_next_process_that_asks:
                 "A lock that is only kept (`keep_for`) goes to the next process that asks for it.";
             waiting::a_dead_waiter_delays_the_others_by_its_queue_ttl_at_most:
-                "A dead waiter delays the others by its `queue_ttl` at most.", except EXPIRES_LATE;
+                "A dead waiter delays the others until its queue entry expires: after its `queue_ttl`, or [later in a long queue](../limits.md).", except EXPIRES_LATE;
             waiting::a_free_lock_is_never_reported_as_busy:
                 "On a slow network, a wait for a free lock can fail with `Timeout`, but its message does not call the lock busy.", except SEMAPHORE_NEEDS_VOTES;
         },
@@ -345,7 +345,7 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
         "Outages",
         promises! {
             outages::a_holder_that_is_cut_off_stops_before_the_next_grant:
-                "A holder that is cut off stops before anybody else gets the lock. Its late renewals change nothing.", except NO_NETWORK;
+                "A holder that is cut off learns of the loss before anybody else gets the lock. Its late renewals change nothing.", except NO_NETWORK;
             outages::a_hold_and_its_release_outlast_a_short_outage:
                 "A hold outlasts a short outage, and a release that failed is repeated.", except NO_NETWORK;
             outages::a_wait_outlasts_an_outage_and_a_timeout_names_it:
@@ -355,7 +355,7 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
             outages::a_request_is_sent_again_if_its_idle_connection_was_closed:
                 "`try_lock`, a read and `refresh` succeed although the server has closed the idle connection unnoticed.", except NO_NETWORK;
             slowness::a_slow_store_costs_no_hold_and_grants_a_free_lock:
-                "While each operation is answered within a quarter of the ttl, and within 20 s, a hold is kept and a wait gets a free lock. `keep_for` and `retry` [narrow this](locks.md#a-slow-store).", except NO_NETWORK;
+                "While each operation is answered within a quarter of the ttl, and within 20 s, a hold is kept and a wait gets a free lock. `keep_for` and `retry` [narrow this](../locks.md#a-slow-store).", except NO_NETWORK;
             slowness::a_dead_connection_costs_no_hold_whatever_the_limits_of_the_store:
                 "A connection that dies in silence is replaced in time for the next renewals, also after a late answer, and with long time limits in the URL.", except NO_NETWORK;
             slowness::a_waiter_that_gets_no_answers_says_so_and_leaves_the_lock_to_others:
@@ -411,7 +411,7 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
             [Once] program::a_log_that_nobody_reads_costs_no_hold:
                 "Unless its level is `DEBUG` or `TRACE`, a log that blocks because nobody reads it costs no hold.", except NO_THREAD;
             [Once] program::after_a_fork_a_new_client_works_and_an_inherited_one_fails:
-                "After `fork`, a new store and client work in the child. An inherited client leaves the parent's locks alone. It fails at once, but [can hang if its store was busy](locks.md#frozen-and-forked-processes).", except REFUSED_AFTER_FORK;
+                "After `fork`, a new store and client work in the child. An inherited client leaves the parent's locks alone. It fails at once, but [can hang if its store was busy](../locks.md#frozen-and-forked-processes).", except REFUSED_AFTER_FORK;
             [Once] program::clients_share_their_threads_which_let_the_process_end:
                 "All clients of a process share their threads, which do not keep the process from ending.";
             [Once] load::a_crowd_of_releases_starves_no_renewal (weight 8):
@@ -451,7 +451,7 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
             [Once] servers::a_server_at_its_limit_of_connections_is_named_and_waited_for:
                 "A server at its limit of connections is an outage: the error names the cause, and a wait goes on.", except NO_CONNECTION_LIMIT;
             [Once] routines::the_routines_of_an_operator_cost_no_hold:
-                "The [maintenance tasks](#maintenance) that keep the data cost no hold and no wait.", except NO_ROUTINES;
+                "The [maintenance tasks](../guarantees.md#maintenance) that keep the data cost no hold and no wait.", except NO_ROUTINES;
             [Once] routines::after_a_restore_the_holder_notices_and_the_store_is_safe_again:
                 "After a restore, a wait goes on, a forgotten holder notices at its next renewal, and locks exclude again.", except NO_ROUTINES;
             [Once] servers::nothing_is_acknowledged_that_the_required_copies_lack:
