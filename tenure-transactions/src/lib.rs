@@ -1,10 +1,12 @@
-#![doc = include_str!("../README.md")]
+// The examples of the README need both features.
+#![cfg_attr(any(not(doctest), all(feature = "postgres", feature = "redis")), doc = include_str!("../README.md"))]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![warn(clippy::fn_params_excessive_bools, clippy::match_bool, clippy::needless_for_each, clippy::option_option)]
 
 #[cfg(feature = "conformance")]
 pub mod conformance;
 pub mod coordinator;
+mod decision;
 pub mod journal;
 pub mod participant;
 mod report;
@@ -88,7 +90,4 @@ fn micros(duration: Duration) -> u64 {
 mod documents {
     #[doc = include_str!("../docs/sagas.md")]
     struct Sagas;
-    #[cfg(all(feature = "postgres", feature = "redis"))]
-    #[doc = include_str!("../docs/two-phase.md")]
-    struct TwoPhase;
 }

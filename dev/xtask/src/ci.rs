@@ -18,7 +18,9 @@ type Step = (&'static str, fn() -> Outcome);
 
 const OF_A_CHANGE: &[Step] = &[
     ("tree", tree::main),
-    ("layers", || subcommands::main().and_then(|_| layers::main(&["tenure", "tenure-cli", "dev/xtask"]))),
+    ("layers", || {
+        subcommands::main().and_then(|_| layers::main(&["tenure", "tenure-transactions", "tenure-cli", "dev/xtask"]))
+    }),
     ("fmt", lint::fmt),
     ("python", peers::lint),
     ("deny", lint::deny),

@@ -54,8 +54,9 @@ use tenure::{Guard, Result};
 
 pub use self::outcome::{Recovered, TransactionOutcome};
 use self::record::Records;
-pub use self::record::{Decision, TransactionRecord};
+pub use self::record::TransactionRecord;
 pub use self::transaction::TwoPhase;
+pub use crate::decision::Decision;
 use crate::journal::Journal;
 use crate::participant::Participant;
 use crate::{TransactionId, invalid};

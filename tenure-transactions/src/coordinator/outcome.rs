@@ -120,10 +120,15 @@ pub struct Recovered {
     /// The ids of records that cannot be read, because they are damaged or from a later version. Their transactions
     /// stay as they are. If the lock of a record is unknown, the recovery of every lock reports it.
     pub unreadable: Vec<(String, Error)>,
+    /// The transactions in which a participant has lost its work or acted against the decision, now or earlier. Their
+    /// data is wrong. Each is listed until an operator has repaired it and [removed](super::Coordinator::remove) the
+    /// record.
+    pub heuristics: BTreeMap<TransactionId, BTreeMap<String, HeuristicAction>>,
 }
 
 impl Recovered {
-    /// Whether everything is settled at every participant.
+    /// Whether everything is settled at every participant, so that new work can begin. A participant that did not
+    /// follow a decision counts as settled, so check [`heuristics`](Self::heuristics) too if you raise alerts.
     pub fn is_complete(&self) -> bool {
         let is_settled = |outcome: &TransactionOutcome| match outcome {
             TransactionOutcome::Committed { pending, .. } | TransactionOutcome::RolledBack { pending, .. } => {
@@ -131,7 +136,13 @@ impl Recovered {
             }
             TransactionOutcome::Unknown { .. } => false,
         };
-        let Self { outcomes, orphans, away, unreadable } = self;
+        let Self { outcomes, orphans, away, unreadable, heuristics: _ } = self;
         orphans.is_empty() && away.is_empty() && unreadable.is_empty() && outcomes.iter().all(is_settled)
+    }
+
+    pub(super) fn note_heuristics(&mut self, id: TransactionId, heuristics: &BTreeMap<String, HeuristicAction>) {
+        if !heuristics.is_empty() {
+            self.heuristics.insert(id, heuristics.clone());
+        }
     }
 }

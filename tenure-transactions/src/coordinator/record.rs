@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use tenure::{Error, Result};
 
 use crate::TransactionId;
+use crate::decision::Decision;
 use crate::journal::{Entry, Head};
 use crate::participant::{Branch, HeuristicAction, Site};
 
@@ -39,15 +40,6 @@ pub struct TransactionRecord {
     /// The participants that did not follow the decision, and what they did instead. Nobody repairs this automatically.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub heuristics: BTreeMap<String, HeuristicAction>,
-}
-
-/// The decision on a transaction.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-#[allow(missing_docs, reason = "the names say it")]
-pub enum Decision {
-    Commit,
-    RollBack,
 }
 
 impl TransactionRecord {

@@ -116,13 +116,25 @@ impl Coordinator {
         }
 
         for record in &records.readable {
-            // If a participant has committed or rolled back against the decision, the record is kept for an operator,
-            // without an expiry. So `unsettled` can return a record that is done.
-            if record.done || !scope.includes(&record.branch, Some(record)) {
+            if !scope.includes(&record.branch, Some(record)) {
                 continue;
             }
+            recovered.note_heuristics(record.branch.id, &record.heuristics);
+            // If a participant has committed or rolled back against the decision, the record is kept for an operator,
+            // without an expiry. So `unsettled` can return a record that is done.
+            if record.done {
+                continue;
+            }
+
             match self.settle(record.branch.id, scope.guard()).await {
-                Ok(outcome) => recovered.outcomes.push(outcome),
+                Ok(outcome) => {
+                    if let TransactionOutcome::Committed { id, heuristics, .. }
+                    | TransactionOutcome::RolledBack { id, heuristics, .. } = &outcome
+                    {
+                        recovered.note_heuristics(*id, heuristics);
+                    }
+                    recovered.outcomes.push(outcome);
+                }
                 // The record is gone, so somebody else has settled the transaction meanwhile.
                 Err(error) if error.kind() == ErrorKind::Missing => {}
                 Err(error) => return Err(error),

@@ -8,9 +8,10 @@ use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all};
 use tenure::{Error, ErrorKind, Result};
 
-use super::record::{Decision, TransactionRecord};
+use super::record::TransactionRecord;
 use super::{Coordinator, TransactionOutcome};
 use crate::TransactionId;
+use crate::decision::Decision;
 use crate::journal::{Keep, Written};
 use crate::participant::{Ack, Branch, HeuristicAction};
 use crate::retry::{INITIAL_BACKOFF, retry, with_call_timeout};

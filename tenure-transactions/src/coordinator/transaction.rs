@@ -215,7 +215,7 @@ impl<'a> TwoPhase<'a> {
                 let message = format!(
                     "{name} refused: the transaction {earlier_id} of an earlier hold was not settled there, and this \
                      journal has no record of it. Recover with its own journal. If the record was deleted, run \
-                     `tenure tx recover {earlier_id} --decision commit|roll-back`"
+                     `tenure tx recover {earlier_id}`, which says what to do"
                 );
                 return Err(Error::new(ErrorKind::RolledBack, message));
             }

@@ -32,7 +32,7 @@ pub use self::redis::{RedisOp, RedisParticipant, RedisWork};
 #[cfg(feature = "postgres")]
 pub use self::sql_work::{Param, SqlWork, Statement};
 use crate::TransactionId;
-use crate::coordinator::Decision;
+use crate::decision::Decision;
 
 /// A database, a folder or a service that takes part in two-phase transactions.
 ///
@@ -135,6 +135,10 @@ pub struct Site {
     /// The schemas of its search path. `None` means unknown, and never the default schema.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub schemas: Option<Vec<String>>,
+    /// The setting `search_path` that has led to the `schemas`. It leads to others if the work changes the role.
+    /// Version 0.1.6 writes none, and drops it when it rewrites a record.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub search_path: Option<String>,
     /// The name and port of each host, if it has several. The location only names the first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub hosts: Vec<(String, u16)>,

@@ -25,6 +25,11 @@ use super::Work;
 /// `tenure tx ls` shows it. Statements must not begin or end SQL transactions.
 ///
 /// `SET LOCAL` lasts for one step, so repeat it in each step that needs it. A plain `SET` would stay on the connection.
+///
+/// If `reserve` has a `SET` or calls `set_config`, the trial runs without any setting that the session got by `SET`,
+/// also those of a pooler's `connect_query`. Set these in the work too. If `reserve` changes a setting in another way,
+/// as inside a function, the trial has that setting and the commit does not. The search path and the role are always
+/// reset.
 pub type SqlWork = Work<Statement>;
 
 /// An SQL statement with its parameters.
@@ -65,6 +70,33 @@ impl Statement {
     pub fn rows(mut self, count: u64) -> Self {
         self.rows = Some(count);
         self
+    }
+
+    /// Whether its own text has a `SET` of a setting, or calls `set_config`. The `SET` of an `UPDATE` does not count.
+    pub(super) fn changes_a_setting(&self) -> bool {
+        let sql = without_leading_comments(&self.sql).to_ascii_lowercase();
+        let words: Vec<&str> = sql
+            .split(|letter: char| !letter.is_alphanumeric() && letter != '_')
+            .filter(|word| !word.is_empty())
+            .collect();
+        let has_set = match words.first() {
+            Some(&"set") => true,
+            Some(&"do") => words.windows(2).any(|pair| pair == ["set", "local"]),
+            _ => false,
+        };
+        has_set || words.contains(&"set_config")
+    }
+}
+
+fn without_leading_comments(mut sql: &str) -> &str {
+    loop {
+        sql = sql.trim_start();
+        let end = match sql.get(..2) {
+            Some("--") => "\n",
+            Some("/*") => "*/",
+            _ => return sql,
+        };
+        sql = sql.split_once(end).map_or("", |(_, rest)| rest);
     }
 }
 
@@ -115,4 +147,24 @@ impl ToSql for Param {
     }
 
     to_sql_checked!();
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Statement;
+
+    #[test]
+    fn a_change_of_a_setting_differs_from_an_update() {
+        for (sql, changes_a_setting) in [
+            ("SET LOCAL app.id = 7", true),
+            (" -- tenant\n/* a */ set\"app.id\" = 7", true),
+            ("SELECT pg_catalog.SET_CONFIG('app.id', $1, true)", true),
+            ("DO $$ BEGIN SET LOCAL app.id = 7; END $$", true),
+            ("/* set */ UPDATE account SET local = 1, reset_config = 2", false),
+            ("DO $$ BEGIN UPDATE account SET cents = 1; END $$", false),
+            ("-- SET LOCAL app.id = 7", false),
+        ] {
+            assert_eq!(Statement::new(sql).changes_a_setting(), changes_a_setting, "{sql}");
+        }
+    }
 }

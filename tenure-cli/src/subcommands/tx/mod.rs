@@ -157,11 +157,11 @@ pub(crate) async fn tx(options: &Tx, out: Output) -> Result<u8> {
                 return Err(Failure::new(exit::STORE, message));
             }
 
-            if let Some(TransactionRecord { branch, decision, .. }) = unfinished {
+            if let Some(record) = &unfinished {
                 out.say(&format!(
                     "work that {id} has staged blocks the transactions of the lock {} until you run {}",
-                    branch.lock,
-                    orphan::way_out(branch.id, decision)
+                    record.branch.lock,
+                    orphan::way_out(record.branch.id, Some(record))
                 ));
             }
         }

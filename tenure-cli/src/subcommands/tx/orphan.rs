@@ -44,9 +44,14 @@ pub(super) fn read_note(entry: &Entry) -> Option<TransactionRecord> {
     serde_json::from_slice::<Note>(&entry.value).ok().map(|note| note.forgotten)
 }
 
-/// The command that settles an orphan. `decided` is the decision of its forgotten record.
-pub(super) fn way_out(id: TransactionId, decided: Option<Decision>) -> String {
-    let decision = match decided {
+/// The only decision that agrees with a forgotten record. A program that cannot write its decision reports a rollback.
+fn decision_of(note: &TransactionRecord) -> Decision {
+    note.decision.unwrap_or(Decision::RollBack)
+}
+
+/// The command that settles an orphan. `noted` is its forgotten record.
+pub(super) fn way_out(id: TransactionId, noted: Option<&TransactionRecord>) -> String {
+    let decision = match noted.map(decision_of) {
         Some(Decision::Commit) => "commit",
         Some(Decision::RollBack) => "roll-back",
         None => "commit|roll-back",
@@ -62,13 +67,16 @@ pub(super) async fn settle(
     noted: Option<&TransactionRecord>,
     decision: Decision,
 ) -> Result<TransactionOutcome> {
-    let decided = noted.and_then(|record| record.decision);
+    let decided = noted.map(decision_of);
     if decided.is_some_and(|decided| decided != decision) {
+        let why = match decision {
+            Decision::Commit => format!("no commit was decided for {id}, and its program may have reported a rollback"),
+            Decision::RollBack => format!("a commit was decided for {id}, and its program may have reported that"),
+        };
         return Err(Failure::usage(format!(
-            "nothing was changed, because the opposite was decided for {id}, and its program may have reported that: \
-             run {}. To overrule it, run `tenure tx forget --force {}` first, and name each participant with \
-             --participant",
-            way_out(id, decided),
+            "nothing was changed, because {why}: run {}. To overrule the journal, run `tenure tx forget --force {}` \
+             first, and name each participant with --participant",
+            way_out(id, noted),
             note_id(id)
         )));
     }

@@ -103,8 +103,8 @@ impl Known {
     fn tenants(&self, id: Option<TransactionId>) -> Tenants {
         // A URL without a schema may only be there for its password, so it does not mean `public`.
         let url = self.given_url.as_deref().unwrap_or_default();
-        let names_schema = option_of(url, "schema").or(option_of(url, "search_path")).is_some()
-            || option_of(url, "options").is_some_and(|options| options.contains("search_path"));
+        let names_schema = ["schema", "search_path", "currentSchema"].iter().any(|name| option_of(url, name).is_some())
+            || option_of(url, "options").is_some_and(|options| options.replace('-', "_").contains("search_path"));
         if names_schema {
             // A standing variable, or a run over all records, would vouch for the transactions of other tenants too.
             return Tenants::OfUrl(id.filter(|_| self.is_given_by_option));

@@ -11,6 +11,7 @@ use std::time::Duration;
 use tenure_transactions::coordinator::{Decision, Recovered, TransactionOutcome, TransactionRecord};
 use tenure_transactions::journal::{Entry, Journal};
 use tenure_transactions::participant::ShareState;
+use tenure_transactions::saga::{SagaState, SagaStatus};
 use tenure_transactions::{Coordinator, TransactionId};
 
 use super::orphan;
@@ -39,6 +40,7 @@ pub(super) async fn recover(journal: Arc<dyn Journal>, options: Recovery<'_>, ou
     let coordinator = Coordinator::new(journal.clone()).await?;
     let entries = read_entries(&*journal, &options).await?;
     let notes: Vec<_> = entries.iter().filter_map(orphan::read_note).collect();
+    let unfinished_sagas = describe_sagas(&entries);
     // The coordinator reports unreadable records.
     let readable = entries.into_iter().filter_map(|entry| TransactionRecord::read(&entry).ok().flatten());
     let records: Vec<_> = readable.chain(notes.iter().cloned()).collect();
@@ -72,11 +74,19 @@ pub(super) async fn recover(journal: Arc<dyn Journal>, options: Recovery<'_>, ou
         out.error(message);
     }
 
+    if let Some(message) = &unfinished_sagas {
+        out.say(message);
+    }
+
     if !recovered.is_complete() || !problems.is_empty() || connected.has_failed {
         return Ok(STORE);
     }
     if recovered.outcomes.is_empty() && !out.json {
-        out.say("there is nothing to settle");
+        out.say(if unfinished_sagas.is_some() {
+            "there is no transaction to settle"
+        } else {
+            "there is nothing to settle"
+        });
         if connected.participants.is_empty() {
             out.say("no participant was asked for work without a record: name them with --participant");
         }
@@ -95,11 +105,12 @@ async fn read_entries(journal: &dyn Journal, options: &Recovery<'_>) -> Result<V
                 return Err(Failure::usage(format!("{id} has a record, so the journal decides: leave --decision out")));
             }
             (None, None) => {
+                let note = journal.load(&orphan::note_id(id)).await?.as_ref().and_then(orphan::read_note);
                 let message = format!(
                     "{} has no record of the transaction {id}: it never began, or ended long ago. If the record was \
                      deleted, run {}",
                     journal.location(),
-                    orphan::way_out(id, None)
+                    orphan::way_out(id, note.as_ref())
                 );
                 return Err(tenure::Error::new(tenure::ErrorKind::Missing, message).into());
             }
@@ -127,6 +138,19 @@ async fn repeat_decision(connected: &Connected, record: &TransactionRecord) -> V
         }
     }
     failures
+}
+
+/// A message about the sagas that have not ended, if there are any. The journal does not show whether one is running.
+fn describe_sagas(entries: &[Entry]) -> Option<String> {
+    let sagas = entries.iter().filter_map(|entry| SagaStatus::read(entry).ok().flatten());
+    let unfinished: Vec<_> = sagas.filter(|saga| !saga.is_settled()).collect();
+    let count = match unfinished.len() {
+        0 => return None,
+        1 => "1 saga is".to_owned(),
+        count => format!("{count} sagas are"),
+    };
+    let stuck = unfinished.iter().filter(|saga| saga.state == SagaState::Stuck).count();
+    Some(format!("{count} unfinished ({stuck} stuck). Only its own program can continue a saga: see `tenure tx ls`"))
 }
 
 /// A message for each participant that has acted against a decision, in this recovery or before.
@@ -190,13 +214,13 @@ fn report(recovered: &Recovered, notes: &[TransactionRecord], out: Output) -> Re
     }
 
     for (name, branch) in &recovered.orphans {
-        let decided = notes.iter().find(|note| note.branch.id == branch.id).and_then(|note| note.decision);
+        let noted = notes.iter().find(|note| note.branch.id == branch.id);
         let message = format!(
             "{name} has work of {} under the lock {}, which blocks that lock's transactions and has no record here. \
              Unless another journal has recorded it, run {}",
             branch.id,
             branch.lock,
-            orphan::way_out(branch.id, decided)
+            orphan::way_out(branch.id, noted)
         );
         out.error(&message);
     }

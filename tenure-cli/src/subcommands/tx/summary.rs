@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use serde::Serialize;
 use tenure_transactions::coordinator::{Decision, TransactionOutcome, TransactionRecord};
 use tenure_transactions::journal::Entry;
-use tenure_transactions::participant::HeuristicAction;
+use tenure_transactions::participant::{HeuristicAction, Site};
 use tenure_transactions::saga::{SagaStatus, SagaStep};
 
 use crate::shared::clock::timestamp;
@@ -37,6 +37,11 @@ struct Part {
     name: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     location: Option<String>,
+    /// The setting of Postgres at the prepare, and the schemas that it led to.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    search_path: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    schemas: Option<Vec<String>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     state: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -68,7 +73,10 @@ impl Summary {
     }
 
     fn of_record(record: TransactionRecord) -> Self {
-        let part = |(name, url)| Part { name, location: Some(url), ..Part::default() };
+        let part = |(name, url)| {
+            let Site { search_path, schemas, .. } = record.sites.get(&name).cloned().unwrap_or_default();
+            Part { name, location: Some(url), search_path, schemas, ..Part::default() }
+        };
         Self {
             id: record.branch.id.to_string(),
             kind: "two-phase",
@@ -132,9 +140,9 @@ impl Summary {
         for (name, error) in pending {
             self.parts.push(Part {
                 name: name.clone(),
-                location: None,
                 state: Some("pending".to_owned()),
                 error: Some(error.to_string()),
+                ..Part::default()
             });
         }
         self.heuristics = heuristics.clone();
@@ -169,9 +177,13 @@ impl Summary {
             ("since", self.since.clone()),
         ]);
 
-        for Part { name, location, state, error } in &self.parts {
+        for Part { name, location, search_path, schemas, state, error } in &self.parts {
             let known: Vec<&str> = [location, state, error].into_iter().filter_map(Option::as_deref).collect();
             shown += &fields([("part", Some(format!("{name}: {}", known.join(", "))))]);
+            shown += &fields([
+                ("path", search_path.as_ref().map(|path| format!("{name}: {path}"))),
+                ("schemas", schemas.as_ref().map(|schemas| format!("{name}: {}", schemas.join(", ")))),
+            ]);
         }
         for (participant, action) in &self.heuristics {
             let text = format!("{participant} {action}, but the transaction is {}", self.state);

@@ -12,6 +12,7 @@
 
 mod schema;
 mod scope;
+mod search_path;
 pub(super) mod tenants;
 
 use std::sync::Arc;
@@ -24,11 +25,12 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Row, Transaction};
 
-use self::schema::Origin;
+use self::schema::{Origin, RoleChange};
 use self::scope::{Departure, Scope};
+use self::search_path::SearchPath;
 use super::sql_work::{SqlWork, Statement};
 use super::{Ack, Branch, HeuristicAction, Participant, Share, ShareState, Site, Vote};
-use crate::coordinator::Decision;
+use crate::decision::Decision;
 use crate::{TransactionId, invalid};
 
 /// A Postgres database, 12 or newer, as a participant. Its work is an [`SqlWork`].
@@ -72,7 +74,8 @@ impl PostgresParticipant {
     ///
     /// [`ErrorKind::Invalid`] for an invalid URL, [`ErrorKind::Unavailable`] if the server cannot be reached,
     /// [`ErrorKind::Denied`] for a wrong user or password, [`ErrorKind::Unsupported`] with `fsync=off`, or if the
-    /// server has no TLS or certificate as `sslmode` requires.
+    /// server has no TLS or certificate as `sslmode` requires. [`ErrorKind::Mismatch`] if the URL names a search path but
+    /// not `pgbouncer=true`, and a pooler's session comes with a role that may be another client's.
     ///
     /// # Cancel safety
     ///
@@ -228,8 +231,11 @@ impl PostgresParticipant {
         let mut begin_trial = "SAVEPOINT tenure_trial;".to_owned();
         let mut departure = None;
         if !work.reserve.is_empty() {
-            // A pooler sets the encoding by `SET`, so the `RESET` undoes it.
-            begin_trial += "RESET ALL; SET LOCAL client_encoding = 'UTF8';";
+            // `RESET ALL` also drops the settings of a pooler's `connect_query`, which the real step will have.
+            if work.reserve.iter().any(Statement::changes_a_setting) {
+                // A pooler sets the encoding by `SET`, so the `RESET` undoes it.
+                begin_trial += "RESET ALL; SET LOCAL client_encoding = 'UTF8';";
+            }
             begin_trial += self.server.local_settings();
 
             let before = Scope::read(tx).await.map_err(explain)?;
@@ -284,7 +290,7 @@ impl PostgresParticipant {
     /// The step of a commit or a rollback. `End::Commit` commits the step's own SQL transaction in both cases.
     async fn settle(&self, origin: Origin<'_>, branch: &Branch, decision: Decision) -> Result<Ack> {
         let step = async |tx: &Transaction<'_>| {
-            self.check_schema(tx, origin, branch).await?;
+            let role_change = self.enter_schemas(tx, origin, branch).await?;
             let newest_fence = self.lock_fence_row(tx, &branch.lock).await?;
 
             let Some((state, work)) = self.find_share(tx, branch).await? else {
@@ -320,7 +326,10 @@ impl PostgresParticipant {
 
             // Our own statement comes first, because the work may change the role or the search path.
             self.put_share(tx, branch, new_state).await?;
-            self.run_statements(tx, statements).await?;
+            match role_change {
+                RoleChange::Safe => self.run_statements(tx, statements).await?,
+                RoleChange::Unsafe => self.run_without_role_change(tx, origin, branch, statements).await?,
+            }
             Ok(End::Commit(Ack::Done))
         };
         self.server.transact(step).await
@@ -387,16 +396,16 @@ impl Participant for PostgresParticipant {
     }
 
     async fn site(&self) -> Result<Site> {
-        let schemas = self.server.read(async |client| schema::search_path(client).await).await?;
+        let path = self.server.read(async |client| SearchPath::read(client).await).await?;
         let hosts = match self.server.addresses().as_slice() {
             [_] => Vec::new(),
             several => several.iter().map(|&(name, port)| (name.to_owned(), port)).collect(),
         };
-        Ok(Site { schemas: Some(schemas), hosts })
+        Ok(Site { schemas: Some(path.schemas), search_path: Some(path.setting), hosts })
     }
 
     async fn settle_at(&self, site: &Site, branch: &Branch, decision: Decision) -> Result<Ack> {
-        self.settle(site.schemas.as_deref().map_or(Origin::Unknown, Origin::Recorded), branch, decision).await
+        self.settle(Origin::of(site), branch, decision).await
     }
 
     async fn forget(&self, branch: &Branch) -> Result<()> {

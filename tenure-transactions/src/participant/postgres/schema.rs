@@ -1,7 +1,7 @@
 //! Makes sure that a commit or rollback works in the same schemas as its prepare.
 //!
-//! A record usually has the search path of the prepare. Versions up to 0.1.5 write none, and drop it when they rewrite
-//! a record. Then the catalog has to show that only one schema is possible, both for the share and for its work.
+//! A record usually has the search path of the prepare, both as a setting and as a list of schemas. Version 0.1.6 only
+//! keeps the list. Versions up to 0.1.5 keep neither. Then the catalog has to show that only one schema is possible, both for the share and for its work.
 
 use std::collections::BTreeSet;
 
@@ -9,18 +9,43 @@ use tenure::{Error, ErrorKind, Result};
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Transaction};
 
+use super::search_path::SearchPath;
 use super::{Params, PostgresParticipant};
-use crate::participant::{Branch, Statement};
+use crate::participant::{Branch, Site, Statement};
 
 /// What is known about the search path of a prepare.
 #[derive(Clone, Copy)]
 pub(super) enum Origin<'a> {
     /// The caller has prepared with this participant.
     Here,
-    Recorded(&'a [String]),
+    Recorded {
+        schemas: &'a [String],
+        setting: Option<&'a str>,
+        /// If the record has no setting, the participant's own stands for it: it is the program's, or an operator has
+        /// given it for this transaction.
+        trusts_own_setting: bool,
+    },
     /// An operator says that it was this participant's. We only refuse if the work was prepared elsewhere.
     Claimed,
     Unknown,
+}
+
+impl<'a> Origin<'a> {
+    /// What the program's own participant knows from a record.
+    pub(super) fn of(site: &'a Site) -> Self {
+        match &site.schemas {
+            Some(schemas) => Self::Recorded { schemas, setting: site.search_path.as_deref(), trusts_own_setting: true },
+            None => Self::Unknown,
+        }
+    }
+}
+
+/// Whether the search path of a step stays right if the work changes the role.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum RoleChange {
+    Safe,
+    /// The step only has the schemas of the prepare, whose setting may lead to others under another role.
+    Unsafe,
 }
 
 /// A table `tenure_share`.
@@ -43,11 +68,6 @@ enum Evidence {
     Prepared,
 }
 
-/// The schemas of the search path that exist, and that this role may use.
-pub(super) async fn search_path(client: &Client) -> Result<Vec<String>, tokio_postgres::Error> {
-    Ok(client.query_typed_one("SELECT current_schemas(false)::text[]", &[]).await?.get(0))
-}
-
 pub(super) async fn share_tables(client: &Client) -> Result<Vec<ShareTable>, tokio_postgres::Error> {
     const TABLES: &str = "SELECT nspname::text, pg_table_is_visible(c.oid),
             has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT'),
@@ -66,30 +86,71 @@ pub(super) async fn share_tables(client: &Client) -> Result<Vec<ShareTable>, tok
 }
 
 impl PostgresParticipant {
-    /// Fails unless the share belongs here. It must run before the step writes its fence row, which counts as evidence.
-    pub(super) async fn check_schema(&self, tx: &Transaction<'_>, origin: Origin<'_>, branch: &Branch) -> Result<()> {
+    /// Fails unless the share belongs here, and gives the step the search path of the prepare if it can. It must run
+    /// before the step writes its fence row, which counts as evidence.
+    pub(super) async fn enter_schemas(
+        &self,
+        tx: &Transaction<'_>,
+        origin: Origin<'_>,
+        branch: &Branch,
+    ) -> Result<RoleChange> {
+        let explain = |error| self.server.explain(error);
         match origin {
-            Origin::Here => Ok(()),
-            Origin::Recorded(recorded) => {
-                let ours = search_path(tx.client()).await.map_err(|error| self.server.explain(error))?;
-                // Further schemas at the end hide no table.
-                if ours.starts_with(recorded) { Ok(()) } else { Err(self.elsewhere(branch, &recorded.join(","))) }
+            Origin::Here => {}
+            Origin::Recorded { schemas, setting, trusts_own_setting } => {
+                let ours = SearchPath::read(tx.client()).await.map_err(explain)?;
+                if !ours.leads_to(schemas) {
+                    return Err(self.elsewhere(branch, &schemas.join(",")));
+                }
+
+                let Some(setting) = setting else {
+                    return Ok(if trusts_own_setting { RoleChange::Safe } else { RoleChange::Unsafe });
+                };
+                if setting != ours.setting && !SearchPath::set(tx, setting).await.map_err(explain)?.leads_to(schemas) {
+                    SearchPath::set(tx, &ours.setting).await.map_err(explain)?;
+                    return Ok(RoleChange::Unsafe);
+                }
             }
             Origin::Claimed => {
                 let (evidence, tables) = self.possible_tables(tx, branch).await?;
-                if evidence < Evidence::Prepared || tables.iter().any(|table| table.is_ours) {
-                    return Ok(());
+                if evidence == Evidence::Prepared && !tables.iter().any(|table| table.is_ours) {
+                    self.check_no_share_is_hidden(tx, branch).await?;
+                    return Err(self.ambiguous(branch, &format!("its work is in {}.tenure_share", tables[0].schema)));
                 }
-                self.check_no_share_is_hidden(tx, branch).await?;
-                Err(self.ambiguous(branch, &format!("its work is in {}.tenure_share", tables[0].schema)))
             }
-            Origin::Unknown => match self.only_table(tx, branch).await? {
-                Some(table) if !table.is_ours => {
-                    Err(self.ambiguous(branch, &format!("its work may be in {}.tenure_share", table.schema)))
+            Origin::Unknown => {
+                if let Some(table) = self.only_table(tx, branch).await?
+                    && !table.is_ours
+                {
+                    return Err(self.ambiguous(branch, &format!("its work may be in {}.tenure_share", table.schema)));
                 }
-                _ => Ok(()),
-            },
+            }
         }
+        Ok(RoleChange::Safe)
+    }
+
+    /// Runs the user's statements, and fails as soon as one has changed the role. The caller then rolls back.
+    pub(super) async fn run_without_role_change(
+        &self,
+        tx: &Transaction<'_>,
+        origin: Origin<'_>,
+        branch: &Branch,
+        statements: &[Statement],
+    ) -> Result<()> {
+        // The setting also changes if the work names the role that the recovering user has anyway.
+        const ROLE: &str = "SELECT ARRAY[current_user::text, current_setting('role')]";
+        let read_role = async || -> Result<Vec<String>> {
+            Ok(tx.query_typed_one(ROLE, &[]).await.map_err(|error| self.server.explain(error))?.get(0))
+        };
+
+        let role = read_role().await?;
+        for statement in statements.chunks(1) {
+            self.run_statements(tx, statement).await?;
+            if read_role().await? != role {
+                return Err(self.changes_role(origin, branch));
+            }
+        }
+        Ok(())
     }
 
     /// Fails if the share is further down the search path, because our table was created after the prepare.
@@ -196,6 +257,28 @@ impl PostgresParticipant {
             "the participant {:?} was left alone, because the transaction {} needs the search path {search_path}, and \
              this connection has another: recover with that search path, as a user who may use its schemas",
             self.name, branch.id
+        );
+        Error::new(ErrorKind::Mismatch, message)
+    }
+
+    fn changes_role(&self, origin: Origin<'_>, branch: &Branch) -> Error {
+        let Self { name, server, .. } = self;
+        let id = branch.id;
+        let way_out = match origin {
+            Origin::Recorded { schemas, setting: Some(setting), .. } => format!(
+                "its search path {setting} does not lead this user to {}: recover in the program, or as the program's \
+                 user and role, with PGUSER or `--participant '{name}=postgres://USER@…'`",
+                schemas.join(","),
+            ),
+            _ => format!(
+                "the record does not say where its search path leads then: recover in the program, or run `tenure tx \
+                 recover {id} --participant '{name}={}?search_path=…'` with the program's user and search path. The \
+                 default of Postgres is \"$user\",public",
+                server.location(),
+            ),
+        };
+        let message = format!(
+            "the participant {name:?} was left alone, because the work of {id} changes the role, and {way_out}"
         );
         Error::new(ErrorKind::Mismatch, message)
     }

@@ -9,8 +9,9 @@ use tenure::{Fence, Result};
 use tokio_postgres::Transaction;
 
 use super::PostgresParticipant;
-use super::schema::{Origin, search_path, share_tables};
-use crate::coordinator::Decision;
+use super::schema::{Origin, share_tables};
+use super::search_path::SearchPath;
+use crate::decision::Decision;
 use crate::participant::{Ack, Branch, Participant, Share, Site, Vote};
 use crate::{TransactionId, invalid};
 
@@ -18,7 +19,8 @@ use crate::{TransactionId, invalid};
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Tenants {
-    /// Only those of the URL. The operator vouches for them in this transaction, whose record names none.
+    /// Only those of the URL. The operator vouches for them in this transaction, as far as its record
+    /// does not name them.
     OfUrl(Option<TransactionId>),
     /// Those of each transaction.
     OfRecords {
@@ -61,7 +63,7 @@ impl PostgresTenants {
         };
         path.extend(base.server.in_schemas(&path).transact(read_work).await?);
         // The usual path may have types and operators that the work needs.
-        path.extend(base.server.read(async |client| search_path(client).await).await?);
+        path.extend(base.server.read(async |client| SearchPath::read(client).await).await?.schemas);
         Ok(path)
     }
 
@@ -125,11 +127,17 @@ impl Participant for PostgresTenants {
     }
 
     async fn settle_at(&self, site: &Site, branch: &Branch, decision: Decision) -> Result<Ack> {
-        let (tenant, origin) = match (&self.tenants, &site.schemas) {
-            (Tenants::OfUrl(_), Some(path)) => (self.base.clone(), Origin::Recorded(path)),
-            (Tenants::OfUrl(vouched), None) if *vouched == Some(branch.id) => (self.base.clone(), Origin::Claimed),
+        let is_vouched = matches!(self.tenants, Tenants::OfUrl(Some(id)) if id == branch.id);
+        let recorded = |schemas| Origin::Recorded {
+            schemas,
+            setting: site.search_path.as_deref(),
+            trusts_own_setting: is_vouched,
+        };
+        let (tenant, origin) = match (&self.tenants, site.schemas.as_deref()) {
+            (Tenants::OfUrl(_), Some(path)) => (self.base.clone(), recorded(path)),
+            (Tenants::OfUrl(_), None) if is_vouched => (self.base.clone(), Origin::Claimed),
             (Tenants::OfUrl(_), None) => (self.base.clone(), Origin::Unknown),
-            (Tenants::OfRecords { .. }, Some(path)) => (self.in_schemas(path), Origin::Recorded(path)),
+            (Tenants::OfRecords { .. }, Some(path)) => (self.in_schemas(path), recorded(path)),
             (Tenants::OfRecords { .. }, None) => {
                 (self.in_schemas(&self.infer_search_path(branch, decision).await?), Origin::Unknown)
             }

@@ -14,11 +14,12 @@ use tokio_postgres::{Client, Error as Failure, Transaction};
 use super::connection::database::{Connections, Database};
 use super::connection::pool::{Lent, Plan, Pool, StatementClass};
 use super::connection::standby::unconfirmed;
-use super::connection::user_connection::{PostgresClient, PostgresError};
+use super::connection::user_connection::{PostgresClient, PostgresError, literal};
 use super::errors::{explain, severity};
 use super::schema::{LockTables, set_search_path};
 use super::sqlstate::{is_away, may_follow_commit};
 use super::url::Options;
+use super::url::settings::UrlSettings;
 use crate::base::error::{Error, ErrorKind, Result};
 
 /// A commit is durable before it is acknowledged, or it warns that a standby lacks it. Nobody waits forever for a row.
@@ -29,12 +30,29 @@ const SETTINGS: [&str; 4] = [
     "idle_in_transaction_session_timeout = '30s'",
 ];
 
-/// Another client of a pooler may have left its role or search path in the session.
-const IGNORE_SESSION: &str = "SET LOCAL role TO DEFAULT; SET LOCAL search_path TO DEFAULT;";
+/// The statements that apply [`SETTINGS`] to a `SESSION`, or `LOCAL`ly.
+fn settings(scope: &str) -> String {
+    SETTINGS.map(|setting| format!("SET {scope} {setting};")).concat()
+}
 
-/// The statements that apply [`SETTINGS`] and the search path to a `SESSION`, or `LOCAL`ly.
-fn settings(scope: &str, schemas: &[String]) -> String {
-    SETTINGS.map(|setting| format!("SET {scope} {setting};")).concat() + &set_search_path(scope, schemas)
+/// The statements that give a transaction the role and the search path of the URL. Empty if the URL leaves both to the
+/// session.
+///
+/// Another client of a pooler may have left its own values in the session. `DEFAULT` is the value from before any `SET`.
+fn role_and_path(options: &Options) -> String {
+    let set = |name: &str, value: &str| format!("SELECT pg_catalog.set_config('{name}', {}, true);", literal(value));
+    let UrlSettings { search_path, role } = &options.settings;
+    let set_role = match role {
+        Some(role) => set("role", role),
+        None if options.is_pooler || search_path.is_some() => "SET LOCAL role TO DEFAULT;".to_owned(),
+        None => String::new(),
+    };
+    let set_path = match search_path {
+        Some(path) => set("search_path", path),
+        None if options.is_pooler => "SET LOCAL search_path TO DEFAULT;".to_owned(),
+        None => String::new(),
+    };
+    set_role + &set_path
 }
 
 /// A Postgres server. Clones share its connections.
@@ -67,10 +85,11 @@ impl PostgresServer {
         options.drop_fallback_target();
 
         // A pooler would pass the settings of a session on to other programs, and run our next statement without them.
-        let (session_settings, local_settings) = if options.is_pooler {
-            (String::new(), IGNORE_SESSION.to_owned() + &settings("LOCAL", &options.schemas))
+        let role_and_path = role_and_path(&options);
+        let (session_settings, local_settings) = if role_and_path.is_empty() {
+            (settings("SESSION"), String::new())
         } else {
-            (settings("SESSION", &options.schemas), String::new())
+            (String::new(), settings("LOCAL") + &role_and_path)
         };
 
         let pool = Pool::new(options, session_settings);
@@ -88,7 +107,12 @@ impl PostgresServer {
         Self { pool: Pool::new(options, String::new()), local_settings: String::new() }
     }
 
-    /// The same server, whose transactions all begin with the present role and search path, even after a `SET`.
+    /// The same server, whose transactions all begin with the present role and search path, even after a `SET`. Only
+    /// what the URL leaves to the session comes from the session.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Mismatch`] if the URL names a search path, and a `SET` has given the session an unexpected role.
     ///
     /// # Cancel safety
     ///
@@ -96,15 +120,39 @@ impl PostgresServer {
     pub async fn pinned(&self) -> Result<Self> {
         const PIN: &str =
             "SELECT format('SELECT set_config(''role'', %L, true), set_config(''search_path'', %L, true);',
-            current_setting('role'), current_setting('search_path'))";
+            current_setting('role'), current_setting('search_path')), current_user::text";
         let row = self.read(async |client| client.query_typed_one(PIN, &[]).await).await?;
-        Ok(Self { pool: self.pool.clone(), local_settings: settings("LOCAL", &[]) + row.get::<_, &str>(0) })
+        self.refuse_role_of_session(row.get(1)).await?;
+        Ok(Self { pool: self.pool.clone(), local_settings: settings("LOCAL") + row.get::<_, &str>(0) })
+    }
+
+    /// A pooler's `connect_query` and its other clients set a role in the same way. To take the role could mean another
+    /// tenant, and to ignore it could bypass row-level security. So the user has to choose.
+    async fn refuse_role_of_session(&self, our_role: &str) -> Result<()> {
+        let options = &self.pool.connector.options;
+        if options.settings.search_path.is_none() || options.settings.role.is_some() || options.is_pooler {
+            return Ok(());
+        }
+
+        let session = Self { pool: self.pool.clone(), local_settings: String::new() };
+        let row = session.read(async |client| client.query_typed_one("SELECT current_user::text", &[]).await).await?;
+        let role: &str = row.get(0);
+        if role == our_role {
+            return Ok(());
+        }
+        let message = format!(
+            "{}: the session has the role {role:?}, which another client of a pooler may have set. To work as \
+             {our_role:?}, add pgbouncer=true to the URL. To work as {role:?}, make that the user's default with \
+             ALTER ROLE … SET role",
+            self.location()
+        );
+        Err(Error::new(ErrorKind::Mismatch, message))
     }
 
     /// The same server with another search path.
     #[must_use]
     pub fn in_schemas(&self, schemas: &[String]) -> Self {
-        let local_settings = self.local_settings.clone() + &set_search_path("LOCAL", schemas);
+        let local_settings = self.local_settings.clone() + &set_search_path(schemas);
         Self { pool: self.pool.clone(), local_settings }
     }
 
@@ -146,7 +194,7 @@ impl PostgresServer {
     pub(super) async fn run_in_schema(&self, sql: &str) -> Result<()> {
         // At a stricter level, a migration that has waited for another one would not see its tables.
         let level = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED;";
-        let statements = [level, &set_search_path("LOCAL", &self.pool.connector.options.schemas), sql].concat();
+        let statements = [level, &set_search_path(&self.pool.connector.options.schemas), sql].concat();
         self.write(async |client| client.batch_execute(&statements).await).await
     }
 

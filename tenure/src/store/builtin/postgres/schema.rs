@@ -175,10 +175,10 @@ fn error_for_two_tables(location: &str, table: &LockTable, hidden: &LockTable) -
     Error::new(ErrorKind::Mismatch, format!("{location} {what}"))
 }
 
-/// The statement that sets the search path of a `SESSION`, or `LOCAL`ly. Empty without schemas.
-pub(super) fn set_search_path(scope: &str, schemas: &[String]) -> String {
+/// The statement that sets the search path of a transaction. Empty without schemas.
+pub(super) fn set_search_path(schemas: &[String]) -> String {
     let path: Vec<_> = schemas.iter().map(|name| quoted(name)).collect();
-    if path.is_empty() { String::new() } else { format!("SET {scope} search_path = {};", path.join(", ")) }
+    if path.is_empty() { String::new() } else { format!("SET LOCAL search_path = {};", path.join(", ")) }
 }
 
 /// A name as an identifier in SQL.

@@ -123,6 +123,6 @@ pub(super) fn first_column(
 }
 
 /// A text as a constant in SQL, whatever `standard_conforming_strings` is. The server refuses a zero byte.
-pub(super) fn literal(text: &str) -> String {
+pub(crate) fn literal(text: &str) -> String {
     format!("E'{}'", text.replace('\\', "\\\\").replace('\'', "''").replace('\0', "\\000"))
 }

@@ -8,6 +8,7 @@ use tokio_postgres::Config;
 use tokio_postgres::config::{ChannelBinding, SslMode, SslNegotiation};
 
 use self::parameters::Conninfo;
+use self::settings::UrlSettings;
 use crate::base::duration;
 use crate::base::error::{Result, invalid};
 use crate::base::system::{HAS_UNIX_SOCKETS, libpq};
@@ -16,6 +17,7 @@ use crate::store::shared::net::no_unix_sockets;
 use crate::store::shared::net::tls::{Conventions, Tls, Verify};
 
 pub(super) mod parameters;
+pub(super) mod settings;
 
 /// How the options and the errors of TLS look for Postgres.
 pub(super) const TLS_CONVENTIONS: &Conventions = &Conventions {
@@ -56,8 +58,9 @@ pub(crate) struct Options {
     pub(crate) password: Option<Password>,
     /// Where the password comes from, for messages.
     pub(crate) password_source: &'static str,
-    /// The schemas that the URL names.
+    /// The schemas in which the URL says to look for the table of the locks.
     pub(crate) schemas: Vec<String>,
+    pub(crate) settings: UrlSettings,
     pub(crate) listen_url: Option<String>,
     /// The URL says that it leads to a pooler in transaction mode.
     pub(crate) is_pooler: bool,
@@ -138,6 +141,7 @@ impl Options {
             password: given_password.password,
             password_source: given_password.source,
             schemas: schemas(&info),
+            settings: UrlSettings::read(&info),
             listen_url: info.get("listen_url").map(str::to_owned),
             is_pooler: is_pooler.unwrap_or(false),
             pool_size: pool_size.unwrap_or(DEFAULT_POOL_SIZE),

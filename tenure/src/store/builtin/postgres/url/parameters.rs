@@ -364,14 +364,14 @@ fn parse_keyword_form(mut text: &str) -> Result<Vec<(String, String)>> {
     Ok(pairs)
 }
 
-struct Field<'a> {
-    value: String,
+pub(super) struct Field<'a> {
+    pub(super) value: String,
     /// The text after the separator. `None` if the text has ended without a separator.
-    rest: Option<&'a str>,
+    pub(super) rest: Option<&'a str>,
 }
 
 /// Reads up to the first separator. A backslash makes the next character a part of the value.
-fn first_field(text: &str, is_separator: fn(char) -> bool) -> Field<'_> {
+pub(super) fn first_field(text: &str, is_separator: fn(char) -> bool) -> Field<'_> {
     let mut value = String::new();
     let mut chars = text.chars();
     while let Some(character) = chars.next() {

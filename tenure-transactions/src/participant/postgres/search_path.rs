@@ -1,0 +1,37 @@
+//! The setting `search_path`, and the schemas that it leads to.
+
+use tokio_postgres::types::Type;
+use tokio_postgres::{Client, Error, Transaction};
+
+pub(super) struct SearchPath {
+    pub(super) setting: String,
+    /// The schemas that exist, and that the present role may use. `"$user"` is resolved.
+    pub(super) schemas: Vec<String>,
+}
+
+impl SearchPath {
+    pub(super) async fn read(client: &Client) -> Result<Self, Error> {
+        const READ: &str = "SELECT current_setting('search_path'), current_schemas(false)::text[]";
+        let row = client.query_typed_one(READ, &[]).await?;
+        let mut schemas: Vec<String> = row.get(1);
+        schemas.retain(|name| !is_temporary(name));
+        Ok(Self { setting: row.get(0), schemas })
+    }
+
+    /// Sets it for the rest of the transaction.
+    pub(super) async fn set(tx: &Transaction<'_>, setting: &str) -> Result<Self, Error> {
+        tx.execute_typed("SELECT set_config('search_path', $1, true)", &[(&setting, Type::TEXT)]).await?;
+        Self::read(tx.client()).await
+    }
+
+    /// Further schemas at the end hide no table, so they are allowed.
+    pub(super) fn leads_to(&self, recorded: &[String]) -> bool {
+        let mut ours = self.schemas.iter();
+        recorded.iter().filter(|name| !is_temporary(name)).all(|name| ours.next() == Some(name))
+    }
+}
+
+/// `pg_temp` leads to another schema in each session, or to none.
+fn is_temporary(schema: &str) -> bool {
+    schema.starts_with("pg_temp_")
+}

@@ -1,0 +1,85 @@
+//! The search path and the role that a URL names, for journals and participants.
+//!
+//! A pooler may drop the parameter `options`, or apply it as a plain `SET`. So the session does not tell what the user
+//! wrote.
+
+use super::parameters::{Conninfo, first_field};
+use crate::store::builtin::postgres::schema::quoted;
+
+/// The values of two settings of Postgres, as `set_config` takes them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct UrlSettings {
+    /// `"$user"` is not resolved, because its meaning changes with the role.
+    pub(crate) search_path: Option<String>,
+    pub(crate) role: Option<String>,
+}
+
+impl UrlSettings {
+    pub(super) fn read(info: &Conninfo) -> Self {
+        let options = info.get("options").unwrap_or_default();
+        let search_path = match (info.get("schema"), info.get("search_path")) {
+            (Some(name), _) => Some(quoted(name)),
+            (None, Some(list)) if list.contains('"') => Some(list.to_owned()),
+            // Unlike Postgres, this option allows a space in a name without quotes.
+            (None, Some(list)) => {
+                let names: Vec<_> = list.split(',').map(|name| quoted(&name.trim().to_ascii_lowercase())).collect();
+                Some(names.join(", "))
+            }
+            (None, None) => setting_in(options, "search_path"),
+        };
+        Self { search_path, role: setting_in(options, "role") }
+    }
+}
+
+/// The last value that the server's command line gives a setting: by `-c name=value`, `-cname=value` or `--name=value`.
+fn setting_in(options: &str, setting: &str) -> Option<String> {
+    let mut found = None;
+    let mut words = split_words(options).into_iter();
+    while let Some(word) = words.next() {
+        let assignment = match word.strip_prefix("-c").or(word.strip_prefix("--")) {
+            Some("") => words.next().unwrap_or_default(),
+            Some(rest) => rest.to_owned(),
+            None => continue,
+        };
+        if let Some((name, value)) = assignment.split_once('=')
+            && name.replace('-', "_").eq_ignore_ascii_case(setting)
+        {
+            found = Some(value.to_owned());
+        }
+    }
+    found
+}
+
+fn split_words(options: &str) -> Vec<String> {
+    let mut words = Vec::new();
+    let mut rest = Some(options);
+    while let Some(text) = rest {
+        let field = first_field(text, |letter| letter.is_ascii_whitespace());
+        if !field.value.is_empty() {
+            words.push(field.value);
+        }
+        rest = field.rest;
+    }
+    words
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Conninfo, UrlSettings};
+
+    #[test]
+    fn each_spelling_of_a_search_path_is_read_as_written() {
+        for (parameters, search_path) in [
+            ("schema=Acme search_path=a options=-csearch_path=b", Some(r#""Acme""#)),
+            ("currentSchema='My Shop, $user' options=-csearch_path=b", Some(r#""my shop", "$user""#)),
+            (r#"search_path="$user","a,B""#, Some(r#""$user","a,B""#)),
+            (r"options='-c  search_path=a,\\ b -c work_mem=1MB'", Some("a, b")),
+            ("options='-csearch_path=a --Search-Path=b'", Some("b")),
+            ("options=-csearch_path=", Some("")),
+            ("options='-c app.search_path=a -c application_name=search_path=b -c'", None),
+        ] {
+            let info = Conninfo::read(&format!("user=app {parameters}")).unwrap();
+            assert_eq!(UrlSettings::read(&info).search_path.as_deref(), search_path, "{parameters}");
+        }
+    }
+}
