@@ -137,7 +137,7 @@ impl Shop {
     }
 
     /// Finishes what dead processes have left. An error goes into the job's history, and raises its alert.
-    /// A stuck saga fails at most one run, and is not retried: watch `tenure tx ls`, and call `Saga::retry`.
+    /// A stuck saga fails at most one run, and is not retried. `docs/sagas.md` has a job for that.
     pub(crate) async fn recover(&self) -> Result<(), WorkError> {
         let (sagas, transactions) = tokio::join!(
             self.orders.resume_abandoned(|status| Some(self.client.lock(status.lock.as_str()))),
@@ -151,8 +151,9 @@ impl Shop {
             }
             println!("{status}");
         }
-        if !transactions?.is_complete() {
-            return Err("some transactions are not settled: run `tenure tx recover`".into());
+        let transactions = transactions?;
+        if !transactions.is_complete() || !transactions.heuristics.is_empty() {
+            return Err("a transaction is not settled, or has lost its work: run `tenure tx recover`".into());
         }
         Ok(())
     }

@@ -37,6 +37,7 @@ pub(crate) fn main(args: &[&str]) -> Outcome {
         }
         "fleet" => {
             RELEASES.into_iter().try_for_each(build)?;
+            test("--test cli -- --ignored finish_each_others_payments")?;
             test("--test compat -- --ignored fleet::").map(|()| "old and new clients share their locks".to_owned())
         }
         "network" => network(network_options),

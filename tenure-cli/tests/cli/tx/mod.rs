@@ -1,5 +1,7 @@
 //! `tenure tx` shows unfinished transactions, and finishes what it can.
 
+mod set_ups;
+
 use std::sync::Arc;
 
 use crate::support::{Store, text};
@@ -9,7 +11,8 @@ use tenure_transactions::coordinator::Decision;
 use tenure_transactions::journal::{Keep, PostgresJournal, open_journal};
 use tenure_transactions::participant::{Ack, Branch, Participant, RedisOp, RedisParticipant, RedisWork, Share, Vote};
 use tenure_transactions::participant::{PostgresParticipant, Site, SqlWork, Statement};
-use tenure_transactions::{Coordinator, TransactionId};
+use tenure_transactions::saga::{Call, Failure};
+use tenure_transactions::{Coordinator, Saga, TransactionId};
 use tokio::sync::Notify;
 
 /// A participant that only the program knows, not the command. It never answers the call `silent`.
@@ -348,16 +351,51 @@ async fn a_decision_on_forgotten_work_needs_every_participant() {
     assert!(scene.tx(&["forget", "--force", &id]).status.success());
 
     let wrong = format!("files={}", scene.redis.url());
-    for (options, says, stock) in [
-        (&["commit"][..], "may not have prepared", "7"),
-        (&["commit", "--participant", &wrong], "has not prepared", "7"),
-        (&["roll-back"], "cannot reach it", "10"),
-        (&["roll-back", "--participant", &wrong], "check the URL", "10"),
-    ] {
-        let output = scene.tx(&[&["recover", &id, "--decision"], options].concat());
-        assert_eq!((output.status.code(), &*scene.stock()), (Some(69), stock), "{output:?}");
+    for (options, says) in [(&[][..], "cannot reach it"), (&["--participant", &wrong], "check the URL")] {
+        let output = scene.tx(&[&["recover", &id, "--decision", "roll-back"], options].concat());
+        assert_eq!((output.status.code(), &*scene.stock()), (Some(69), "10"), "{output:?}");
         assert!(text(&output.stderr).contains(says), "{output:?}");
     }
+}
+
+#[tokio::test]
+async fn a_commit_without_any_record_needs_every_participant_to_have_prepared() {
+    let scene = Scene::new();
+    let id = scene.leave("prepare").await.to_string();
+    for entry in [id.clone(), format!("forgotten:{id}")] {
+        assert!(scene.tx(&["forget", "--force", &entry]).status.success());
+    }
+
+    let stock = format!("stock={}", scene.redis.url());
+    let away = format!("files=redis://127.0.0.1:{}", testkit::free_port());
+    let wrong = format!("files={}", scene.redis.url());
+    for (files, says) in [(away, "may not have prepared"), (wrong, "has not prepared")] {
+        let output = scene.tx(&["recover", &id, "--decision=commit", "--participant", &stock, "--participant", &files]);
+        assert_eq!((output.status.code(), &*scene.stock()), (Some(69), "7"), "{output:?}");
+        assert!(text(&output.stderr).contains(says), "{output:?}");
+    }
+}
+
+#[tokio::test]
+async fn recover_mentions_an_unfinished_saga_and_still_succeeds() {
+    let scene = Scene::new();
+    let charged = Arc::new(Notify::new());
+    let charge = |call: Call<Arc<Notify>>| async move {
+        call.context().notify_one();
+        std::future::pending::<Result<(), Failure>>().await
+    };
+    let saga = Saga::builder("order").step("charge", charge, |_| async { Ok(()) });
+    let saga = saga.build(charged.clone(), open_journal(&scene.journal).await.unwrap()).unwrap();
+    let guard = tenure::open("memory:").await.unwrap().lock("order").await.unwrap();
+    tokio::select! {
+        status = saga.run("1", &(), &guard) => panic!("{status:?}"),
+        () = charged.notified() => {}
+    }
+
+    let output = scene.tx(&["recover"]);
+    let said = text(&output.stderr);
+    assert!(output.status.success() && said.contains("1 saga is unfinished (0 stuck)"), "{output:?}");
+    assert!(!said.contains("nothing to settle"), "{said}");
 }
 
 #[test]
@@ -587,19 +625,41 @@ async fn a_forgotten_record_keeps_its_decision_and_participants_until_it_is_sett
 }
 
 #[tokio::test]
-async fn forgotten_work_is_reported_until_an_operator_decides() {
+async fn forgotten_work_is_reported_until_an_operator_rolls_it_back_if_no_commit_was_decided() {
     let tenants = Tenants::new();
-    for (decision, after) in [("roll-back", "0|0|0"), ("commit", "0|0|1")] {
+    for decision in [Value::Null, "roll-back".into()] {
         let id = tenants.leave(&tenants.url("guest,public"), CREDIT, Schema::Recorded).await;
-        tenants.edit_record(&id, "decision", Value::Null).await;
-        let decide = ["recover", &id, "--decision", decision];
-        tenants.expect(&decide, 64, "0|0|0");
+        tenants.edit_record(&id, "decision", decision).await;
+        let roll_back = ["recover", &id, "--decision", "roll-back"];
+        tenants.expect(&roll_back, 64, "0|0|0");
 
-        for (command, code) in [(&["forget", "--force", &id][..], 0), (&["recover"], 69), (&["recover", &id], 69)] {
-            assert!(tenants.expect(command, code, "0|0|0").contains(&format!("recover {id} --decision")));
+        for (command, code) in [
+            (&["forget", "--force", &id][..], 0),
+            (&["recover"], 69),
+            (&["recover", &id], 69),
+            (&["recover", &id, "--decision", "commit"], 64),
+        ] {
+            assert!(tenants.expect(command, code, "0|0|0").contains(&format!("recover {id} --decision roll-back`")));
         }
-        tenants.expect(&decide, 0, after);
-        tenants.expect(&["recover"], 0, after);
+        tenants.expect(&roll_back, 0, "0|0|0");
+        tenants.expect(&["recover"], 0, "0|0|0");
         assert_eq!(tenants.server.psql("SELECT count(*) FROM tenure_share WHERE finished IS NULL"), "0");
     }
+}
+
+#[tokio::test]
+async fn show_has_the_search_path_and_its_schemas() {
+    let tenants = Tenants::new();
+    let id = tenants.leave(&tenants.url("%22$user%22,own"), CREDIT, Schema::Recorded).await;
+    let show = |options: &[&str]| {
+        text(
+            &tenants
+                .store
+                .output(&[&["tx", "--journal", &tenants.url("public"), "show", &id], options].concat())
+                .stdout,
+        )
+    };
+    assert!(show(&[]).contains("path     shop: \"$user\",own\n  schemas  shop: own\n"), "{}", show(&[]));
+    let part = &serde_json::from_str::<Value>(&show(&["--json"])).unwrap()["parts"][0];
+    assert_eq!((&part["search_path"], &part["schemas"][0]), (&"\"$user\",own".into(), &"own".into()));
 }
