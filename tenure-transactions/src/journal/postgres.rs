@@ -40,7 +40,8 @@ impl PostgresJournal {
     ///
     /// [`ErrorKind::Invalid`] for an invalid URL, [`ErrorKind::Unavailable`] if the server cannot be reached,
     /// [`ErrorKind::Denied`] for a wrong user or password, [`ErrorKind::Unsupported`] if the server has no TLS or
-    /// certificate as `sslmode` requires.
+    /// certificate as `sslmode` requires. [`ErrorKind::Mismatch`] if the URL names a search path but not
+    /// `pgbouncer=true`, and a pooler's session comes with a role that may be another client's.
     ///
     /// # Cancel safety
     ///

@@ -54,7 +54,8 @@ pub(super) fn way_out(id: TransactionId, noted: Option<&TransactionRecord>) -> S
     let decision = match noted.map(decision_of) {
         Some(Decision::Commit) => "commit",
         Some(Decision::RollBack) => "roll-back",
-        None => "commit|roll-back",
+        // Nothing says where its participants are.
+        None => "commit|roll-back --participant NAME=URL …",
     };
     format!("`tenure tx recover {id} --decision {decision}`")
 }

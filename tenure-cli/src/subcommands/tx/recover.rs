@@ -18,7 +18,7 @@ use super::orphan;
 use super::participants::{Connected, name_and_url};
 use super::summary::{Summary, summary_table};
 use crate::shared::exit::{Failure, Result, STORE};
-use crate::shared::output::Output;
+use crate::shared::output::{Output, count};
 
 /// The options of `tenure tx recover`.
 pub(super) struct Recovery<'a> {
@@ -74,7 +74,9 @@ pub(super) async fn recover(journal: Arc<dyn Journal>, options: Recovery<'_>, ou
         out.error(message);
     }
 
-    if let Some(message) = &unfinished_sagas {
+    let young = options.id.is_none().then(|| describe_young(&records, &recovered)).flatten();
+    let left_alone: Vec<String> = young.into_iter().chain(unfinished_sagas).collect();
+    for message in &left_alone {
         out.say(message);
     }
 
@@ -82,11 +84,7 @@ pub(super) async fn recover(journal: Arc<dyn Journal>, options: Recovery<'_>, ou
         return Ok(STORE);
     }
     if recovered.outcomes.is_empty() && !out.json {
-        out.say(if unfinished_sagas.is_some() {
-            "there is no transaction to settle"
-        } else {
-            "there is nothing to settle"
-        });
+        out.say(if left_alone.is_empty() { "there is nothing to settle" } else { "nothing was settled" });
         if connected.participants.is_empty() {
             out.say("no participant was asked for work without a record: name them with --participant");
         }
@@ -106,9 +104,12 @@ async fn read_entries(journal: &dyn Journal, options: &Recovery<'_>) -> Result<V
             }
             (None, None) => {
                 let note = journal.load(&orphan::note_id(id)).await?.as_ref().and_then(orphan::read_note);
+                let why = match note {
+                    Some(_) => "it was forgotten. To settle its work,",
+                    None => "it never began, or ended long ago. If the record was deleted,",
+                };
                 let message = format!(
-                    "{} has no record of the transaction {id}: it never began, or ended long ago. If the record was \
-                     deleted, run {}",
+                    "{} has no record of the transaction {id}: {why} run {}",
                     journal.location(),
                     orphan::way_out(id, note.as_ref())
                 );
@@ -140,17 +141,24 @@ async fn repeat_decision(connected: &Connected, record: &TransactionRecord) -> V
     failures
 }
 
+/// A message about the unfinished transactions that the recovery has passed over, if there are any.
+fn describe_young(records: &[TransactionRecord], recovered: &Recovered) -> Option<String> {
+    let is_handled = |id| recovered.outcomes.iter().any(|outcome| outcome.id() == id);
+    let young = records.iter().filter(|record| !record.done && !is_handled(record.branch.id)).count();
+    let count = count(young, "unfinished transaction");
+    (young > 0).then(|| format!("left alone {count} younger than --older, which may still be running"))
+}
+
 /// A message about the sagas that have not ended, if there are any. The journal does not show whether one is running.
 fn describe_sagas(entries: &[Entry]) -> Option<String> {
     let sagas = entries.iter().filter_map(|entry| SagaStatus::read(entry).ok().flatten());
     let unfinished: Vec<_> = sagas.filter(|saga| !saga.is_settled()).collect();
-    let count = match unfinished.len() {
-        0 => return None,
-        1 => "1 saga is".to_owned(),
-        count => format!("{count} sagas are"),
-    };
+    if unfinished.is_empty() {
+        return None;
+    }
+    let count = count(unfinished.len(), "unfinished saga");
     let stuck = unfinished.iter().filter(|saga| saga.state == SagaState::Stuck).count();
-    Some(format!("{count} unfinished ({stuck} stuck). Only its own program can continue a saga: see `tenure tx ls`"))
+    Some(format!("left alone {count} ({stuck} stuck). Only its own program can continue a saga: see `tenure tx ls`"))
 }
 
 /// A message for each participant that has acted against a decision, in this recovery or before.

@@ -141,7 +141,7 @@ async fn an_undecided_transaction_is_shown_and_rolled_back() {
     }
     // It may still be going on.
     let recovered = scene.tx(&["recover"]);
-    assert!(text(&recovered.stderr).contains("nothing to settle"), "{recovered:?}");
+    assert!(text(&recovered.stderr).contains("left alone 1 unfinished transaction younger"), "{recovered:?}");
     let recovered = scene.tx(&["recover", "--older", "0s"]);
     assert_eq!(recovered.status.code(), Some(69), "{recovered:?}");
     assert!(text(&recovered.stdout).contains("rolled-back"), "{recovered:?}");
@@ -394,7 +394,7 @@ async fn recover_mentions_an_unfinished_saga_and_still_succeeds() {
 
     let output = scene.tx(&["recover"]);
     let said = text(&output.stderr);
-    assert!(output.status.success() && said.contains("1 saga is unfinished (0 stuck)"), "{output:?}");
+    assert!(output.status.success() && said.contains("1 unfinished saga (0 stuck)"), "{output:?}");
     assert!(!said.contains("nothing to settle"), "{said}");
 }
 
@@ -659,7 +659,7 @@ async fn show_has_the_search_path_and_its_schemas() {
                 .stdout,
         )
     };
-    assert!(show(&[]).contains("path     shop: \"$user\",own\n  schemas  shop: own\n"), "{}", show(&[]));
+    assert!(show(&[]).contains("path     shop: \"$user\", \"own\"\n  schemas  shop: own\n"), "{}", show(&[]));
     let part = &serde_json::from_str::<Value>(&show(&["--json"])).unwrap()["parts"][0];
-    assert_eq!((&part["search_path"], &part["schemas"][0]), (&"\"$user\",own".into(), &"own".into()));
+    assert_eq!((&part["search_path"], &part["schemas"][0]), (&"\"$user\", \"own\"".into(), &"own".into()));
 }

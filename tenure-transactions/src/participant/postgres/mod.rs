@@ -287,6 +287,14 @@ impl PostgresParticipant {
         Ok(())
     }
 
+    /// A record without the setting comes from an older version, which has read the URL in its own way.
+    fn as_at_prepare(&self, site: &Site) -> Self {
+        match site.search_path {
+            Some(_) => self.clone(),
+            None => Self { server: self.server.with_path_of_old_versions(), ..self.clone() },
+        }
+    }
+
     /// The step of a commit or a rollback. `End::Commit` commits the step's own SQL transaction in both cases.
     async fn settle(&self, origin: Origin<'_>, branch: &Branch, decision: Decision) -> Result<Ack> {
         let step = async |tx: &Transaction<'_>| {
@@ -405,7 +413,7 @@ impl Participant for PostgresParticipant {
     }
 
     async fn settle_at(&self, site: &Site, branch: &Branch, decision: Decision) -> Result<Ack> {
-        self.settle(Origin::of(site), branch, decision).await
+        self.as_at_prepare(site).settle(Origin::of(site), branch, decision).await
     }
 
     async fn forget(&self, branch: &Branch) -> Result<()> {

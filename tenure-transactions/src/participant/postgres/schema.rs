@@ -272,8 +272,8 @@ impl PostgresParticipant {
             ),
             _ => format!(
                 "the record does not say where its search path leads then: recover in the program, or run `tenure tx \
-                 recover {id} --participant '{name}={}?search_path=…'` with the program's user and search path. The \
-                 default of Postgres is \"$user\",public",
+                 recover {id} --participant '{name}={}?search_path=…'` with the program's user and search path. For \
+                 the default of Postgres, write search_path=$user,public",
                 server.location(),
             ),
         };

@@ -134,9 +134,9 @@ impl Participant for PostgresTenants {
             trusts_own_setting: is_vouched,
         };
         let (tenant, origin) = match (&self.tenants, site.schemas.as_deref()) {
-            (Tenants::OfUrl(_), Some(path)) => (self.base.clone(), recorded(path)),
-            (Tenants::OfUrl(_), None) if is_vouched => (self.base.clone(), Origin::Claimed),
-            (Tenants::OfUrl(_), None) => (self.base.clone(), Origin::Unknown),
+            (Tenants::OfUrl(_), Some(path)) => (self.base.as_at_prepare(site), recorded(path)),
+            (Tenants::OfUrl(_), None) if is_vouched => (self.base.as_at_prepare(site), Origin::Claimed),
+            (Tenants::OfUrl(_), None) => (self.base.as_at_prepare(site), Origin::Unknown),
             (Tenants::OfRecords { .. }, Some(path)) => (self.in_schemas(path), recorded(path)),
             (Tenants::OfRecords { .. }, None) => {
                 (self.in_schemas(&self.infer_search_path(branch, decision).await?), Origin::Unknown)

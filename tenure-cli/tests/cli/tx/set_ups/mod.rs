@@ -25,6 +25,10 @@ const RELEASES: [&str; 2] = ["76db978", "775277f"];
 const OUTAGE: &str = "CREATE TABLE outage (); CREATE FUNCTION outage() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
     IF EXISTS (TABLE public.outage) THEN RAISE serialization_failure; END IF; RETURN NEW; END $$;";
 
+/// Makes the records look as version 0.1.6 writes them.
+const DROP_SETTING: &str = "UPDATE tenure_journal
+    SET value = convert_to((convert_from(value, 'UTF8')::jsonb #- '{sites,shop,search_path}')::text, 'UTF8')";
+
 fn server() -> Postgres {
     let server = Postgres::start();
     let password = server.password();
@@ -181,7 +185,7 @@ impl<'a> Shop<'a> {
         let mut url = self.url();
         if !["schema", "path", "Schema"].iter().any(|option| self.set_up.url_options.contains(option)) {
             let is_default = self.set_up.journal_in == "public";
-            url += if is_default { "&search_path=\"$user\",public" } else { "&search_path=acme" };
+            url += if is_default { "&search_path=$user,public" } else { "&search_path=acme&pgbouncer=true" };
         }
         self.run_recover(TODAY, "app", &[&id, "--participant", &format!("shop={url}")])?;
         self.check_schemas(0)
@@ -244,13 +248,36 @@ fn work_that_changes_the_role_waits_for_the_programs_url_if_the_record_lacks_the
     let as_acme = IN_THE_WORK.iter().find(|set_up| set_up.name == "SET LOCAL ROLE").unwrap();
     let mut shop = Shop::new(&server, *as_acme);
     shop.crash(TODAY).unwrap();
-    // As version 0.1.6 writes it.
-    shop.sql(
-        "UPDATE tenure_journal
-         SET value = convert_to((convert_from(value, 'UTF8')::jsonb #- '{sites,shop,search_path}')::text, 'UTF8')",
-    );
+    shop.sql(DROP_SETTING);
     shop.expect_refusal(Recovery::Command, "?search_path=").unwrap();
     shop.recover_with_programs_url().unwrap();
+}
+
+#[test]
+fn an_old_record_is_finished_with_the_users_name_in_the_place_of_user() {
+    let server = server();
+    let as_acme = IN_THE_WORK.iter().find(|set_up| set_up.name == "SET LOCAL ROLE").unwrap();
+    let mut shop = Shop::new(&server, SetUp { paid_in: "public", ..*as_acme });
+    for recovery in [Recovery::Program, Recovery::Command] {
+        shop.set_up.url_options = "search_path=app,public";
+        shop.crash(TODAY).unwrap();
+        shop.sql(DROP_SETTING);
+        shop.set_up.url_options = "search_path=%22$user%22,public";
+        match recovery {
+            Recovery::Program => shop.recover(TODAY, recovery).unwrap(),
+            Recovery::Command => shop.recover_with_programs_url().unwrap(),
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_journal_does_not_drop_the_role_of_a_session_silently() {
+    let server = server();
+    let of_acme = POOLED.iter().find(|set_up| set_up.name == "connect_query's role").unwrap();
+    let shop = Shop::new(&server, SetUp { url_options: "search_path=acme,public", ..*of_acme });
+    let error = PostgresJournal::connect(&shop.url()).await.unwrap_err();
+    assert!(error.to_string().contains("add options=-crole%3Dacme"), "{error}");
+    PostgresJournal::connect(&(shop.url() + "&options=-crole%3Dacme")).await.unwrap();
 }
 
 /// Wherever a release is right by itself, it finishes our transactions, and we finish its own.

@@ -20,6 +20,7 @@ use super::schema::{LockTables, set_search_path};
 use super::sqlstate::{is_away, may_follow_commit};
 use super::url::Options;
 use super::url::settings::UrlSettings;
+use crate::base::env::{Executor, split_into_task_and_result};
 use crate::base::error::{Error, ErrorKind, Result};
 
 /// A commit is durable before it is acknowledged, or it warns that a standby lacks it. Nobody waits forever for a row.
@@ -77,6 +78,10 @@ pub enum End<T> {
 impl PostgresServer {
     /// Connects to a server.
     ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Mismatch`] if the URL names a search path, and a `SET` has given the session an unexpected role.
+    ///
     /// # Cancel safety
     ///
     /// Nothing is left behind.
@@ -95,7 +100,15 @@ impl PostgresServer {
         let pool = Pool::new(options, session_settings);
         // Shows that the server can be reached.
         pool.lend().await?.give_back();
-        Ok(Self { pool, local_settings })
+        let server = Self { pool, local_settings };
+        // The futures of tokio-postgres are not `Sync`, and that of `PostgresJournal::connect` must stay so.
+        let result = {
+            let (check, result) = split_into_task_and_result(server.clone().refuse_role_of_session());
+            Executor::OwnThread.spawn(check);
+            result
+        };
+        result.await?;
+        Ok(server)
     }
 
     /// A server that is connected to when it is first needed, perhaps through a connection pooler.
@@ -110,43 +123,49 @@ impl PostgresServer {
     /// The same server, whose transactions all begin with the present role and search path, even after a `SET`. Only
     /// what the URL leaves to the session comes from the session.
     ///
-    /// # Errors
-    ///
-    /// [`ErrorKind::Mismatch`] if the URL names a search path, and a `SET` has given the session an unexpected role.
-    ///
     /// # Cancel safety
     ///
     /// It only reads.
     pub async fn pinned(&self) -> Result<Self> {
         const PIN: &str =
             "SELECT format('SELECT set_config(''role'', %L, true), set_config(''search_path'', %L, true);',
-            current_setting('role'), current_setting('search_path')), current_user::text";
+            current_setting('role'), current_setting('search_path'))";
         let row = self.read(async |client| client.query_typed_one(PIN, &[]).await).await?;
-        self.refuse_role_of_session(row.get(1)).await?;
         Ok(Self { pool: self.pool.clone(), local_settings: settings("LOCAL") + row.get::<_, &str>(0) })
     }
 
     /// A pooler's `connect_query` and its other clients set a role in the same way. To take the role could mean another
     /// tenant, and to ignore it could bypass row-level security. So the user has to choose.
-    async fn refuse_role_of_session(&self, our_role: &str) -> Result<()> {
+    async fn refuse_role_of_session(self) -> Result<()> {
         let options = &self.pool.connector.options;
         if options.settings.search_path.is_none() || options.settings.role.is_some() || options.is_pooler {
             return Ok(());
         }
 
         let session = Self { pool: self.pool.clone(), local_settings: String::new() };
-        let row = session.read(async |client| client.query_typed_one("SELECT current_user::text", &[]).await).await?;
-        let role: &str = row.get(0);
+        let role = session.current_role().await?;
+        let our_role = self.current_role().await?;
         if role == our_role {
             return Ok(());
         }
         let message = format!(
             "{}: the session has the role {role:?}, which another client of a pooler may have set. To work as \
-             {our_role:?}, add pgbouncer=true to the URL. To work as {role:?}, make that the user's default with \
-             ALTER ROLE … SET role",
+             {our_role:?}, add pgbouncer=true to the URL. To work as {role:?}, add options=-crole%3D{role} if the pooler \
+             accepts or ignores that option, or make it the user's default with ALTER ROLE … SET role",
             self.location()
         );
         Err(Error::new(ErrorKind::Mismatch, message))
+    }
+
+    async fn current_role(&self) -> Result<String> {
+        Ok(self.read(async |client| client.query_typed_one("SELECT current_user::text", &[]).await).await?.get(0))
+    }
+
+    /// The same server with the search path that versions up to 0.1.6 took from its URL. They replaced `"$user"` in the
+    /// option `search_path` by the URL's user, so their work has not followed a change of role.
+    #[must_use]
+    pub fn with_path_of_old_versions(&self) -> Self {
+        self.in_schemas(&self.pool.connector.options.schemas)
     }
 
     /// The same server with another search path.

@@ -80,6 +80,11 @@ impl LoginAttempt<'_> {
             sqlstate::INVALID_AUTHORIZATION if has("PAM") || has("LDAP") => {
                 (Denied, "refuses this user and password", password_advice)
             }
+            sqlstate::UNDEFINED_OBJECT if has("configuration parameter") => (
+                Missing,
+                "does not know a setting of options= or PGOPTIONS",
+                "Correct it, and write a space in a URL as %20",
+            ),
             sqlstate::NOT_IN_PREREQUISITE_STATE => (
                 Unavailable,
                 "accepts no connections to this database now",

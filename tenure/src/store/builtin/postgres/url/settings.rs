@@ -19,16 +19,22 @@ impl UrlSettings {
         let options = info.get("options").unwrap_or_default();
         let search_path = match (info.get("schema"), info.get("search_path")) {
             (Some(name), _) => Some(quoted(name)),
-            (None, Some(list)) if list.contains('"') => Some(list.to_owned()),
-            // Unlike Postgres, this option allows a space in a name without quotes.
-            (None, Some(list)) => {
-                let names: Vec<_> = list.split(',').map(|name| quoted(&name.trim().to_ascii_lowercase())).collect();
-                Some(names.join(", "))
-            }
+            (None, Some(list)) => Some(with_quotes(list)),
             (None, None) => setting_in(options, "search_path"),
         };
         Self { search_path, role: setting_in(options, "role") }
     }
+}
+
+/// Quotes each name of a list. Unlike Postgres, the option `search_path` allows a space in a name without quotes.
+fn with_quotes(list: &str) -> String {
+    let mut is_in_quotes = false;
+    let is_separator = |letter| {
+        is_in_quotes ^= letter == '"';
+        letter == ',' && !is_in_quotes
+    };
+    let quote = |name: &str| if name.starts_with('"') { name.to_owned() } else { quoted(&name.to_ascii_lowercase()) };
+    list.split(is_separator).map(str::trim).map(quote).collect::<Vec<_>>().join(", ")
 }
 
 /// The last value that the server's command line gives a setting: by `-c name=value`, `-cname=value` or `--name=value`.
@@ -72,7 +78,7 @@ mod tests {
         for (parameters, search_path) in [
             ("schema=Acme search_path=a options=-csearch_path=b", Some(r#""Acme""#)),
             ("currentSchema='My Shop, $user' options=-csearch_path=b", Some(r#""my shop", "$user""#)),
-            (r#"search_path="$user","a,B""#, Some(r#""$user","a,B""#)),
+            (r#"search_path="$user","a,B",C"#, Some(r#""$user", "a,B", "c""#)),
             (r"options='-c  search_path=a,\\ b -c work_mem=1MB'", Some("a, b")),
             ("options='-csearch_path=a --Search-Path=b'", Some("b")),
             ("options=-csearch_path=", Some("")),
