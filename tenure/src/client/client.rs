@@ -224,7 +224,10 @@ impl Client {
 
     /// Takes the lock away from its present holders, and returns them. The next waiter is granted the lock.
     ///
-    /// The former holders are notified. Notifications are best effort, and there are none for a lease that another
+    /// This client's own guards have lost the lock when the call returns. A [`Lease`] learns of a break when it is
+    /// refreshed or released.
+    ///
+    /// Other holders are notified. Notifications are best effort, and there are none for a lease that another
     /// process resumed, and between containers that share a SQLite file. Without one, a holder learns of it at its next
     /// renewal, and works until then: only a resource that checks fences is safe from that. If the store reads from a
     /// replica ([`Capabilities::stale_reads`](crate::store::Capabilities::stale_reads)), a holder of the last moment
@@ -284,6 +287,8 @@ impl Client {
             let tombstone = time_left.unwrap_or(Duration::ZERO);
             let op = Op::Release(Release { tombstone, ..Release::new(holder.id) });
             let reply = ask::release(store, &key, op, op_timeout).await?;
+            // A notification could come after our caller's next request, which would then share the broken hold.
+            self.core.holds.end_broken(holder.id, &broken_by);
 
             let was_holder = reply.outcome == Outcome::NotHeld { was: Role::Holder };
             if was_holder {

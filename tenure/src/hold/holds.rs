@@ -182,6 +182,14 @@ impl Holds {
         }
     }
 
+    /// Ends the hold of a request that this client has removed from the store, if it is one of ours.
+    pub(crate) fn end_broken(self: &Arc<Self>, id: RequestId, by: &str) {
+        let hold = self.schedule().find(id);
+        if let Some(hold) = hold {
+            self.handle(&hold, Event::BrokenHere { by });
+        }
+    }
+
     /// Notes that a commit under the hold is about to be sent. The hold is then not passed on until
     /// [`Event::CommitAnswered`]. Returns false if the hold is over, and the commit must not be sent.
     pub(crate) fn begin_commit(self: &Arc<Self>, hold: &Hold) -> bool {

@@ -115,6 +115,10 @@ pub(crate) enum Event<'a> {
     Broken {
         by: &'a str,
     },
+    /// The hold's own client has broken the lock, and the store has confirmed that.
+    BrokenHere {
+        by: &'a str,
+    },
     /// The task has finished, and another one waits. That one has to accept the hold within this time.
     Offered {
         accept_within: Duration,
@@ -249,6 +253,7 @@ impl State {
             Event::Gone => return self.lose(Loss::Gone),
             Event::Wanted => self.mark_wanted(now),
             Event::Broken { by } => self.plan_check_of_break(by, now),
+            Event::BrokenHere { by } => return self.end_as_broken(by),
 
             Event::Offered { accept_within } => {
                 return self.pass_on(User::Offered { until: now + accept_within }, terms, now);
@@ -523,6 +528,15 @@ impl State {
             None if self.deadline <= now => self.lose(self.loss(terms)),
             _ => None,
         }
+    }
+
+    /// A hold that was offered or kept has no task that could lose it.
+    fn end_as_broken(&mut self, by: &str) -> Option<Decision> {
+        if self.user != User::Task {
+            return self.end_as_released(Decision::Unused);
+        }
+        self.broken_by = Some(Box::from(by));
+        self.lose(Loss::Gone)
     }
 
     fn end_as_released(&mut self, decision: Decision) -> Option<Decision> {

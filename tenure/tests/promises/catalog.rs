@@ -251,6 +251,8 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
                 "`lock_all` takes all locks or none, and opposite orders do not deadlock.";
             locks::a_broken_lock_stops_its_holder_and_goes_on_with_a_higher_fence:
                 "`break_lock` stops the holder's protected work, and the next holder has a higher fence.", except NO_NOTIFICATIONS;
+            locks::a_break_ends_exactly_the_broken_holds_of_its_own_client:
+                "When `break_lock` or `break_holder` returns, its own client has lost exactly the holds that it has broken.";
             locks::others_see_who_holds_a_lock_and_who_waits:
                 "`info` shows the holder and the waiters, with owner, fence and purpose.";
             locks::a_list_has_the_locks_that_are_in_use:

@@ -3,6 +3,8 @@
 use std::cell::{Cell, RefCell};
 
 use futures_util::future::{join_all, try_join_all};
+use std::time::Duration;
+
 use tenure::{Client, ErrorKind, EventKind, Fence, Loss, Result};
 use tokio::time::sleep;
 
@@ -96,6 +98,37 @@ pub(crate) async fn a_broken_lock_stops_its_holder_and_goes_on_with_a_higher_fen
     assert_eq!((kind_of(work), guard.lost().await), (ErrorKind::Lost, Loss::Gone));
     assert_eq!(kind_of(guard.release().await), ErrorKind::Lost);
     Ok(())
+}
+
+pub(crate) async fn a_break_ends_exactly_the_broken_holds_of_its_own_client(world: &World) -> Result<()> {
+    let (ours, theirs, name) = world.pair().await;
+    let admin = ours.owner("admin");
+    let broken = admin.lock(&*name).await?;
+    admin.break_lock(&name).await?;
+    assert!(!broken.is_held() && broken.broken_by().is_some(), "{broken:?}");
+    let rival = theirs.lock(&*name).try_lock().await?.expect("it is free");
+    assert!(admin.lock(&*name).try_lock().await?.is_none(), "the owner has entered its broken hold");
+    rival.release().await?;
+
+    // Neither a used hold nor a kept one may stay in the local queue.
+    let used = ours.lock(&*name).await?;
+    ours.break_lock(&name).await?;
+    let kept = || ours.lock(&*name).keep_for(Duration::from_secs(60));
+    let next = kept().try_lock().await?.expect("it is free");
+    assert!(next.fence() > used.fence());
+    next.release().await?;
+    ours.break_lock(&name).await?;
+    let rival = theirs.lock(&*name).try_lock().await?.expect("it is free");
+    assert!(kept().try_lock().await?.is_none(), "a broken hold was kept");
+    rival.release().await?;
+
+    let first = ours.read(&*name).purpose("first").await?;
+    let second = ours.read(&*name).await?;
+    let holders = ours.info(&name).await?.holders;
+    let holder = holders.iter().find(|holder| holder.purpose.is_some()).expect("the first reader holds it");
+    assert!(ours.break_holder(&name, holder).await?);
+    assert!(!first.is_held() && second.is_held());
+    second.release().await
 }
 
 pub(crate) async fn others_see_who_holds_a_lock_and_who_waits(world: &World) -> Result<()> {
