@@ -93,8 +93,13 @@ fn mark_version(workspace: &Path, mark: &str) -> Result<(), String> {
 fn build(release: &str) -> Result<(), String> {
     let (folder, target) = (sources(release)?, Path::new(FOLDER).join("target"));
     copy_tree(Path::new("dev/compat"), &folder.join("tenure-cli/src/bin")).map_err(failed)?;
-    let programs: &[&str] =
-        if COMPARED.contains(&release) { &["tenure", "worker", "service", "payer"] } else { &["tenure", "worker"] };
+    let mut programs = vec!["tenure", "worker"];
+    if COMPARED.contains(&release) {
+        programs.extend(["service", "payer"]);
+    }
+    if release == LATEST {
+        programs.push("auto_traits");
+    }
     let mut build = cargo("build --quiet --package tenure-cli --all-features --config profile.dev.debug=false");
     build.args(programs.iter().map(|program| format!("--bin={program}")));
     build.args(["--config", "profile.dev.package.\"*\".opt-level=0"]).env("CARGO_INCREMENTAL", "0");

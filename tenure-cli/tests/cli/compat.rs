@@ -4,10 +4,15 @@
 //!
 //! Tier: ci.
 
+#[cfg(feature = "etcd")]
+#[allow(dead_code, reason = "it also runs by itself")]
+#[path = "../../../dev/compat/auto_traits.rs"]
+mod auto_traits;
+
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use serde_json::Value;
@@ -79,6 +84,26 @@ fn the_command_does_what_scripts_for_each_release_expect() {
 }
 
 #[test]
+#[cfg(feature = "etcd")]
+fn no_public_handle_or_future_has_lost_an_auto_trait() {
+    let today = auto_traits::facts();
+    for release in ["76db978", LATEST] {
+        let fixture = std::fs::read_to_string(auto_traits_of(release)).unwrap();
+        assert!(fixture.lines().count() > 300, "the fixture is incomplete");
+        let mut lost: Vec<_> = fixture.lines().filter(|fact| !today.iter().any(|ours| ours == fact)).collect();
+        // These two contain a channel of tokio, which is not unwind safe with the feature `parking_lot` of our tests.
+        lost.retain(|fact| {
+            !(fact.ends_with("UnwindSafe") && (fact.contains("<Events>") || fact.contains("<Started>")))
+        });
+        assert!(lost.is_empty(), "{release} had {lost:#?}");
+    }
+}
+
+fn auto_traits_of(release: &str) -> PathBuf {
+    Path::new(&fixture(release)).with_file_name("auto_traits.txt")
+}
+
+#[test]
 #[ignore = "record: `cargo xtask compat --record` runs it"]
 fn record_fixtures() {
     let folder = std::env::var_os("TENURE_RELEASES").expect("`cargo xtask compat` builds the releases");
@@ -86,6 +111,8 @@ fn record_fixtures() {
     let mut facts = behaviour(&program);
     flags(&program, "", &mut facts);
     std::fs::write(fixture(LATEST), facts.into_iter().map(|fact| fact + "\n").collect::<String>()).unwrap();
+    let auto_traits = Command::new(program.with_file_name("auto_traits")).output().unwrap();
+    std::fs::write(auto_traits_of(LATEST), auto_traits.stdout).unwrap();
 }
 
 /// Reads the flags of a subcommand, and of those below it, from the help.

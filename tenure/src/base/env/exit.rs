@@ -141,12 +141,11 @@ pub(crate) async fn keep_unless_process_exits<T>(granted: T) -> Result<T> {
 
     // The process normally ends during this sleep. On tenure's thread, it does not depend on the timers of the caller's
     // runtime.
-    let sleep_future = Executor::OwnThread.run(Box::pin(async {
-        Env::system().sleep(2 * LONGEST_WAIT).await;
-        Ok(())
-    }));
-    // The box keeps this rare case from making the future of each acquisition larger.
-    Box::pin(sleep_future).await?;
+    // Only the task's handle is awaited, so the future of each acquisition stays small and `Sync`.
+    let sleep = Executor::OwnThread.spawn(async { Env::system().sleep(2 * LONGEST_WAIT).await });
+    if let Some(sleep) = sleep {
+        let _ = sleep.await;
+    }
     Err(Error::new(ErrorKind::Closed, "this process is exiting, so it gets no further lock"))
 }
 

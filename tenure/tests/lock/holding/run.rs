@@ -180,15 +180,3 @@ fn without_async_the_work_runs_under_the_lock_and_a_loss_is_reported_afterwards(
     assert!(catch_unwind(AssertUnwindSafe(|| lock().run_blocking(|_| -> io::Result<()> { panic!("a bug") }))).is_err());
     assert!(!block_on(is_in_store(&client)));
 }
-
-#[tokio::test]
-async fn the_futures_that_were_sync_in_a_release_stay_so() {
-    fn sync<T: Sync>(value: T) -> T {
-        value
-    }
-    let client = tenure::open("memory:").await.unwrap();
-    let guards = client.lock_all(&["a", "b"].map(|name| client.lock(name).build().unwrap())).await.unwrap();
-
-    assert_eq!(sync(client.list()).await.unwrap().len(), 2);
-    sync(guards.release()).await.unwrap();
-}
