@@ -14,6 +14,8 @@ export interface Picture {
   age: number;
   interval: number;
   window: number;
+  /** For how much of the window the server has taken samples. */
+  sampled: number;
   stale: boolean;
   totals: { held: number; waiters: number; leaders: number; troubled: number };
   locks: List<Lock>;

@@ -124,7 +124,7 @@ function contended(picture) {
     ]),
   );
   const content = rows.length > 0 ? rows : [element("p.muted", "No sample has shown a waiter.")];
-  return section("Most contended", `last ${duration(picture.window)}`, content);
+  return section("Most contended", `sampled for ${duration(picture.sampled)} of the last ${duration(picture.window)}`, content);
 }
 
 /** @param {string} tag @param {List<Entry>} list */

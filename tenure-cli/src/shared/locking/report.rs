@@ -69,7 +69,7 @@ pub(crate) enum Event {
     /// A signal that did not come through us has ended the command.
     Killed { command: String, cause: String },
     /// The store has not taken the job's result yet.
-    Recording,
+    Recording { ending: String },
     /// The job's result could not be written.
     NotRecorded { error: String },
     /// The store has the job's result, but has refused its history.
@@ -304,7 +304,9 @@ impl Event {
             Event::Killed { command, cause } => format!("{command} was {cause} while it held {name}"),
             Event::Skipped { slot, reason } => format!("skipped the slot {slot} of {name}: {reason}"),
             Event::Began { slot, attempt } => format!("began attempt {attempt} at the slot {slot} of {name}"),
-            Event::Recording => format!("the store is slow or fails; still trying to record the result of {name}"),
+            Event::Recording { ending } => format!(
+                "{name} has ended ({ending}), but the store is slow or fails; still trying to record the result"
+            ),
             Event::NoHistory { error } => format!("cannot add this attempt to the history of {name}: {error}"),
             Event::NotRecorded { error } => {
                 format!("cannot record the result of {name}, so it counts as interrupted: {error}")

@@ -8,6 +8,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
+use tenure::internals::shorten_for_message;
 
 use crate::shared::exit::{Failure, Result};
 
@@ -119,7 +120,7 @@ fn read(path: &Path) -> Result<Option<Configured>> {
 fn explain_syntax_error(text: &str, error: &toml::de::Error) -> String {
     let position = error.span().map_or(0, |span| span.start);
     let line = 1 + text[..position].matches('\n').count();
-    format!("line {line}: {}", super::without_password(error.message()))
+    format!("line {line}: {}", shorten_for_message(&super::without_password(error.message())))
 }
 
 #[cfg(test)]

@@ -16,9 +16,7 @@ use std::time::Duration;
 
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 use serde::Serialize;
-use tenure::internals::{
-    Layout, Node, has_secrets, needed_files, shorten_for_message, with_absolute_files, without_secrets,
-};
+use tenure::internals::{Layout, Node, has_secrets, needed_files, with_absolute_files, without_secrets};
 use tenure::store::Store;
 use tenure::{Client, ErrorKind};
 
@@ -519,12 +517,12 @@ fn scheme(url: &str) -> &str {
     url.split(':').next().unwrap_or_default()
 }
 
-/// Removes any password from a word of the command line and shortens the word, so that a message may quote it. The word
-/// may be a store's URL in the wrong position.
+/// Removes any password from a word of the command line, so that a message may quote it. The word may be a store's URL
+/// in the wrong position.
 pub(crate) fn without_password(word: &str) -> String {
     // A URL without a host has no slashes, as in `ring:?node=…`.
     let looks_like_url = word.contains("://") || word.contains(":?");
-    let safe_word = if looks_like_url && Layout::of(word).is_ok() {
+    if looks_like_url && Layout::of(word).is_ok() {
         without_secrets(word)
     } else if looks_like_url {
         // In an invalid URL, the password may be anywhere.
@@ -538,8 +536,7 @@ pub(crate) fn without_password(word: &str) -> String {
         format!("{before_password}password=…")
     } else {
         word.to_owned()
-    };
-    shorten_for_message(&safe_word)
+    }
 }
 
 /// A path, encoded for a URL.

@@ -28,7 +28,7 @@ use crate::shared::supervisor::Ending;
 pub(crate) const OUTAGE: Duration = Duration::from_secs(60);
 /// For this long, a signal does not end the recording of a result. The signal that ended the command may come a second
 /// time.
-const IGNORE_SIGNALS_FOR: Duration = Duration::from_secs(2);
+pub(super) const IGNORE_SIGNALS_FOR: Duration = Duration::from_secs(2);
 /// A start so long after a fixed time suggests that cron has another time zone.
 const SUSPICIOUS_DELAY: Duration = Duration::from_secs(59 * 60);
 
@@ -229,7 +229,8 @@ pub(super) async fn record_end(
 
     // If the store takes the result, but refuses the entry in the history, `end` returns `Ok(Some(error))`.
     let recording = attempt.end(cause.as_deref(), Some(exit_code), output.as_deref());
-    let is_recorded = match wait_for_record(recording, reporter, signals).await {
+    let ending = cause.clone().unwrap_or_else(|| Ending::Exited(0).to_string());
+    let is_recorded = match wait_for_record(recording, ending, reporter, signals).await {
         Ok(history_error) => {
             if let Some(error) = history_error {
                 reporter.say(&Event::NoHistory { error: error.to_string() });
@@ -260,9 +261,10 @@ fn report_failure(attempt: &Attempt<'_>, cause: String, reporter: Reporter<'_>) 
 }
 
 /// Awaits `recording`, which writes a result to the store. At first it ignores signals. If the store takes longer, it
-/// prints that, and from then on a signal ends the wait with an error.
+/// prints that with the command's `ending`, and from then on a signal ends the wait with an error.
 async fn wait_for_record<T>(
     recording: impl Future<Output = tenure::Result<T>>,
+    ending: String,
     reporter: Reporter<'_>,
     signals: &mut Signals,
 ) -> Result<T, String> {
@@ -270,7 +272,7 @@ async fn wait_for_record<T>(
     let recorded = match clock::timeout(IGNORE_SIGNALS_FOR, &mut recording).await {
         Some(recorded) => recorded,
         None => {
-            reporter.say(&Event::Recording);
+            reporter.say(&Event::Recording { ending });
             unless_signalled(signals, recording).await.map_err(|_| "a signal ended the wait for the store")?
         }
     };

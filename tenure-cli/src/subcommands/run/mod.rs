@@ -457,7 +457,19 @@ impl Steps<'_> {
         // no loss was reported.
         let no_loss_was_reported = self.cleanup.has_ended_by_itself && self.supervision.on_lost == OnLost::Kill;
         let known_loss = if no_loss_was_reported { KnownLoss::ReportAsError } else { KnownLoss::ReportIfVerbose };
-        let verdict = release(&client, guard, known_loss, &self.supervision, self.reporter).await;
+        // `tenure cron` kills a run soon after its TERM, and would then log the command as killed.
+        let time_is_up = async {
+            self.signals.wait_until_told_to_end().await;
+            clock::sleep(job::IGNORE_SIGNALS_FOR).await;
+        };
+        let verdict = tokio::select! {
+            biased;
+            verdict = release(&client, guard, known_loss, &self.supervision, self.reporter) => verdict,
+            () = time_is_up, if self.options.job.from_cron => {
+                self.reporter.say(&Event::ReleaseFailed { error: "the store does not answer".to_owned() });
+                Verdict::KeepExitCode
+            }
+        };
         if verdict == Verdict::FailAsLost {
             self.explain_loss(&client).await;
         }

@@ -35,6 +35,8 @@ pub(super) struct Board {
     pub(super) ended: Log<Hold>,
     /// How long all waiters of a lock have waited between two samples.
     pub(super) waits: Log<Duration>,
+    /// The time between each two samples that were compared. Its entries name no lock.
+    pub(super) sampled: Log<Duration>,
     pub(super) runs: Runs,
 }
 
@@ -116,6 +118,7 @@ impl Board {
     /// picture `before`.
     fn remember_waits(&mut self, before: &Picture, now: &Picture) {
         let between_pictures = now.at - before.at;
+        self.sampled.push(now.at, "", between_pictures);
         // A picture's locks are sorted by their number of waiters.
         for lock in now.locks().iter().take(CONTENDED).filter(|lock| !lock.blocked_waiters().is_empty()) {
             // Only the part of each wait since the previous picture is new.

@@ -85,6 +85,8 @@ pub(super) fn picture(board: &Board, filter: &Filter, max_rows: usize) -> Option
         "age": ms(clock::now() - picture.at),
         "interval": ms(picture.interval),
         "window": ms(WINDOW),
+        // Nothing is sampled while no browser asks for data.
+        "sampled": ms(board.sampled.recent(picture.at).map(|entry| entry.value).sum::<Duration>().min(WINDOW)),
         // The locks may come from a replica that lags behind.
         "stale": all_locks.iter().any(|lock| lock.info.stale),
         "totals": {

@@ -175,6 +175,23 @@ fn after_the_grace_a_run_gets_term_and_then_kill() {
 }
 
 #[test]
+#[ignore = "ci: a busy machine could miss its time limits"]
+fn a_job_that_has_ended_while_the_store_is_down_is_not_logged_as_killed() {
+    let mut store = Store::durable_redis();
+    let files = Store::at(store.url.clone());
+    write(&files, &format!("# tenure: x\n@every 1s touch began; {WAIT}"));
+    let mut daemon = Daemon::of(&files, "web1", files.line("cron shop --grace 0"));
+    wait_for_file(&files.path("began"));
+    store.kill();
+    fs::write(files.path("end"), "").unwrap();
+    daemon.wait_for("x has ended (exit code 0)");
+    daemon.stop();
+    let log = daemon.stderr();
+    assert!(log.contains("cannot record the result of x") && log.contains("x succeeded"), "{log}");
+    assert!(!log.contains("still runs") && !log.contains("killed"), "{log}");
+}
+
+#[test]
 fn kill_reaches_all_processes_of_a_job_and_is_recorded() {
     let store = Store::sqlite();
     store.script("worker", &format!("trap 'touch $1.term' TERM; echo $$ > $1; {WAIT}"));

@@ -107,6 +107,7 @@ fn the_page_counts_the_permits_of_a_semaphore() {
 #[test]
 fn the_page_shows_who_blocks_whom_and_remembers_it() {
     let store = Store::sqlite();
+    let started = std::time::Instant::now();
     let ui = Ui::start(&store, &[OFTEN]);
     let (_calm, holder) = (store.hold(&["calm"]), store.hold(&["deploy", "--purpose", "Release 41"]));
     let _waiter = store.start(&["run", "deploy", "--", "true"]);
@@ -114,6 +115,8 @@ fn the_page_shows_who_blocks_whom_and_remembers_it() {
     let picture = ui.picture("");
     assert_eq!(picture["totals"], json!({ "held": 2, "waiters": 1, "leaders": 0, "troubled": 0 }));
     assert_eq!(names(&picture["locks"]["rows"]), ["deploy", "calm"]);
+    let sampled = u128::from(picture["sampled"].as_u64().unwrap());
+    assert!((1..=started.elapsed().as_millis()).contains(&sampled), "{sampled}");
     assert!(!picture.to_string().contains(store.show("calm")["holders"][0]["id"].as_str().unwrap()), "ids are secret");
     for (query, name) in [("q=rELEASE+41", "deploy"), ("rows=1", "deploy"), ("lock=c%61lm", "calm")] {
         assert_eq!(names(&ui.picture(query)["locks"]["rows"]), [name], "{query}");
