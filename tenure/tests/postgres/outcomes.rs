@@ -7,13 +7,15 @@ use tokio::net::{TcpListener, TcpStream};
 use super::*;
 
 /// The severity, the code, and whether the outcome is unknown.
-const ANSWERS: [(&str, &str, bool); 10] = [
+const ANSWERS: [(&str, &str, bool); 12] = [
     ("FATAL", "08P01", true),
     ("FATAL", "58000", true),
     ("FATAL", "XX000", true),
     ("FATAL", "ZZ999", true),
     ("PANIC", "53100", true),
     ("ERROR", "40003", true),
+    ("FATAL", "25P04", true),
+    ("FATAL", "25P03", false),
     ("FATAL", "53300", false),
     ("ERROR", "53100", false),
     ("ERROR", "XX000", false),
@@ -89,5 +91,29 @@ async fn only_a_refusal_says_that_nothing_was_written() {
             let plain = tenure::internals::PostgresServer::new(&patient(&url)).unwrap();
             check(within(plain.write(async |client| client.batch_execute("SELECT 'doomed'").await)).await.unwrap_err());
         }
+    }
+}
+
+#[tokio::test]
+async fn time_limits_and_a_server_without_room_are_transient() {
+    let server = server();
+    server.psql(
+        "CREATE TABLE failure (code text, message text); INSERT INTO failure VALUES ('', '');
+         CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS
+         $$ BEGIN RAISE USING ERRCODE = (SELECT code FROM failure), MESSAGE = (SELECT message FROM failure); END $$;
+         CREATE TRIGGER fail BEFORE INSERT ON tenure_lock FOR EACH ROW EXECUTE FUNCTION fail()",
+    );
+    let store = store(&server.url()).await;
+    for (code, message, is_transient) in [
+        ("25P03", "idle-in-transaction timeout", true),
+        ("25P04", "transaction timeout", true),
+        ("72000", "snapshot too old", true),
+        ("54000", "too many notifications in the NOTIFY queue", true),
+        ("54000", "not accepting commands to avoid wraparound data loss", true),
+        ("54000", "index row size exceeds maximum", false),
+    ] {
+        server.psql(&format!("UPDATE failure SET code = '{code}', message = '{message}'"));
+        let error = within(store.apply(&key("a"), &try_acquire(1))).await.unwrap_err();
+        assert!(error.is_transient() == is_transient && error.to_string().contains(message), "{error:?}");
     }
 }

@@ -105,7 +105,15 @@ pub(super) fn refused(location: &str, code: &str, text: &str) -> Error {
         | sqlstate::SERIALIZATION_FAILURE
         | sqlstate::DEADLOCK_DETECTED
         | sqlstate::LOCK_NOT_AVAILABLE
+        | sqlstate::SNAPSHOT_TOO_OLD
         | sqlstate::QUERY_CANCELED => (ErrorKind::Unavailable, "could not do it now: try again"),
+        sqlstate::IDLE_IN_TRANSACTION_TIMEOUT | sqlstate::TRANSACTION_TIMEOUT => {
+            (ErrorKind::Unavailable, "has ended the session, because a transaction took too long: try again")
+        }
+        // As with a full disk, writes fail until the server has made room. The other limits with this code are lasting.
+        sqlstate::LIMIT_EXCEEDED if text.contains("wraparound") || text.contains("NOTIFY") => {
+            (ErrorKind::Unavailable, "refuses writes for now. End its oldest transactions, and see its log")
+        }
         sqlstate::READ_ONLY_TRANSACTION => {
             (ErrorKind::Unavailable, "accepts no writes: it is a replica, or the transaction is read-only")
         }
@@ -136,7 +144,9 @@ pub(super) fn cause(code: &str, text: &str) -> Cause {
 /// The remedy for a missing right. All missing rights have the same SQLSTATE, so only the text tells them apart.
 fn advice_on_rights(text: &str) -> &'static str {
     let has = |words| text.contains(words);
-    if has("must be owner") || has("must be member") {
+    if has("row-level security") {
+        "Give this user a policy that allows it. For the tables of locks, `tenure doctor` prints one"
+    } else if has("must be owner") || has("must be member") {
         "Migrate as the user who owns the tables"
     } else if has("for function") {
         "Grant this user EXECUTE on the functions whose names begin with tenure_"

@@ -3,6 +3,8 @@
 
 pub(super) const PROTOCOL_VIOLATION: &str = "08P01";
 pub(super) const READ_ONLY_TRANSACTION: &str = "25006";
+pub(super) const IDLE_IN_TRANSACTION_TIMEOUT: &str = "25P03";
+pub(super) const TRANSACTION_TIMEOUT: &str = "25P04";
 pub(super) const INVALID_AUTHORIZATION: &str = "28000";
 pub(super) const INVALID_PASSWORD: &str = "28P01";
 pub(super) const INVALID_DATABASE_NAME: &str = "3D000";
@@ -21,17 +23,21 @@ pub(super) const UNDEFINED_TABLE: &str = "42P01";
 pub(super) const MISSING_KEY: &str = "42P10";
 pub(super) const INVALID_TABLE_DEFINITION: &str = "42P16";
 pub(super) const TOO_MANY_CONNECTIONS: &str = "53300";
+pub(super) const LIMIT_EXCEEDED: &str = "54000";
 pub(super) const NOT_IN_PREREQUISITE_STATE: &str = "55000";
 pub(super) const LOCK_NOT_AVAILABLE: &str = "55P03";
 pub(super) const QUERY_CANCELED: &str = "57014";
+pub(super) const SNAPSHOT_TOO_OLD: &str = "72000";
 pub(super) const INTERNAL_ERROR: &str = "XX000";
 /// Our own code, from `sql/begin.sql`.
 pub(super) const TABLE_IN_OTHER_SCHEMA: &str = "TN001";
 
 /// Whether the connection has failed or the server is shutting down. The server may then have carried out the
 /// statement. A connection pooler sends such codes when it has lost the server.
+///
+/// `transaction_timeout` ends the connection too. If it passes just as a commit begins, the error follows that commit.
 pub(super) fn is_away(code: &str) -> bool {
-    code.starts_with("08") || code.starts_with("57P") || code == COMPLETION_UNKNOWN
+    code.starts_with("08") || code.starts_with("57P") || code == COMPLETION_UNKNOWN || code == TRANSACTION_TIMEOUT
 }
 
 /// Whether the severity of an error leaves the statement's outcome unknown, even if its code is not [`is_away`].
