@@ -160,7 +160,7 @@ pub mod internals {
     #[cfg(feature = "postgres")]
     pub use crate::store::builtin::postgres::commands::{End, PostgresServer};
     #[cfg(feature = "postgres")]
-    pub use crate::store::builtin::postgres::schema::LockTables;
+    pub use crate::store::builtin::postgres::schema::{LockTable, LockTables};
     pub use crate::store::builtin::quorum::voters::{Group, Voters, votes_needed};
     #[cfg(feature = "redis")]
     pub use crate::store::builtin::redis::commands::{RedisCommands, RedisScript};

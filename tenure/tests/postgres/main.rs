@@ -15,6 +15,7 @@ mod joined;
 mod migration;
 mod outcomes;
 mod repair;
+mod row_security;
 mod slow;
 mod standby;
 mod store;

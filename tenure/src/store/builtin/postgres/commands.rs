@@ -185,6 +185,11 @@ impl PostgresServer {
         self.pool.connector.options.hosts.iter().map(|host| (host.name.as_str(), host.port)).collect()
     }
 
+    /// Whether its URL names exactly one schema, so that no search path decides where the locks are.
+    pub fn names_one_schema(&self) -> bool {
+        self.pool.connector.options.schemas.len() == 1
+    }
+
     /// Each host of its URL as a server of its own.
     pub fn hosts(&self) -> Vec<Self> {
         self.pool.connector.options.for_each_host().map(Self::without_settings).collect()

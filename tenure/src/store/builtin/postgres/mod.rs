@@ -32,6 +32,7 @@ mod errors;
 mod locks;
 mod notes;
 mod notifications;
+mod row_security;
 pub(crate) mod schema;
 mod sqlstate;
 mod upkeep;
@@ -56,6 +57,10 @@ pub(crate) use self::locks::verify::verify;
 /// For a migration tool, [`MIGRATION`](Self::MIGRATION) has the SQL. The user needs `SELECT, INSERT, UPDATE, DELETE` on
 /// `tenure_lock`, `tenure_request` and `tenure_note`. The rows of locks that nobody uses any more are deleted after a
 /// minute or more.
+///
+/// If row-level security applies to the user, a policy must give it all rows. Without any, operations fail with
+/// [`ErrorKind::Denied`]. The store reads the policies when it opens. A later operation makes it read them again in the
+/// background, at most every 10 s, so one listing can still miss rows after a change.
 ///
 /// # Notifications
 ///
@@ -286,6 +291,8 @@ impl Store for Postgres {
     }
 
     async fn scan(&self) -> Result<Vec<Key>> {
+        let may_write = false;
+        upkeep::start_if_due(&self.0, may_write);
         locks::read::names(&self.0).await
     }
 
@@ -316,7 +323,7 @@ impl Store for Postgres {
     }
 
     fn note_store(&self) -> Option<&dyn NoteStore> {
-        Some(&self.0.database)
+        Some(&self.0)
     }
 
     fn properties(&self) -> Option<Properties> {

@@ -1,11 +1,14 @@
 //! Notes, in the table `tenure_note`.
 
+use std::sync::Arc;
+
 use async_trait::async_trait;
 
-use super::connection::database::Database;
 use super::connection::pool::StatementClass;
 use super::errors::unexpected;
 use super::locks::row::{from_hex, name_in_table, sorted_keys, to_hex};
+use super::row_security::Access;
+use super::{Inner, upkeep};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
 use crate::store::shared::{Note, NoteStore};
@@ -29,35 +32,46 @@ const REMOVE: &str = "DELETE FROM @tenure_note WHERE name = $1 RETURNING name";
 const WRITE_WITHOUT_EFFECT: &str = "SELECT name FROM @tenure_note WHERE false FOR UPDATE";
 
 #[async_trait]
-impl NoteStore for Database {
+impl NoteStore for Arc<Inner> {
     async fn get(&self, key: &Key) -> Result<Option<Note>> {
-        let answer = self.query_one(StatementClass::QUICK, GET, &[&name_in_table(key)]).await?;
+        check_access(self, Access::ReadNotes)?;
+        let answer = self.database.query_one(StatementClass::QUICK, GET, &[&name_in_table(key)]).await?;
         match answer.as_str() {
             "" => Ok(None),
             "standby" => {
                 // A refused write makes the pool close this connection, so that the next call can reach the primary.
-                let _ = self.query(StatementClass::QUICK, WRITE_WITHOUT_EFFECT, &[]).await;
+                let _ = self.database.query(StatementClass::QUICK, WRITE_WITHOUT_EFFECT, &[]).await;
                 let what = "is a standby, whose state of jobs may be old. Connect to the primary";
-                Err(Error::new(ErrorKind::Unavailable, format!("{} {what}", self.location())))
+                Err(Error::new(ErrorKind::Unavailable, format!("{} {what}", self.database.location())))
             }
             text => parse(text).map(Some),
         }
     }
 
     async fn raise(&self, key: &Key, note: &Note) -> Result<Note> {
+        check_access(self, Access::ReadNotes)?;
         let parameters: [&str; 3] = [&name_in_table(key), &note.version.to_string(), &to_hex(&note.value)];
-        let answer = self.write_one(StatementClass::QUICK, RAISE, &parameters).await?;
+        let answer = self.database.write_one(StatementClass::QUICK, RAISE, &parameters).await?;
         parse(&answer)
     }
 
     async fn list(&self) -> Result<Vec<Key>> {
-        sorted_keys(&self.query(StatementClass::SLOW, "SELECT name FROM @tenure_note", &[]).await?)
+        check_access(self, Access::ReadNotes)?;
+        sorted_keys(&self.database.query(StatementClass::SLOW, "SELECT name FROM @tenure_note", &[]).await?)
     }
 
     async fn remove(&self, key: &Key) -> Result<()> {
-        self.write(StatementClass::SLOW, REMOVE, &[&name_in_table(key)]).await?;
+        check_access(self, Access::RemoveNote)?;
+        self.database.write(StatementClass::SLOW, REMOVE, &[&name_in_table(key)]).await?;
         Ok(())
     }
+}
+
+/// A client may use nothing but notes, so these calls also start the upkeep that notices a change of the policies.
+fn check_access(store: &Arc<Inner>, access: Access) -> Result<()> {
+    let may_write = false;
+    upkeep::start_if_due(store, may_write);
+    upkeep::check_row_security(store, access)
 }
 
 /// Reads a note's version, a space, and its value in hex.

@@ -7,6 +7,7 @@
 use serde::Deserialize;
 
 use super::errors::{refused, unexpected};
+use super::row_security::RowSecurity;
 use super::sqlstate;
 use crate::base::error::{Cause, Error, ErrorKind, Result};
 
@@ -33,6 +34,8 @@ pub struct LockTable {
     has_key: bool,
     /// The user has the same rights on `tenure_request` and its functions, if that table exists.
     pub has_all_rights: bool,
+    /// What row-level security keeps the user from doing, on this table and the others of its schema.
+    pub row_security: RowSecurity,
 }
 
 /// All tables `tenure_lock` in a database.
@@ -45,28 +48,7 @@ pub struct LockTables {
 }
 
 /// Returns a [`LockTable`] as JSON for each table `tenure_lock` in the database.
-pub(super) const TABLES: &str = "
-    SELECT json_build_object(
-        'schema', nspname,
-        'position', array_position(current_schemas(false), nspname),
-        'is_implied', nspname = current_user AND current_setting('search_path') LIKE '%$user%',
-        'may_enter', has_schema_privilege(space.oid, 'USAGE'),
-        'may_read', has_any_column_privilege(locks.oid, 'SELECT'),
-        'may_lock', may_write AND may_call IS TRUE,
-        'is_current', is_current IS TRUE,
-        'has_key', EXISTS (SELECT FROM pg_index WHERE indrelid = locks.oid AND indisunique AND indisvalid),
-        'has_apply', has_apply IS TRUE AND requests IS NOT NULL,
-        'has_all_rights', requests IS NULL OR (has_same AND may_call AND has_table_privilege(requests, 'SELECT')) IS TRUE)::text
-    FROM pg_class locks JOIN pg_namespace space ON space.oid = relnamespace,
-    LATERAL (SELECT max(oid) AS requests FROM pg_class WHERE relname = 'tenure_request' AND relnamespace = space.oid) tables,
-    LATERAL (SELECT bool_and(has_table_privilege(locks.oid, one)) AS may_write,
-                    bool_and(has_table_privilege(requests, one) OR NOT has_table_privilege(locks.oid, 'UPDATE')) AS has_same
-             FROM unnest('{INSERT,UPDATE,DELETE}'::text[]) one) rights,
-    LATERAL (SELECT bool_and(has_function_privilege(oid, 'EXECUTE')) AS may_call,
-                    bool_or(proname = 'tenure_apply') AS has_apply,
-                    bool_or(CASE proname WHEN 'tenure_acquire' THEN prosrc LIKE '%tenure_refuse%ON CONFLICT (name)%' END) AS is_current
-             FROM pg_proc WHERE proname IN ('tenure_verify', 'tenure_acquire', 'tenure_apply') AND pronamespace = space.oid) functions
-    WHERE relname = 'tenure_lock'";
+pub(super) const TABLES: &str = include_str!("sql/lock_tables.sql");
 
 impl LockTable {
     /// Whether the server has the rule, and this user has the rights that the rule needs.

@@ -9,6 +9,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use super::connection::pool::StatementClass;
+use super::row_security::{Access, RowSecurity};
 use super::schema::LockTable;
 use super::{Inner, schema};
 use crate::base::env::{Env, Moment};
@@ -40,6 +41,7 @@ struct State {
     /// The result of the last check: whether the server [has the rule](Upkeep::has_rule), or the reason why the table
     /// is unusable.
     last_check: Result<bool>,
+    row_security: RowSecurity,
     checked_at: Moment,
     /// When the next batch of a cleaning is due.
     clean_at: Moment,
@@ -52,6 +54,7 @@ impl Upkeep {
         let now = Env::system().now();
         let state = State {
             last_check: table.has_rule(location),
+            row_security: table.row_security.clone(),
             checked_at: now,
             clean_at: now,
             cleaned_up_to: String::new(),
@@ -72,6 +75,11 @@ impl Upkeep {
     }
 }
 
+/// Fails if the last check has found that row-level security hides rows that `access` relies on.
+pub(super) fn check_row_security(store: &Inner, access: Access) -> Result<()> {
+    store.upkeep.state.lock().row_security.check(access, store.database.location())
+}
+
 struct Due {
     check: bool,
     clean: bool,
@@ -82,7 +90,7 @@ struct Due {
 pub(super) fn start_if_due(store: &Arc<Inner>, may_write: bool) {
     let now = Env::system().now();
     let mut state = store.upkeep.state.lock();
-    let is_table_usable = state.last_check.is_ok();
+    let is_table_usable = state.last_check.is_ok() && !state.row_security.hides_locks();
     let pause = if is_table_usable { PAUSE } else { PAUSE_WHILE_UNUSABLE };
     let due = Due { check: now - state.checked_at >= pause, clean: may_write && now >= state.clean_at };
 
@@ -119,8 +127,8 @@ async fn work_while_used(store: Arc<Inner>, due: Due) {
     }
 }
 
-/// Notices a migration, a missing primary key, or a new table that hides ours. While `last_check` is an error, all
-/// operations on locks fail. If the check fails for another reason, the last result stays.
+/// Notices a migration, a missing primary key, a change of row-level security, or a new table that hides ours. While
+/// `last_check` is an error, all operations on locks fail. If the check fails for another reason, the last result stays.
 async fn check_table(store: &Inner) {
     let Inner { database, upkeep, .. } = store;
     let Ok(rows) = database.query(StatementClass::QUICK, schema::TABLES, &[]).await else { return };
@@ -132,13 +140,18 @@ async fn check_table(store: &Inner) {
         None => Vec::new(),
     };
     let schema_of_our_table = &upkeep.schema;
-    let check_result = match schema::find_again(database.location(), &rows, &named_schemas, schema_of_our_table) {
-        Ok(table) => table.has_rule(database.location()),
+    let found = schema::find_again(database.location(), &rows, &named_schemas, schema_of_our_table);
+
+    let mut state = upkeep.state.lock();
+    match found {
+        Ok(table) => {
+            state.last_check = table.has_rule(database.location());
+            state.row_security = table.row_security;
+        }
         // Both tables could grant the same lock, so operations have to fail.
-        Err(error) if error.kind() == ErrorKind::Mismatch => Err(error),
-        Err(_) => return,
-    };
-    upkeep.state.lock().last_check = check_result;
+        Err(error) if error.kind() == ErrorKind::Mismatch => state.last_check = Err(error),
+        Err(_) => {}
+    }
 }
 
 /// Deletes the unused rows among the next names of the table, and plans the next batch.

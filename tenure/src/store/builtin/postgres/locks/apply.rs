@@ -14,6 +14,8 @@ use crate::base::key::Key;
 use crate::record::{Op, Outcome, Refusal, Reply, Role};
 use crate::store::builtin::postgres::Inner;
 use crate::store::builtin::postgres::errors::{damaged, unexpected};
+use crate::store::builtin::postgres::row_security::Access;
+use crate::store::builtin::postgres::upkeep::check_row_security;
 
 /// This answer says that the operation is not done, and asks the client to call the rule after a pause. It comes in two
 /// cases:
@@ -47,12 +49,12 @@ pub(crate) async fn many(store: &Arc<Inner>, ops: &[(Key, Op)]) -> Vec<Result<Re
     join_all(replies).await
 }
 
-/// Fails in the child of a fork. It also fails while the table for locks lacks its primary key, or another such table
-/// comes before it in the search path.
+/// Fails in the child of a fork. It also fails while the table for locks lacks its primary key, another such table
+/// comes before it in the search path, or row-level security hides its rows.
 fn check_usable(store: &Inner) -> Result<()> {
     store.database.process.check_not_forked()?;
     store.upkeep.has_rule()?;
-    Ok(())
+    check_row_security(store, Access::ChangeLocks)
 }
 
 /// Turns the server's first answer to an operation into the reply. If the operation is not done yet, this sends further

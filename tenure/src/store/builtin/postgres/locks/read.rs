@@ -12,6 +12,8 @@ use crate::record::{Entry, Micros, Permits, Record, RequestId};
 use crate::store::builtin::postgres::Inner;
 use crate::store::builtin::postgres::connection::pool::StatementClass;
 use crate::store::builtin::postgres::errors::{damaged, unexpected};
+use crate::store::builtin::postgres::row_security::Access;
+use crate::store::builtin::postgres::upkeep::check_row_security;
 use crate::store::shared::Snapshot;
 
 /// Answers in the format of `tenure_show`, but only from the locks' rows. It serves if the store cannot call that
@@ -27,6 +29,7 @@ const NAMES: &str = "SELECT name FROM @tenure_lock WHERE until > (SELECT (extrac
                      OR hashtext(tableoid || name) IN (SELECT classid::int FROM pg_locks WHERE locktype = 'advisory' AND objsubid = 2)";
 
 pub(crate) async fn names(store: &Inner) -> Result<Vec<Key>> {
+    check_row_security(store, Access::ReadLocks)?;
     sorted_keys(&store.database.query(StatementClass::SLOW, NAMES, &[]).await?)
 }
 
@@ -40,6 +43,7 @@ struct Verifier {
 
 /// Reads the locks in one round trip, and returns one result for each key.
 pub(crate) async fn snapshots(store: &Inner, keys: &[Key]) -> Result<Vec<Result<Snapshot>>> {
+    check_row_security(store, Access::ReadLocks)?;
     let can_call_tenure_show = store.upkeep.has_rule()?;
     let statement = if can_call_tenure_show { "SELECT @tenure_show($1::json)" } else { SHOW_ROWS_ONLY };
     let names = serde_json::Value::from_iter(keys.iter().map(name_in_table)).to_string();

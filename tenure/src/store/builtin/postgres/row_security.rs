@@ -1,0 +1,86 @@
+//! What row-level security keeps a user from doing on the store's tables.
+//!
+//! Without a policy, Postgres only refuses new rows. `SELECT`, `UPDATE` and `DELETE` succeed and find nothing, so a held
+//! lock would look free. Only the catalog tells that from an empty table.
+
+#![cfg_attr(not(feature = "internals"), allow(unreachable_pub, reason = "`tenure doctor` shows it"))]
+
+use serde::Deserialize;
+
+use crate::base::error::{Cause, Error, ErrorKind, Result};
+
+/// The commands that reach no row for this user. The condition of a policy is not judged, unless it is `false`.
+#[derive(Clone, Debug, Deserialize)]
+pub struct RowSecurity(Vec<Barred>);
+
+#[derive(Clone, Debug, Deserialize)]
+struct Barred {
+    table: String,
+    /// `SELECT`, `INSERT`, `UPDATE` or `DELETE`.
+    command: String,
+    /// The statement that lets this user reach all rows of the table.
+    policy: String,
+}
+
+/// What the store is about to do.
+#[derive(Clone, Copy)]
+pub(super) enum Access {
+    ReadLocks,
+    ChangeLocks,
+    /// Also to raise a note. Postgres itself refuses the write of that statement.
+    ReadNotes,
+    RemoveNote,
+}
+
+impl Access {
+    /// Whether the result would be false if `command` found no row in `table`.
+    fn relies_on(self, table: &str, command: &str) -> bool {
+        matches!(
+            (self, table, command),
+            (Self::ReadLocks | Self::ChangeLocks, "tenure_lock" | "tenure_request", "SELECT")
+                | (Self::ChangeLocks, "tenure_lock" | "tenure_request", "UPDATE")
+                | (Self::ChangeLocks, "tenure_request", "DELETE")
+                | (Self::ReadNotes | Self::RemoveNote, "tenure_note", "SELECT")
+                | (Self::RemoveNote, "tenure_note", "DELETE")
+        )
+    }
+}
+
+impl RowSecurity {
+    /// Fails if `access` would silently miss rows.
+    pub(super) fn check(&self, access: Access, location: &str) -> Result<()> {
+        let Some(Barred { table, command, .. }) = self.first_obstacle(access) else { return Ok(()) };
+        let message = format!(
+            "{location}: row-level security hides the rows of {table} from this user's {command}. Give the user a \
+             policy for all rows, which `tenure doctor` prints"
+        );
+        Err(Error::new(ErrorKind::Denied, message).with_cause(Cause::NoRight))
+    }
+
+    /// Whether no lock can be read. A user who only reads needs no policy for writes.
+    pub(super) fn hides_locks(&self) -> bool {
+        self.first_obstacle(Access::ReadLocks).is_some()
+    }
+
+    fn first_obstacle(&self, access: Access) -> Option<&Barred> {
+        self.0.iter().find(|barred| access.relies_on(&barred.table, &barred.command))
+    }
+
+    /// Phrases such as `SELECT, UPDATE on tenure_lock`, one for each table.
+    pub fn barred_commands(&self) -> Vec<String> {
+        let phrase = |of_table: &[Barred]| {
+            let commands: Vec<&str> = of_table.iter().map(|barred| barred.command.as_str()).collect();
+            format!("{} on {}", commands.join(", "), of_table[0].table)
+        };
+        self.by_table().map(phrase).collect()
+    }
+
+    /// The statements that create the missing policies.
+    pub fn missing_policies(&self) -> Vec<&str> {
+        self.by_table().map(|of_table| of_table[0].policy.as_str()).collect()
+    }
+
+    fn by_table(&self) -> impl Iterator<Item = &[Barred]> {
+        self.0.chunk_by(|one, next| one.table == next.table)
+    }
+}

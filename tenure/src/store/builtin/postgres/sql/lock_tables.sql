@@ -1,0 +1,36 @@
+SELECT json_build_object(
+    'schema', nspname,
+    'position', array_position(current_schemas(false), nspname),
+    'is_implied', nspname = current_user AND current_setting('search_path') LIKE '%$user%',
+    'may_enter', has_schema_privilege(space.oid, 'USAGE'),
+    'may_read', has_any_column_privilege(locks.oid, 'SELECT'),
+    'may_lock', may_write AND may_call IS TRUE,
+    'is_current', is_current IS TRUE,
+    'has_key', EXISTS (SELECT FROM pg_index WHERE indrelid = locks.oid AND indisunique AND indisvalid),
+    'has_apply', has_apply IS TRUE AND requests IS NOT NULL,
+    'has_all_rights', requests IS NULL OR (has_same AND may_call AND has_table_privilege(requests, 'SELECT')) IS TRUE,
+    'row_security', ARRAY(
+        SELECT json_build_object('table', ours.relname, 'command', command, 'policy',
+            format('CREATE POLICY %I ON %I.%I TO %I USING (true)', 'tenure_' || current_user, nspname, ours.relname, current_user))
+        FROM pg_class ours, (VALUES ('r', 'SELECT'), ('a', 'INSERT'), ('w', 'UPDATE'), ('d', 'DELETE')) commands (letter, command)
+        WHERE ours.relname IN ('tenure_lock', 'tenure_request', 'tenure_note') AND ours.relnamespace = space.oid
+        -- The function knows of owners, FORCE and BYPASSRLS. A client that may not read tenure_request does without it.
+        AND row_security_active(ours.oid) AND (ours.relname <> 'tenure_request' OR has_table_privilege(ours.oid, 'SELECT'))
+        -- A row needs one permissive policy, and all restrictive ones.
+        AND (SELECT bool_or(polpermissive AND NOT is_false) AND bool_and(polpermissive OR NOT is_false) FROM pg_policy,
+             LATERAL (SELECT CASE letter WHEN 'a' THEN coalesce(polwithcheck, polqual) ELSE polqual END AS condition) conditions,
+             -- With the table as its argument, `pg_get_expr` would wait for a lock on that table.
+             LATERAL (SELECT CASE WHEN condition::text LIKE '{CONST%' THEN pg_get_expr(condition, 0) = 'false' ELSE false END AS is_false) constants
+             WHERE polrelid = ours.oid AND polcmd::text IN (letter, '*') AND condition IS NOT NULL
+             AND EXISTS (SELECT FROM unnest(polroles) role WHERE CASE role WHEN 0 THEN true ELSE pg_has_role(role, 'USAGE') END)) IS NOT TRUE
+        ORDER BY ours.relname, strpos('rawd', letter)))::text
+FROM pg_class locks JOIN pg_namespace space ON space.oid = relnamespace,
+LATERAL (SELECT max(oid) AS requests FROM pg_class WHERE relname = 'tenure_request' AND relnamespace = space.oid) tables,
+LATERAL (SELECT bool_and(has_table_privilege(locks.oid, one)) AS may_write,
+                bool_and(has_table_privilege(requests, one) OR NOT has_table_privilege(locks.oid, 'UPDATE')) AS has_same
+         FROM unnest('{INSERT,UPDATE,DELETE}'::text[]) one) rights,
+LATERAL (SELECT bool_and(has_function_privilege(oid, 'EXECUTE')) AS may_call,
+                bool_or(proname = 'tenure_apply') AS has_apply,
+                bool_or(CASE proname WHEN 'tenure_acquire' THEN prosrc LIKE '%tenure_refuse%ON CONFLICT (name)%' END) AS is_current
+         FROM pg_proc WHERE proname IN ('tenure_verify', 'tenure_acquire', 'tenure_apply') AND pronamespace = space.oid) functions
+WHERE relname = 'tenure_lock'
