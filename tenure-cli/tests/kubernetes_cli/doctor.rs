@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
-use crate::support::Store;
+use crate::support::{Store, eventually};
 use crate::{SERVER, ends_with, has, tenure};
 
 #[test]
@@ -27,6 +27,14 @@ fn on_kubernetes_each_missing_right_comes_with_its_rule() {
         &["verbs: [get]", "verbs: [create]", "verbs: [update]", "3 errors"],
     );
     has(&ends_with(69, &mut tenure(&store, "run deploy -- true")), &["verbs: [get]"]);
+
+    let said = ends_with(78, &mut tenure(&store, "doctor"));
+    let advised: Vec<&str> = said.lines().filter_map(|line| line.split_once("→ ")).map(|(_, rule)| rule).collect();
+    let role = "apiVersion: rbac.authorization.k8s.io/v1\nkind: Role\nmetadata: {name: tenure}\nrules:\n\
+                - {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [list, delete]}";
+    SERVER.apply("no-locks", &format!("{role}\n{}", advised.join("\n")));
+    eventually("the Role counts", || store.code(&["doctor"]) == 0);
+    assert_eq!(store.code(&["ls"]), 0);
 }
 
 #[test]

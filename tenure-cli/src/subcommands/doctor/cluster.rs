@@ -4,6 +4,7 @@
 
 use tenure::internals::{RedisValue, Server, Session};
 
+use super::acl;
 use super::finding::Findings;
 use crate::shared::store::op_timeout;
 
@@ -18,16 +19,18 @@ pub(super) async fn check(seeds: &[Server], findings: &mut Findings) -> Vec<Serv
         return check_nodes(seed, &String::from_utf8_lossy(nodes), findings);
     }
 
+    let fix = if answers.iter().any(acl::is_denied) {
+        acl::set_user(seed, "+cluster|info +cluster|nodes")
+    } else {
+        "use redis:// if it is no cluster or has one address for all shards".to_owned()
+    };
     let refusal = answers.into_iter().find_map(|answer| match answer {
         RedisValue::Refused(error) => Some(error),
         _ => None,
     });
     let found = format!("{} does not describe its cluster: {}", seed.name(), refusal.unwrap_or_default());
     let why = "It is no cluster, or this user may not ask. Only this server was checked.";
-    let fix = [
-        "use redis:// if it is no cluster or has one address for all shards; otherwise ACL SETUSER USER +cluster|info +cluster|nodes",
-    ];
-    findings.warning("cluster", found, why, &fix);
+    findings.warning("cluster", found, why, &[&fix]);
     vec![seed.clone()]
 }
 

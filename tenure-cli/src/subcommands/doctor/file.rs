@@ -3,12 +3,12 @@
 use std::fs::File;
 use std::io::Read;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rustix::fs::{Access, access, statvfs};
 use rustix::io::Errno;
 
-use super::finding::{Findings, NO_FIX};
+use super::finding::{Findings, NO_FIX, shell_words};
 
 const MIB: u64 = 1 << 20;
 /// The least free space, in bytes. The write-ahead log grows to 8 MiB.
@@ -51,14 +51,19 @@ pub(super) fn check(path: &Path, is_folder_created: bool, findings: &mut Finding
             "folder",
             found,
             "The file cannot be reached.",
-            &[&command_to_give_rights(forbidden_folder, "x")],
+            &[&command_to_give_rights(&[forbidden_folder.to_owned()], "x")],
         );
         return;
     } else if is_folder_created && can_be_created(folder) {
         // This is no fault, because the first `tenure run` creates the folder.
     } else {
         let why = "The file cannot be created.";
-        findings.error("folder", format!("{shown} does not exist"), why, &[&format!("mkdir -p {shown}")]);
+        findings.error(
+            "folder",
+            format!("{shown} does not exist"),
+            why,
+            &[&format!("mkdir -p {}", shell_words(&[folder]))],
+        );
         return;
     }
 
@@ -87,29 +92,47 @@ fn check_folder(folder: &Path, findings: &mut Findings) {
         }
         Err(_) => {
             let why = "No lock can be taken: SQLite must create files beside the database.";
-            let fix = command_to_give_rights(folder, "rwx");
+            let fix = command_to_give_rights(&[folder.to_owned()], "rwx");
             findings.error("folder", format!("this user cannot write to {shown}"), why, &[&fix]);
         }
     }
 }
 
-/// The shell command that would give our user those rights to the path. If another user owns the path, it needs a
-/// common group.
-fn command_to_give_rights(path: &Path, rights: &str) -> String {
-    let shown = path.display();
-    match path.metadata().map(|found| found.uid()) {
-        Ok(owner) if owner != rustix::process::getuid().as_raw() => {
-            format!("chgrp GROUP {shown} && chmod g+{rights} {shown}    as user {owner}, with a group of both users")
-        }
-        _ => format!("chmod u+{rights} {shown}"),
+/// The shell command that would give our user those rights to the paths, which share the owner of the first. If that is
+/// another user, it needs a common group.
+fn command_to_give_rights(paths: &[PathBuf], rights: &str) -> String {
+    let shown = shell_words(paths);
+    let of_other_user = paths[0].metadata().ok().filter(|found| found.uid() != rustix::process::getuid().as_raw());
+    let Some(found) = of_other_user else { return format!("chmod u+{rights} {shown}") };
+
+    let owner = found.uid();
+    let rights_of_group_alone = (found.mode() >> 3) & !found.mode() & 0o7;
+    if rights_of_group_alone == 0 {
+        format!("chgrp GROUP {shown} && chmod g+{rights} {shown}    as user {owner}, with a group of both users")
+    } else {
+        // Another group would take these rights from the members of the present one.
+        format!("chmod g+{rights} {shown}    as user {owner}, and add this user to the group {}", found.gid())
     }
+}
+
+/// The database, and those of its log and its index that exist.
+fn files_of(path: &Path) -> Vec<PathBuf> {
+    let with_suffix = |suffix: &str| {
+        let mut name = path.as_os_str().to_owned();
+        name.push(suffix);
+        PathBuf::from(name)
+    };
+
+    let mut files = vec![path.to_owned()];
+    files.extend(["-wal", "-shm"].map(with_suffix).into_iter().filter(|file| file.exists()));
+    files
 }
 
 /// Checks that our user may read and write the file, and that not every user may write it.
 fn check_mode(path: &Path, findings: &mut Findings) {
     let mode = path.metadata().map_or(0, |metadata| metadata.permissions().mode() & 0o777);
     let found = format!("mode {mode:03o}");
-    let shown = path.display();
+    let files = files_of(path);
     let lacks_rights = match access(path, Access::READ_OK | Access::WRITE_OK) {
         Ok(()) => false,
         // The file system is read-only. That is no lack of rights, and the check of the folder has reported it.
@@ -119,11 +142,11 @@ fn check_mode(path: &Path, findings: &mut Findings) {
 
     if lacks_rights {
         let why = "No lock can be taken or listed: even reading writes to the index of the log.";
-        let fix = command_to_give_rights(path, "rw");
+        let fix = command_to_give_rights(&files, "rw");
         findings.error("mode", format!("{found}: this user cannot read and write it"), why, &[&fix]);
     } else if mode & WRITABLE_BY_ALL != 0 {
         let why = "Every user of the machine can break locks or damage the file.";
-        let fix = format!("chmod o-rwx {shown} {shown}-wal {shown}-shm    and use a group for those who share it");
+        let fix = format!("chmod o-rwx {}    and use a group for those who share it", shell_words(&files));
         findings.warning("mode", found, why, &[&fix]);
     } else {
         findings.ok("mode", found);

@@ -1,5 +1,7 @@
 //! A finding: what was found, why it matters, and what to do.
 
+use std::path::Path;
+
 use serde::Serialize;
 
 use crate::shared::exit::Result;
@@ -24,6 +26,17 @@ pub(super) const NO_FIX: &[&str] = &[];
 /// A line of a fix. Four spaces part the text that the user can copy from our remark about it.
 pub(super) fn with_remark(to_copy: &str, remark: &str) -> String {
     format!("{to_copy}    {remark}")
+}
+
+/// Paths as arguments of a shell command.
+pub(super) fn shell_words(paths: &[impl AsRef<Path>]) -> String {
+    let mut words = Vec::new();
+    for path in paths {
+        let text = path.as_ref().display().to_string();
+        let is_plain = text.chars().all(|letter| letter.is_alphanumeric() || "/._-".contains(letter));
+        words.push(if is_plain { text } else { format!("'{}'", text.replace('\'', r"'\''")) });
+    }
+    words.join(" ")
 }
 
 #[derive(Debug, Serialize)]

@@ -3,9 +3,10 @@
 use tenure::Error;
 use tenure::internals::{RedisValue, Server, Session};
 
+use super::acl::is_denied;
 use super::finding::{Findings, Level};
 use super::names::{NamingConflicts, begins_like_lock};
-use super::server::{Skipped, is_denied};
+use super::server::Skipped;
 use crate::shared::output::count;
 
 /// How many keys the server scans in one step. SCAN walks over all its keys, ours or not.

@@ -2,14 +2,15 @@
 //!
 //! | file | checks |
 //! | --- | --- |
-//! | `server.rs`, `durability.rs`, `keys.rs`, `names.rs`, `clocks.rs`, `scripts.rs` | one Redis server |
+//! | `server.rs`, `acl.rs`, `durability.rs`, `keys.rs`, `names.rs`, `clocks.rs`, `scripts.rs` | one Redis server |
 //! | `file.rs` | a SQLite file |
-//! | `postgres.rs`, `etcd.rs`, `kubernetes.rs` | a Postgres database, an etcd cluster, a Kubernetes namespace |
+//! | `postgres.rs` with `grants.rs`, `etcd.rs`, `kubernetes.rs` | a Postgres database, an etcd cluster, a Kubernetes namespace |
 //! | `group.rs`, `sentinel.rs`, `cluster.rs` | several servers as a whole |
 //! | `trial.rs` | whether a lock can be taken, on any store |
 //!
 //! It takes no lock but its own, and changes no setting. Taking and releasing that lock is called the trial.
 
+mod acl;
 mod clocks;
 mod cluster;
 mod durability;
@@ -17,6 +18,7 @@ mod durability;
 mod etcd;
 mod file;
 mod finding;
+mod grants;
 mod group;
 mod keys;
 mod kubernetes;
@@ -36,7 +38,7 @@ use tenure::Error;
 use tenure::internals::{Layout, Node, Server, Session, sqlite_options};
 use tenure::store::Store;
 
-use self::finding::{Finding, Findings, Level, NO_FIX};
+use self::finding::{Finding, Findings, Level, NO_FIX, shell_words};
 use self::server::{Facts, Role};
 use self::trial::Denial;
 use crate::shared::exit::{FOUND, Failure, Result, STORE};
@@ -90,7 +92,10 @@ impl<'a> Doctor<'a> {
         findings.set_heading("the choice of the store");
         if let Some(path) = self.store.public_password() {
             let found = format!("every user can read the password in {path}");
-            let fix = format!("chmod o-r {path}    and use a group for the other users who need it");
+            let fix = format!(
+                "chmod o-r {}    and use a group for the other users who need it",
+                shell_words(&[path.to_string()])
+            );
             findings.warning("password", found, "With it, anybody can take and break all locks.", &[&fix]);
         }
 
@@ -136,7 +141,7 @@ impl<'a> Doctor<'a> {
         match layout {
             Layout::Server(server) => {
                 let Some(session) = self.check_server(server, role).await else { return };
-                server::check_permissions(server, &mut self.findings).await;
+                acl::check(server, &mut self.findings).await;
                 if is_whole_store {
                     group::warn_if_in_quorum(&session, server, &mut self.findings).await;
                 }
@@ -155,10 +160,15 @@ impl<'a> Doctor<'a> {
             // `data_server` has the login and the options for the master, but not its address.
             Layout::Sentinels { sentinels, master, data: data_server } => {
                 self.findings.set_heading(&format!("the Sentinels of {master}"));
+                let count_before = self.findings.all.len();
                 let master_address = sentinel::check(sentinels, master, &mut self.findings).await;
-                server::check_permissions(data_server, &mut self.findings).await;
-                if let Some((host, port)) = master_address {
-                    self.check_server(&data_server.at(&host, port), Role::FailsOver).await;
+                let master_server = master_address.map(|(host, port)| data_server.at(&host, port));
+                // The check opens the store, so it would blame the master's user for the refusal of a Sentinel.
+                if !sentinel::has_refused(&self.findings.all[count_before..]) {
+                    acl::check(master_server.as_ref().unwrap_or(data_server), &mut self.findings).await;
+                }
+                if let Some(master_server) = &master_server {
+                    self.check_server(master_server, Role::FailsOver).await;
                 }
             }
             Layout::Cluster(seeds) => self.check_cluster(seeds).await,
@@ -249,7 +259,7 @@ impl<'a> Doctor<'a> {
                 Some(session)
             }
             Err(error) => {
-                server::report_unreachable(&error, &mut self.findings);
+                server::report_unreachable(server, &error, &mut self.findings);
                 None
             }
         }
@@ -322,7 +332,8 @@ impl<'a> Doctor<'a> {
     async fn check_cluster(&mut self, seeds: &[Server]) {
         self.findings.set_heading("the cluster");
         let masters = cluster::check(seeds, &mut self.findings).await;
-        server::check_permissions(&seeds[0], &mut self.findings).await;
+        // The first seed may be down, and the check asks its server what the user lacks.
+        acl::check(masters.first().unwrap_or(&seeds[0]), &mut self.findings).await;
         for master in &masters {
             self.check_server(master, Role::FailsOver).await;
         }

@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use tenure::internals::{Cause, LockTables, PostgresServer, cause};
 use tenure::store::{PostgresClient, PostgresError};
 
-use super::finding::{Findings, NO_FIX};
+use super::finding::{Findings, Level, NO_FIX, with_remark};
+use super::grants;
 use super::server::CANNOT_OPEN;
 
 use crate::shared::schema;
@@ -30,7 +31,7 @@ pub(super) async fn check(url: &str, findings: &mut Findings) -> bool {
 
     // This can only fail for a wrong URL, and the URL has just worked.
     let Ok(mut server) = PostgresServer::new(url) else { return true };
-    check_lock_tables(&server, findings).await;
+    check_lock_tables(&mut server, findings).await;
     match schema::postgres::differences(&server).await {
         Ok(differences) => findings.tables(&differences),
         Err(error) => findings.warning("skipped", error.to_string(), "So the tables were not checked.", NO_FIX),
@@ -38,20 +39,21 @@ pub(super) async fn check(url: &str, findings: &mut Findings) -> bool {
 
     check_primaries(&server, findings).await;
     check_standbys(&mut server, findings).await;
-    check_exposure(&mut server, findings).await;
+    grants::check_exposure(&mut server, findings).await;
     check_notifications(&client, findings);
     check_settings(&mut server, findings).await;
     true
 }
 
 /// The rows of a statement. If it fails, this returns none, and warns that `subject` was not checked.
-async fn rows_or_warning(
+pub(super) async fn rows_or_warning(
     server: &mut PostgresServer,
     statement: &str,
+    parameters: &[&str],
     subject: &str,
     findings: &mut Findings,
 ) -> Vec<String> {
-    let found = match server.query(statement, &[]).await {
+    let found = match server.query(statement, parameters).await {
         Ok(rows) => return rows,
         Err(PostgresError::Refused { code, message }) => format!("the server refused a query: {code} {message}"),
         Err(PostgresError::NotSent(error) | PostgresError::NoReply(error)) => format!("a query has failed: {error}"),
@@ -78,7 +80,7 @@ fn check_notifications(client: &tenure::Client, findings: &mut Findings) {
 async fn check_settings(server: &mut PostgresServer, findings: &mut Findings) {
     let statement = "SELECT name || '=' || setting FROM pg_settings WHERE name IN \
                      ('server_version_num', 'transaction_read_only', 'fsync', 'full_page_writes')";
-    let settings = rows_or_warning(server, statement, "the server's settings", findings).await;
+    let settings = rows_or_warning(server, statement, &[], "the server's settings", findings).await;
     for setting in &settings {
         let Some((name, value)) = setting.split_once('=') else { continue };
         match (name, value) {
@@ -109,11 +111,7 @@ async fn check_settings(server: &mut PostgresServer, findings: &mut Findings) {
 }
 
 /// Checks the table for locks that the URL leads to, and whether other schemas of the database have such a table too.
-async fn check_lock_tables(server: &PostgresServer, findings: &mut Findings) {
-    const GRANT_TABLES: &str =
-        "GRANT SELECT, INSERT, UPDATE, DELETE ON tenure_lock, tenure_request, tenure_note TO this user";
-    const GRANT_FUNCTIONS: &str = "grant it EXECUTE on the functions whose names begin with tenure_";
-
+async fn check_lock_tables(server: &mut PostgresServer, findings: &mut Findings) {
     let LockTables { chosen: table, others } = match server.lock_tables().await {
         Ok(tables) => tables,
         Err(error) => {
@@ -123,22 +121,15 @@ async fn check_lock_tables(server: &PostgresServer, findings: &mut Findings) {
         }
     };
 
-    if table.may_lock {
-        findings.ok("open", "it has the table for locks, and this user may write to it");
-    } else {
-        let fix = [GRANT_TABLES, GRANT_FUNCTIONS];
-        findings.error("open", "this user lacks rights that locks need", "It can still list them.", &fix);
-    }
+    grants::check(server, &table, findings).await;
+    grants::check_row_security(&table, findings);
 
     // A migration also installs our SQL functions. If an earlier version of tenure ran the last one, the functions are
     // outdated.
     if !table.is_current {
         let why = "With its functions, a restore beside running clients can give a lock several holders, and busy locks may be slow.";
-        findings.warning("migration", "an earlier version ran the last migration", why, &["tenure migrate"]);
-    } else if table.may_lock && !table.has_all_rights {
-        // `tenure_request` has a lock's waiters and its additional holders.
-        let why = "It cannot share a lock or wait for one, and it loses a hold for which somebody else waits.";
-        findings.error("rights", "this user may not use tenure_request", why, &[GRANT_TABLES]);
+        let fix = with_remark("tenure migrate", "as the owner of the tables");
+        findings.warning("migration", "an earlier version ran the last migration", why, &[&fix]);
     }
 
     if !others.is_empty() {
@@ -146,7 +137,8 @@ async fn check_lock_tables(server: &PostgresServer, findings: &mut Findings) {
         let found =
             format!("the locks are in the schema {:?}, and further tables for locks in {names:?}", table.schema);
         let fix = ["give all clients that share locks the same ?schema=NAME", "drop the tables that nobody needs"];
-        findings.warning("schema", found, "Clients of different tables do not exclude each other.", &fix);
+        let level = if server.names_one_schema() { Level::Note } else { Level::Warning };
+        findings.add(level, "schema", found, "Clients of different tables do not exclude each other.", &fix);
     }
 }
 
@@ -175,7 +167,7 @@ async fn check_primaries(server: &PostgresServer, findings: &mut Findings) {
 
 /// Checks whether a standby confirms grants.
 async fn check_standbys(server: &mut PostgresServer, findings: &mut Findings) {
-    // The statement returns each of four values as a row of its own.
+    // The statement returns each of five values as a row of its own.
     let statement = concat!(
         "SELECT unnest(ARRAY[",
         "current_setting('synchronous_standby_names'), ",
@@ -184,14 +176,15 @@ async fn check_standbys(server: &mut PostgresServer, findings: &mut Findings) {
         // standby's state as NULL. Such a standby may be synchronous, so we count it too.
         "count(*) FILTER (WHERE sync_state IN ('sync', 'quorum') OR state IS NULL)::text, ",
         // Whether our user may see the states of the standbys.
-        "pg_has_role('pg_read_all_stats', 'USAGE')::text",
+        "pg_has_role('pg_read_all_stats', 'USAGE')::text, ",
+        "quote_ident(current_user)",
         "]) FROM pg_stat_replication ",
         // A server that is itself a standby is in recovery. This clause makes it return no rows.
         "HAVING NOT pg_is_in_recovery()",
     );
-    let rows = rows_or_warning(server, statement, "the standbys", findings).await;
+    let rows = rows_or_warning(server, statement, &[], "the standbys", findings).await;
     // There are no rows if the server is a standby itself, or the statement has failed.
-    let [standby_names, synchronous_commit, connected_standbys, may_see_states] = rows.as_slice() else { return };
+    let [standby_names, synchronous_commit, connected_standbys, may_see_states, user] = rows.as_slice() else { return };
 
     if standby_names.is_empty() {
         let why = "A standby that takes over may lack the last grants. Without a standby this has no effect.";
@@ -206,7 +199,9 @@ async fn check_standbys(server: &mut PostgresServer, findings: &mut Findings) {
         findings.ok("failover", "a synchronous standby confirms grants");
     } else {
         let why = "A program that passes its own pool to the store does not notice if a commit stops waiting for a standby that hangs.";
-        let fix = ["GRANT pg_read_all_stats TO this user"];
+        let grant =
+            with_remark(&format!("GRANT pg_read_all_stats TO {user}"), "as a superuser; the user needs INHERIT");
+        let fix = [grant.as_str()];
         findings.note("failover", "grants wait for a synchronous standby, whose state this user cannot see", why, &fix);
     }
 
@@ -215,22 +210,5 @@ async fn check_standbys(server: &mut PostgresServer, findings: &mut Findings) {
                    Clients of earlier versions may not wait either.";
         let found = format!("synchronous_commit = {synchronous_commit}");
         findings.warning("failover", found, why, &["set synchronous_commit = on"]);
-    }
-}
-
-/// Warns if the API of Supabase has rights on our tables. It acts as the role `anon` for everybody who has the
-/// project's public key.
-async fn check_exposure(server: &mut PostgresServer, findings: &mut Findings) {
-    // This lists our tables that have no row security and that a role of the API may use. Only Supabase has the role
-    // `supabase_admin`.
-    let statement = "SELECT DISTINCT class.oid::regclass::text FROM pg_class class, pg_roles role \
-                     WHERE starts_with(relname, 'tenure_') AND relkind = 'r' AND NOT relrowsecurity \
-                     AND rolname IN ('anon', 'authenticated') AND to_regrole('supabase_admin') IS NOT NULL \
-                     AND has_table_privilege(role.oid, class.oid, 'SELECT, INSERT, UPDATE, DELETE') ORDER BY 1";
-    let tables = rows_or_warning(server, statement, "the rights of other roles", findings).await.join(", ");
-    if !tables.is_empty() {
-        let why = "If the API serves their schema, everybody with the project's public key can read or change them.";
-        let fix = format!("REVOKE ALL ON {tables} FROM anon, authenticated");
-        findings.warning("exposed", format!("the roles of Supabase's API have rights on {tables}"), why, &[&fix]);
     }
 }

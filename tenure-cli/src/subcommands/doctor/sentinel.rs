@@ -4,15 +4,20 @@ use std::collections::{BTreeSet, HashMap};
 
 use tenure::internals::{RedisValue, Server};
 
-use super::finding::Findings;
-use super::server;
+use super::acl::{self, is_denied};
+use super::finding::{Finding, Findings, Level};
+use super::server::{self, Skipped};
 use crate::shared::store::op_timeout;
 
 /// The fields with which one Sentinel describes the master.
 type View = HashMap<String, String>;
 
+const NO_MASTER: &str = "Clients cannot learn from it where the master is.";
+
 /// The answers of one Sentinel.
 struct Answers {
+    /// To `SENTINEL GET-MASTER-ADDR-BY-NAME`.
+    address: RedisValue,
     /// To `SENTINEL MASTER`.
     master: RedisValue,
     /// To `SENTINEL CKQUORUM`. It begins with `OK` if enough Sentinels are up for a failover.
@@ -24,7 +29,7 @@ struct Answers {
 /// Returns the master's host and port according to most of them, or `None` if no Sentinel knows the master.
 pub(super) async fn check(sentinels: &[Server], master: &str, findings: &mut Findings) -> Option<(String, u16)> {
     let mut views = Vec::new();
-    let mut can_fail_over = false;
+    let mut quorum_answers = Vec::new();
     for sentinel in sentinels {
         match ask(sentinel, master).await {
             Err(error) => {
@@ -32,17 +37,18 @@ pub(super) async fn check(sentinels: &[Server], master: &str, findings: &mut Fin
                 let found = format!("{}: {error}", sentinel.name());
                 findings.warning("sentinel", found, why, &["start it, or correct the URL"]);
             }
+            Ok(answers) if is_denied(&answers.address) || is_denied(&answers.master) => {
+                let found = format!("{} does not let this user ask for the master", sentinel.name());
+                let [commands, channel] = acl::fix_for_sentinel(sentinel);
+                findings.error("sentinel", found, NO_MASTER, &[&commands, &channel]);
+            }
             Ok(Answers { master: RedisValue::Refused(error), .. }) => {
                 let found = format!("{} does not know the master {master:?}: {error}", sentinel.name());
-                let fix = [
-                    "use the name from `sentinel monitor NAME …` in the URL",
-                    "ACL SETUSER watcher on >PASSWORD resetchannels &+switch-master +subscribe +sentinel|get-master-addr-by-name \
-                     +sentinel|master +sentinel|replicas +sentinel|ckquorum",
-                ];
-                findings.error("sentinel", found, "Clients cannot learn from it where the master is.", &fix);
+                let fix = ["use the name from `sentinel monitor NAME …` in the URL"];
+                findings.error("sentinel", found, NO_MASTER, &fix);
             }
             Ok(answers) => {
-                can_fail_over |= answers.quorum.text().starts_with("OK");
+                quorum_answers.push(answers.quorum);
                 views.push(server::pairs(&answers.master));
             }
         }
@@ -51,25 +57,36 @@ pub(super) async fn check(sentinels: &[Server], master: &str, findings: &mut Fin
     // For the settings, we only look at the first Sentinel that knows the master.
     let first_view = views.first()?;
     check_count(sentinels.len(), first_view, findings);
-    if !can_fail_over {
-        let fix = ["redis-cli -p 26379 SENTINEL CKQUORUM NAME    shows the reason"];
-        findings.warning(
-            "failover",
-            "no Sentinel can start a failover now",
-            "If the master dies, nobody takes over.",
-            &fix,
-        );
-    }
+    check_failover(&quorum_answers, findings);
     check_down_after(first_view, findings);
     check_agreement(&views, findings)
+}
+
+/// Whether these findings of [`check`] say that a Sentinel has refused to name the master.
+pub(super) fn has_refused(findings: &[Finding]) -> bool {
+    findings.iter().any(|finding| finding.check == "sentinel" && finding.level == Level::Error)
 }
 
 async fn ask(sentinel: &Server, master: &str) -> tenure::Result<Answers> {
     let session = op_timeout::retry_if_slow(|| sentinel.connect()).await?;
     Ok(Answers {
+        address: session.ask(&["SENTINEL", "GET-MASTER-ADDR-BY-NAME", master]).await?,
         master: session.ask(&["SENTINEL", "MASTER", master]).await?,
         quorum: session.ask(&["SENTINEL", "CKQUORUM", master]).await?,
     })
+}
+
+/// Judges the answers to `SENTINEL CKQUORUM`.
+fn check_failover(answers: &[RedisValue], findings: &mut Findings) {
+    if answers.iter().all(is_denied) {
+        let unchecked = "whether the Sentinels can start a failover";
+        let skipped = Skipped { command: "SENTINEL CKQUORUM", is_denied: true, unchecked };
+        skipped.report(Level::Note, "Locks work without it. The user is that of the Sentinels.", findings);
+    } else if !answers.iter().any(|answer| answer.text().starts_with("OK")) {
+        let fix = ["redis-cli -p 26379 SENTINEL CKQUORUM NAME    shows the reason"];
+        let why = "If the master dies, nobody takes over.";
+        findings.warning("failover", "no Sentinel can start a failover now", why, &fix);
+    }
 }
 
 /// Judges the number of Sentinels, and their quorum, which is how many of them must agree that the master is down.

@@ -1,12 +1,13 @@
-//! What a Redis server says about itself, and checks of its connection, version, role and permissions.
+//! What a Redis server says about itself, and checks of its connection, version and role.
 
 use std::collections::HashMap;
 use std::time::Duration;
 
 use tenure::Error;
-use tenure::internals::{Cause, LackingRights, RedisValue, Server, Session, cause};
+use tenure::internals::{Cause, RedisValue, Server, Session, cause};
 
-use super::finding::{Findings, Level, NO_FIX};
+use super::acl::{self, is_denied};
+use super::finding::{Findings, Level};
 use crate::shared::store::op_timeout;
 use crate::shared::{clock, duration};
 
@@ -119,11 +120,6 @@ pub(super) fn pairs(answer: &RedisValue) -> HashMap<String, String> {
     answer.items().chunks_exact(2).map(|pair| (pair[0].text(), pair[1].text())).collect()
 }
 
-/// Whether the user lacks a right. Other refusals come from a server without that command.
-pub(super) fn is_denied(answer: &RedisValue) -> bool {
-    matches!(answer, RedisValue::Refused(why) if why.contains("NOPERM"))
-}
-
 /// A command that the server has refused, and the checks that were left out for that reason.
 pub(super) struct Skipped<'a> {
     pub(super) command: &'a str,
@@ -149,7 +145,7 @@ impl Skipped<'_> {
 }
 
 /// Adds the finding for a server to which we cannot connect, or that has stopped answering.
-pub(super) fn report_unreachable(error: &Error, findings: &mut Findings) {
+pub(super) fn report_unreachable(server: &Server, error: &Error, findings: &mut Findings) {
     let advice = match cause(error) {
         Cause::Silent => {
             "the server is down or slow; try `redis-cli -h HOST PING` from this machine, or --op-timeout 10s"
@@ -159,11 +155,18 @@ pub(super) fn report_unreachable(error: &Error, findings: &mut Findings) {
     // Two kinds of errors already say in their message what to do: permanent ones, and `Cause::Full`, which means too
     // many connections.
     let needs_advice = error.is_transient() && cause(error) != Cause::Full;
-    let fix: &[&str] = if needs_advice { &[advice] } else { NO_FIX };
+    let fix_for_login = acl::fix_for_login(server);
+    let fix = if cause(error) == Cause::NoRight {
+        fix_for_login.iter().map(String::as_str).collect()
+    } else if needs_advice {
+        vec![advice]
+    } else {
+        Vec::new()
+    };
 
     let found = op_timeout::message_with_hint_if_slow(error.clone(), op_timeout::HINT);
     let why = "Locks on it cannot be taken, renewed or released. Those that are held expire.";
-    findings.error("connection", found, why, fix);
+    findings.error("connection", found, why, &fix);
 }
 
 pub(super) fn check(facts: &Facts, role: Role, findings: &mut Findings) {
@@ -356,65 +359,6 @@ pub(super) fn check_connection(server: &Server, session: &Session, findings: &mu
         let why = "Without notifications, waiters ask again every 5 to 100 ms.";
         let fix = ["remove protocol=2 from the URL, or turn RESP3 on at the server or proxy"];
         findings.note("protocol", "the connection uses RESP2", why, &fix);
-    }
-}
-
-/// Reports the permissions that the user lacks, both necessary and optional ones.
-pub(super) async fn check_permissions(server: &Server, findings: &mut Findings) {
-    let user = server.user().unwrap_or("locks");
-    // This fails if a necessary right is missing, and otherwise says which optional rights are missing.
-    let opened = server.lacking_rights().await;
-    let LackingRights { lacks_ranges, lacks_common_clock } = match opened {
-        Ok(lacking) => lacking,
-        Err(error) => {
-            report_failure_to_open(server, user, &error, findings);
-            return;
-        }
-    };
-    findings.ok("permissions", "all that locks need");
-
-    // With GETRANGE and SETRANGE, an operation reads and writes only a part of a lock's record.
-    if lacks_ranges {
-        let why =
-            "Each operation then rewrites the lock's whole queue. Hundreds of waiting processes overload the server.";
-        let fix = format!("ACL SETUSER {user} +getrange +setrange    then restart the clients");
-        // The check is called "crowds", because the right only matters for locks with very many waiters.
-        findings.note("crowds", "this user may not call GETRANGE and SETRANGE", why, &[&fix]);
-    }
-
-    // The common clock is the key `tenure:clock`. With `names=plain`, the clients of all prefixes take their fences
-    // from it.
-    if lacks_common_clock {
-        let why =
-            "With names=plain, clients of all prefixes share their locks. Their fences only rise by a common clock.";
-        let fix = format!("ACL SETUSER {user} ~tenure:clock*    then restart the clients");
-        findings.warning("fences", "this user may not write the key tenure:clock", why, &[&fix]);
-    }
-}
-
-/// Reports why the store does not open. If a right is missing, the advice is a command that gives the `user` all
-/// necessary rights.
-fn report_failure_to_open(server: &Server, user: &str, error: &Error, findings: &mut Findings) {
-    match cause(error) {
-        Cause::NoRight => {
-            let prefix = server.prefix();
-            // These two rights are optional, but they make long queues cheaper.
-            let mut extra_rights = vec!["+getrange +setrange"];
-            // Some options in the URL need rights of their own.
-            extra_rights.extend(server.further_rights());
-            let extra_rights = extra_rights.join(" ");
-
-            let why = "Locks and their listings need these permissions, and no others.";
-            let fix = format!(
-                "ACL SETUSER {user} on >PASSWORD resetchannels ~{prefix}:* &{prefix}:inbox:* +evalsha +script|load +publish +subscribe +scan \
-                 +ping +time +get +set +del +pttl +pexpire +xadd +xrange +mget +type {extra_rights}"
-            );
-            let for_6_0 = format!("on Redis 6.0, leave out resetchannels and &{prefix}:inbox:*, and add +hello");
-            findings.error("permissions", error.to_string(), why, &[&fix, &for_6_0]);
-        }
-        // The check of the version has reported it.
-        Cause::TooOld => {}
-        _ => findings.error("open", error.to_string(), CANNOT_OPEN, NO_FIX),
     }
 }
 

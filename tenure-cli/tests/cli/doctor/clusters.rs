@@ -64,34 +64,6 @@ fn a_cluster_with_all_slots_then_without_a_replica_then_without_a_master() {
     }
     said.has("warning", "replicas", "min-replicas-to-write is 0");
 
-    // The suggested permissions are enough.
-    for node in &cluster.nodes {
-        node.command(&[
-            "ACL",
-            "SETUSER",
-            "locks",
-            "on",
-            ">pw",
-            "~tenure:*",
-            "+ping",
-            "+cluster|info",
-            "+cluster|nodes",
-            "+cluster|slots",
-        ]);
-    }
-    let url = cluster.url().replace("redis-cluster://", "redis-cluster://locks:pw@");
-    let said = doctor(&url);
-    let rule = said.has("error", "permissions", "")["fix"][0].as_str().unwrap().replace(">PASSWORD", ">pw");
-    for node in &cluster.nodes {
-        node.command(&["ACL", "DELUSER", "locks"]);
-        assert_eq!(node.command(&rule.split(' ').collect::<Vec<_>>()), "", "{rule}");
-    }
-    let run = super::tenure(&url, &["run", "a", "--", "true"]).output().unwrap();
-    assert!(run.status.success(), "{run:?}");
-    let said = doctor(&url);
-    said.has("warning", "cluster", "does not describe its cluster: NOPERM");
-    assert_eq!(said.code, 78);
-
     cluster.nodes[3].kill();
     // At the node that the doctor asks, the first in the URL.
     eventually("the replica is taken for dead", || {

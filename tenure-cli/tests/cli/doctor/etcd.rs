@@ -59,3 +59,18 @@ fn the_doctor_tries_a_lock_if_only_root_may_list_the_alarms() {
     said.has("error", "lock", "alarm disarm");
     assert_eq!(said.code, 78);
 }
+
+#[test]
+fn the_advised_permission_cures_a_user_and_keeps_its_own() {
+    let etcd = testkit::Etcd::start();
+    etcd.add_users();
+    let url = |prefix: &str| format!("etcd://app:app@127.0.0.1:{}?prefix={prefix}", etcd.port());
+    let said = super::doctor(&url("other"));
+    let found = said.has("error", "open", "etcdctl role")["found"].as_str().unwrap();
+    let advice = found.split_once("etcdctl ").unwrap().1.replace("ROLE", "app");
+    let words: Vec<&str> = ["--user=root:root"].into_iter().chain(advice.split(' ').take(6)).collect();
+    etcd.etcdctl(&words);
+    for prefix in ["other", "tenure"] {
+        super::doctor(&url(prefix)).is_fine("lock");
+    }
+}

@@ -11,6 +11,16 @@ fn chmod(path: &Path, mode: u32) {
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).unwrap();
 }
 
+/// Runs the shell commands of the advice. The user `nobody` stands for the user who lacks the rights.
+fn follow(said: &Said) {
+    for line in said.findings.iter().filter_map(|finding| finding["fix"][0].as_str()) {
+        let command = line.split("    ").next().unwrap().replace("GROUP", "65534");
+        if command.starts_with("ch") {
+            assert!(std::process::Command::new("sh").args(["-c", &command]).status().unwrap().success(), "{command}");
+        }
+    }
+}
+
 fn look(path: &Path) -> Said {
     doctor(&format!("sqlite:{}", path.display()))
 }
@@ -72,13 +82,14 @@ fn a_missing_folder_is_no_problem_if_the_url_creates_it() {
 #[test]
 fn bad_files_are_found() {
     let store = Store::sqlite();
-    let path = store.path("locks.db");
-    assert_eq!(store.code(&["run", "a", "--", "true"]), 0);
+    let path = store.path("Jo's locks.db");
+    assert!(tenure(&format!("sqlite:{}", path.display()), &["run", "a", "--", "true"]).status().unwrap().success());
     chmod(&path, 0o666);
     let said = look(&path);
     said.has("warning", "mode", "666");
     assert_eq!(said.code, 78);
-    chmod(&path, 0o600);
+    follow(&said);
+    look(&path).is_fine("mode");
     // Another journal mode: bytes 18 and 19 of the file.
     let file = std::fs::OpenOptions::new().write(true).open(&path).unwrap();
     file.write_all_at(&[1, 1], 18).unwrap();
@@ -113,14 +124,24 @@ fn missing_rights_to_write_are_found() {
         command = std::process::Command::new(&copy);
         command.args(["doctor", "--json"]).env("TENURE_STORE", &url).current_dir("/").uid(65_534).gid(65_534);
     }
-    let output = command.output().expect("tenure starts");
+    let mut ask = || {
+        let output = command.output().expect("tenure starts");
+        let findings = text(&output.stdout).lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+        Said { code: output.status.code().unwrap(), findings }
+    };
+
+    let said = ask();
+    follow(&said);
+    let cured = ask();
+    // A group that has rights of its own keeps the file.
+    chmod(&path, 0o040);
+    let with_group = ask();
     let _ = std::fs::remove_file(std::env::temp_dir().join(format!("tenure-doctor-{}", std::process::id())));
-    chmod(store.dir.path(), 0o755);
-    let findings = text(&output.stdout).lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-    let said = Said { code: output.status.code().unwrap(), findings };
+
     said.has("error", "folder", "cannot write");
     said.has("error", "mode", "cannot read and write");
-    let fix = if rustix::process::geteuid().is_root() { "chmod g+rw " } else { "chmod u+rw " };
-    assert!(text(&output.stdout).contains(fix), "{output:?}");
     assert_eq!(said.code, 78);
+    cured.is_fine("lock");
+    let fix = if rustix::process::geteuid().is_root() { "chmod g+rw " } else { "chmod u+rw " };
+    assert!(with_group.has("error", "mode", "040")["fix"][0].as_str().unwrap().starts_with(fix), "{with_group:#?}");
 }

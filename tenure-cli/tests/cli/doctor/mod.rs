@@ -1,5 +1,6 @@
 //! `tenure doctor` on good deployments, and on bad ones that cause each of its findings.
 
+mod advice;
 mod clusters;
 #[cfg(feature = "etcd")]
 mod etcd;

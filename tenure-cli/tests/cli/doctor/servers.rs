@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use testkit::{Fake, Link, Redis};
 
+use super::advice::follow_acl;
 use super::{doctor, tenure};
 use crate::support::pty::Pty;
 use crate::support::{eventually, text};
@@ -174,16 +175,14 @@ fn active_active_replication_is_reported() {
 #[test]
 fn the_suggested_permissions_are_enough() {
     let server = good();
-    server.command(&["ACL", "SETUSER", "locks", "on", ">pw", "~tenure:*", "+ping"]);
-    let url = server.url().replace("redis://", "redis://locks:pw@");
+    server.command(&["ACL", "SETUSER", "app", "on", ">pw", "~tenure:*", "+ping"]);
+    let url = server.url().replace("redis://", "redis://app:pw@");
     let said = doctor(&url);
     let found = said.has("error", "permissions", "NOPERM");
     assert_eq!(said.code, 78);
-    assert!(found["fix"][1].as_str().unwrap().contains("+hello"), "Redis 6.0 needs it");
-    let rule = found["fix"][0].as_str().unwrap().replace(">PASSWORD", ">pw");
-    server.command(&["ACL", "DELUSER", "locks"]);
-    let words: Vec<&str> = rule.split(' ').collect();
-    assert_eq!(server.command(&words), "", "{rule}");
+    assert!(found["fix"].to_string().contains("+hello"), "Redis 6.0 needs it");
+    follow_acl(&said, "", |words| server.command(words));
+    server.command(&["ACL", "SETUSER", "app", "-info", "-config"]);
     assert!(tenure(&url, &["run", "a", "--", "true"]).status().unwrap().success());
 
     let said = doctor(&url);
@@ -193,10 +192,10 @@ fn the_suggested_permissions_are_enough() {
     said.is_fine("keys");
     assert_eq!(said.code, 0);
     // With the further rights that `doctor` suggests, nothing is skipped.
-    server.command(&["ACL", "SETUSER", "locks", "+info", "+config|get"]);
+    server.command(&["ACL", "SETUSER", "app", "+info", "+config|get"]);
     doctor(&url).is_good_but_for(&["version"]);
 
-    let said = doctor(&server.url().replace("redis://", "redis://locks:wrong@"));
+    let said = doctor(&server.url().replace("redis://", "redis://app:wrong@"));
     said.has("error", "connection", "password");
     assert!(!format!("{said:?}").contains("wrong@"), "{said:?}");
     assert_eq!(said.code, 69);

@@ -182,7 +182,7 @@ fn doctor_says_whether_a_standby_confirms_grants_and_who_else_can_write() {
         assert!(found.iter().all(|found| report.contains(found)), "{report}");
     };
     server.psql("CREATE TABLE tenure_journal (); GRANT ALL ON tenure_journal TO anon");
-    finds("", &["no standby confirms grants", "REVOKE ALL ON tenure_journal FROM anon"]);
+    finds("", &["no standby confirms grants", "REVOKE ALL ON public.tenure_journal FROM anon"]);
     let standby = server.add_standby();
     finds("", &["a synchronous standby confirms grants", "synchronous_commit = local"]);
     finds("?user=app&password=app", &["GRANT pg_read_all_stats"]);

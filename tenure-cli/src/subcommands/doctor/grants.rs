@@ -1,0 +1,92 @@
+//! Checks the rights on the tables of a Postgres database, and writes the SQL that corrects them.
+//!
+//! An administrator runs that SQL with another search path, so it names each schema.
+
+use tenure::internals::{LockTable, PostgresServer};
+
+use super::finding::{Findings, with_remark};
+use super::postgres::rows_or_warning;
+
+const AS_OWNER: &str = "as the owner of the tables";
+
+/// A `GRANT` for each of our tables in the schema `$1` on which the user lacks a right.
+const GRANTS_ON_TABLES: &str = "
+    SELECT format('GRANT SELECT, INSERT, UPDATE, DELETE ON %I.%I TO %I', nspname, relname, current_user)
+    FROM pg_class class JOIN pg_namespace space ON space.oid = relnamespace
+    WHERE nspname = $1 AND relname IN ('tenure_lock', 'tenure_request', 'tenure_note') AND EXISTS (
+        SELECT FROM unnest('{SELECT,INSERT,UPDATE,DELETE}'::text[]) one WHERE NOT has_table_privilege(class.oid, one))
+    ORDER BY relname";
+
+/// One `GRANT` for those of our functions in the schema `$1` that the user may not call.
+const GRANT_ON_FUNCTIONS: &str = "
+    SELECT format('GRANT EXECUTE ON FUNCTION %s TO %I', string_agg(identity, ', ' ORDER BY identity), current_user)
+    FROM pg_proc proc JOIN pg_namespace space ON space.oid = pronamespace, pg_identify_object(proc.tableoid, proc.oid, 0)
+    WHERE nspname = $1 AND starts_with(proname, 'tenure_') AND NOT has_function_privilege(proc.oid, 'EXECUTE')
+    HAVING count(*) > 0";
+
+/// Checks that the user may use the tables and the functions in the schema of `table`.
+pub(super) async fn check(server: &mut PostgresServer, table: &LockTable, findings: &mut Findings) {
+    let mut grants = Vec::new();
+    for statement in [GRANTS_ON_TABLES, GRANT_ON_FUNCTIONS] {
+        let rows = rows_or_warning(server, statement, &[&table.schema], "the user's rights", findings).await;
+        grants.extend(rows.iter().map(|grant| with_remark(grant, AS_OWNER)));
+    }
+    let fix: Vec<&str> = grants.iter().map(String::as_str).collect();
+
+    if !table.may_lock {
+        findings.error("open", "this user lacks rights that locks need", "It cannot take a lock.", &fix);
+        return;
+    }
+    findings.ok("open", "it has the table for locks, and this user may write to it");
+
+    if table.is_current && !table.has_all_rights {
+        // `tenure_request` has a lock's waiters and its additional holders.
+        let why = "It cannot share a lock or wait for one, and it loses a hold for which somebody else waits.";
+        findings.error("rights", "this user may not use tenure_request", why, &fix);
+    } else if !fix.is_empty() {
+        let why = "Jobs and quorums need tenure_note, and locks need the functions.";
+        findings.note("rights", "this user lacks rights on a further table or function", why, &fix);
+    }
+}
+
+pub(super) fn check_row_security(table: &LockTable, findings: &mut Findings) {
+    let barred = table.row_security.barred_commands();
+    if barred.is_empty() {
+        return;
+    }
+
+    let policies = table.row_security.missing_policies();
+    let policies: Vec<String> = policies.iter().map(|policy| with_remark(policy, AS_OWNER)).collect();
+    let mut fix: Vec<&str> = policies.iter().map(String::as_str).collect();
+    fix.push("also exempt this user from each restrictive policy that hides rows there");
+
+    let found = format!("row-level security gives this user no row for {}", barred.join("; "));
+    findings.error("row-security", found, "Locks, jobs and listings need all rows of their tables.", &fix);
+}
+
+/// Warns if the API of Supabase has rights on our tables. It acts as the role `anon` for everybody who has the
+/// project's public key.
+pub(super) async fn check_exposure(server: &mut PostgresServer, findings: &mut Findings) {
+    // This gives three rows: our tables that have no row security and that a role of the API may use, those roles, and
+    // whether `PUBLIC` may use such a table. Only Supabase has the role `supabase_admin`.
+    let statement = "
+        SELECT unnest(ARRAY[string_agg(DISTINCT format('%s.%I', relnamespace::regnamespace, relname), ', '),
+                            string_agg(DISTINCT rolname::text, ', '),
+                            bool_or(has_table_privilege('public', class.oid, rights))::text])
+        FROM pg_class class, pg_roles role, text('SELECT, INSERT, UPDATE, DELETE') rights
+        WHERE starts_with(relname, 'tenure_') AND relkind = 'r' AND NOT relrowsecurity
+        AND rolname IN ('anon', 'authenticated') AND to_regrole('supabase_admin') IS NOT NULL
+        AND has_table_privilege(role.oid, class.oid, rights) HAVING count(*) > 0";
+    let rows = rows_or_warning(server, statement, &[], "the rights of other roles", findings).await;
+    let [tables, roles, is_public] = rows.as_slice() else { return };
+
+    let from_roles = format!("REVOKE ALL ON {tables} FROM {roles}");
+    let from_public = format!("REVOKE ALL ON {tables} FROM PUBLIC");
+    let from_public = with_remark(&from_public, "after you have granted your own users their rights by name");
+    let mut fix = vec![from_roles.as_str()];
+    if is_public == "true" {
+        fix.push(&from_public);
+    }
+    let why = "If the API serves their schema, everybody with the project's public key can read or change them.";
+    findings.warning("exposed", format!("the roles of Supabase's API have rights on {tables}"), why, &fix);
+}
