@@ -3,7 +3,7 @@
 //! Without a policy, Postgres only refuses new rows. `SELECT`, `UPDATE` and `DELETE` succeed and find nothing, so a held
 //! lock would look free. Only the catalog tells that from an empty table.
 
-#![cfg_attr(not(feature = "internals"), allow(unreachable_pub, reason = "`tenure doctor` shows it"))]
+#![cfg_attr(not(feature = "internals"), allow(dead_code, unreachable_pub, reason = "`tenure doctor` shows it"))]
 
 use serde::Deserialize;
 
