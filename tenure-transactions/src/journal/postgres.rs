@@ -39,7 +39,7 @@ impl PostgresJournal {
     /// # Errors
     ///
     /// [`ErrorKind::Invalid`] for an invalid URL, [`ErrorKind::Unavailable`] if the server cannot be reached,
-    /// [`ErrorKind::Denied`] for a wrong user or password, [`ErrorKind::Unsupported`] if the server has no TLS or
+    /// [`ErrorKind::Denied`] for a wrong user or password or if row-level security hides the table's rows, [`ErrorKind::Unsupported`] if the server has no TLS or
     /// certificate as `sslmode` requires. [`ErrorKind::Mismatch`] if the URL names a search path but not
     /// `pgbouncer=true`, and a pooler's session comes with a role that may be another client's.
     ///
@@ -47,7 +47,9 @@ impl PostgresJournal {
     ///
     /// Nothing is left behind.
     pub async fn connect(url: &str) -> Result<Self> {
-        PostgresServer::connect(url).await.map(Self)
+        let server = PostgresServer::connect(url).await?;
+        server.refuse_hidden_rows("tenure_journal").await?;
+        Ok(Self(server))
     }
 
     /// Creates the table, if it does not exist.

@@ -224,7 +224,7 @@ impl Client {
 
     /// Takes the lock away from its present holders, and returns them. The next waiter is granted the lock.
     ///
-    /// This client's own guards have lost the lock when the call returns. A [`Lease`] learns of a break when it is
+    /// If the call breaks a guard of this client, or may have, that guard has lost the lock when it returns. A [`Lease`] learns of a break when it is
     /// refreshed or released.
     ///
     /// Other holders are notified. Notifications are best effort, and there are none for a lease that another
@@ -286,7 +286,15 @@ impl Client {
             let time_left = holder.until.and_then(|until| until.duration_since(read_at).ok());
             let tombstone = time_left.unwrap_or(Duration::ZERO);
             let op = Op::Release(Release { tombstone, ..Release::new(holder.id) });
-            let reply = ask::release(store, &key, op, op_timeout).await?;
+            let reply = match ask::release(store, &key, op, op_timeout).await {
+                Ok(reply) => reply,
+                Err(error) => {
+                    if error.is_ambiguous() {
+                        self.core.holds.end_perhaps_broken(holder.id, &broken_by);
+                    }
+                    return Err(error);
+                }
+            };
             // A notification could come after our caller's next request, which would then share the broken hold.
             self.core.holds.end_broken(holder.id, &broken_by);
 

@@ -182,11 +182,18 @@ impl Holds {
         }
     }
 
-    /// Ends the hold of a request that this client has removed from the store, if it is one of ours.
-    pub(crate) fn end_broken(self: &Arc<Self>, id: RequestId, by: &str) {
-        let hold = self.schedule().find(id);
-        if let Some(hold) = hold {
-            self.handle(&hold, Event::BrokenHere { by });
+    /// Ends the hold of a request that this client has removed from the store, if it is one of ours. Returns the hold
+    /// if a task has lost it by that.
+    pub(crate) fn end_broken(self: &Arc<Self>, id: RequestId, by: &str) -> Option<Hold> {
+        let hold = self.schedule().find(id)?;
+        let decision = self.handle(&hold, Event::BrokenHere { by });
+        matches!(decision, Some(Decision::Lost(_))).then(|| hold.current())
+    }
+
+    /// The same if the removal got no reply. The store may still have the hold, which nobody renews from now on.
+    pub(crate) fn end_perhaps_broken(self: &Arc<Self>, id: RequestId, by: &str) {
+        if let Some(lost) = self.end_broken(id, by) {
+            releasing::release_without_report(self, &lost);
         }
     }
 

@@ -115,7 +115,7 @@ pub(crate) enum Event<'a> {
     Broken {
         by: &'a str,
     },
-    /// The hold's own client has broken the lock, and the store has confirmed that.
+    /// The hold's own client has broken the lock, or may have.
     BrokenHere {
         by: &'a str,
     },

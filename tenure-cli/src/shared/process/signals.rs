@@ -61,6 +61,8 @@ pub(crate) struct Signals {
     pub(crate) interrupts: usize,
     /// The first TERM, INT or QUIT that we have handled.
     pub(crate) signal_to_end: Option<Signal>,
+    /// Whether we have handled the order of `tenure cron` to kill the command.
+    was_told_to_kill: bool,
     alias: Option<Alias>,
 }
 
@@ -78,7 +80,7 @@ impl Signals {
             }
         })?;
 
-        Ok(Self { receiver, interrupts: 0, signal_to_end: None, alias: None })
+        Ok(Self { receiver, interrupts: 0, signal_to_end: None, was_told_to_kill: false, alias: None })
     }
 
     /// The same for a daemon, which may take HUP for an order to read its settings again. On a terminal, HUP says that
@@ -110,7 +112,15 @@ impl Signals {
         if matches!(received.signal, SIGTERM | SIGINT | SIGQUIT) && self.signal_to_end.is_none() {
             self.signal_to_end = Some(received.signal);
         }
+        self.was_told_to_kill |= received.signal == SIGKILL;
         received
+    }
+
+    /// Waits for [`KILL_COMMAND`] under `tenure cron`, unless it has come already. Drops all other signals.
+    pub(crate) async fn wait_until_told_to_kill(&mut self) {
+        while !self.was_told_to_kill {
+            self.next().await;
+        }
     }
 
     /// Waits for TERM, INT or QUIT, unless one of them has come already. Drops all other signals.

@@ -450,7 +450,7 @@ impl<'a> Runner<'a> {
     pub(super) fn signal_runs(&self, signal: Signal) {
         // The command of a run may have ended, while the run still waits for the store.
         for name in self.running.borrow().iter() {
-            self.log.job_event("signal-sent", name, &format!("stopping the run of {name} with {signal}"));
+            self.log.job_event("signal-sent", name, &format!("{name} gets {signal}, unless its command has ended"));
         }
         self.signals.send_replace(Some(signal));
     }

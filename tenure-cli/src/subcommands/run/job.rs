@@ -28,7 +28,7 @@ use crate::shared::supervisor::Ending;
 pub(crate) const OUTAGE: Duration = Duration::from_secs(60);
 /// For this long, a signal does not end the recording of a result. The signal that ended the command may come a second
 /// time.
-pub(super) const IGNORE_SIGNALS_FOR: Duration = Duration::from_secs(2);
+const IGNORE_SIGNALS_FOR: Duration = Duration::from_secs(2);
 /// A start so long after a fixed time suggests that cron has another time zone.
 const SUSPICIOUS_DELAY: Duration = Duration::from_secs(59 * 60);
 

@@ -49,6 +49,9 @@ use crate::shared::supervisor::{Ending, KnownLoss, Supervision, Verdict, release
 /// How long we wait for the store to explain a loss.
 const EXPLAIN_LOSS_LIMIT: Duration = Duration::from_millis(200);
 
+/// How long a release may take once `tenure cron` has ordered the run to kill its command.
+const LAST_RELEASE_LIMIT: Duration = Duration::from_secs(1);
+
 /// How long a job that has not got its lock tries to record who has it.
 const RECORD_CAUSE_LIMIT: Duration = Duration::from_secs(2);
 
@@ -457,15 +460,15 @@ impl Steps<'_> {
         // no loss was reported.
         let no_loss_was_reported = self.cleanup.has_ended_by_itself && self.supervision.on_lost == OnLost::Kill;
         let known_loss = if no_loss_was_reported { KnownLoss::ReportAsError } else { KnownLoss::ReportIfVerbose };
-        // `tenure cron` kills a run soon after its TERM, and would then log the command as killed.
+        // `tenure cron` kills a run soon after its order to kill the command, and would then log the command as killed.
         let time_is_up = async {
-            self.signals.wait_until_told_to_end().await;
-            clock::sleep(job::IGNORE_SIGNALS_FOR).await;
+            self.signals.wait_until_told_to_kill().await;
+            clock::sleep(LAST_RELEASE_LIMIT).await;
         };
         let verdict = tokio::select! {
             biased;
             verdict = release(&client, guard, known_loss, &self.supervision, self.reporter) => verdict,
-            () = time_is_up, if self.options.job.from_cron => {
+            () = time_is_up => {
                 self.reporter.say(&Event::ReleaseFailed { error: "the store does not answer".to_owned() });
                 Verdict::KeepExitCode
             }

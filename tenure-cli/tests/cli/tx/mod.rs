@@ -648,6 +648,25 @@ async fn forgotten_work_is_reported_until_an_operator_rolls_it_back_if_no_commit
 }
 
 #[tokio::test]
+async fn a_journal_whose_rows_are_hidden_does_not_look_empty() {
+    let tenants = Tenants::new();
+    let id = tenants.leave(&tenants.url("public"), CREDIT, Schema::Recorded).await;
+    tenants.server.psql(&format!(
+        "CREATE USER app PASSWORD '{}'; GRANT ALL ON tenure_journal TO app;
+         ALTER TABLE tenure_journal ENABLE ROW LEVEL SECURITY; CREATE POLICY writes ON tenure_journal FOR INSERT WITH CHECK (true)",
+        tenants.server.password()
+    ));
+    let list = |url: &str| tenants.store.output(&["tx", "--journal", url, "ls"]);
+    assert!(text(&list(&tenants.url("public")).stdout).contains(&id), "the owner needs no policy");
+
+    let as_app = tenants.url("public").replace("//postgres:", "//app:");
+    let refused = list(&as_app);
+    assert!(!refused.status.success(), "{refused:?}");
+    tenants.server.psql(text(&refused.stderr).split_once("Run ").expect("it has advice").1);
+    assert!(text(&list(&as_app).stdout).contains(&id));
+}
+
+#[tokio::test]
 async fn show_has_the_search_path_and_its_schemas() {
     let tenants = Tenants::new();
     let id = tenants.leave(&tenants.url("%22$user%22,own"), CREDIT, Schema::Recorded).await;

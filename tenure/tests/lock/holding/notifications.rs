@@ -9,6 +9,8 @@ use tenure::record::{Op, Reply, RequestId};
 use tenure::store::{Capabilities, HoldListener, Memory, Snapshot, Store, Watch};
 use tenure::{Client, Key, Loss, Result};
 
+use crate::common::{Fault, two_clients};
+
 /// A store on which a second client is built while the first one is being built, as another thread could do.
 #[derive(Debug)]
 struct Interleaved(Memory);
@@ -54,4 +56,20 @@ async fn a_client_that_was_built_at_the_same_time_as_another_learns_of_a_break_a
 
     let before_the_next_renewal = Duration::from_secs(1);
     assert_eq!(tokio::time::timeout(before_the_next_renewal, guard.lost()).await, Ok(Loss::Gone));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_break_without_a_reply_ends_its_clients_hold_and_frees_the_lock() {
+    for fault in [Fault::LoseReply, Fault::Hang] {
+        let (ours, theirs, store) = two_clients();
+        store.mute();
+        let guard = ours.owner("admin").lock("a").await.unwrap();
+        store.fault(fault);
+        ours.break_lock("a").await.unwrap_err();
+        assert!(!guard.is_held(), "{fault:?}");
+
+        store.fault(Fault::None);
+        let _rival =
+            theirs.lock("a").timeout(Duration::from_secs(10)).await.expect("it is free long before its ttl ends");
+    }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Command};
+use tenure::internals::shorten_for_message;
 
 use crate::shared::store::without_password;
 
@@ -117,7 +118,8 @@ impl Reader {
 fn explain(error: &clap::Error) -> String {
     let text = error.render().to_string();
     let first_line = text.lines().next().unwrap_or_default().trim_start_matches("error: ");
-    let why = first_line.split(' ').map(without_password).collect::<Vec<_>>().join(" ");
+    let why =
+        first_line.split(' ').map(|word| shorten_for_message(&without_password(word))).collect::<Vec<_>>().join(" ");
     format!("{why}. After `# tenure:`, write the job's name and options of `tenure run`")
 }
 

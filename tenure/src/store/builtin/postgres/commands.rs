@@ -9,6 +9,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Error as Failure, Transaction};
 
 use super::connection::database::{Connections, Database};
@@ -56,6 +57,15 @@ fn role_and_path(options: &Options) -> String {
     set_role + &set_path
 }
 
+/// The futures of tokio-postgres are not `Sync`, and that of `PostgresJournal::connect` must stay so.
+fn on_own_thread<T: Send + 'static>(
+    work: impl Future<Output = Result<T>> + Send + 'static,
+) -> impl Future<Output = Result<T>> {
+    let (task, result) = split_into_task_and_result(work);
+    Executor::OwnThread.spawn(task);
+    result
+}
+
 /// A Postgres server. Clones share its connections.
 ///
 /// A pooler may be in between, so callers use unnamed statements, such as those of `query_typed`.
@@ -101,14 +111,33 @@ impl PostgresServer {
         // Shows that the server can be reached.
         pool.lend().await?.give_back();
         let server = Self { pool, local_settings };
-        // The futures of tokio-postgres are not `Sync`, and that of `PostgresJournal::connect` must stay so.
-        let result = {
-            let (check, result) = split_into_task_and_result(server.clone().refuse_role_of_session());
-            Executor::OwnThread.spawn(check);
-            result
-        };
-        result.await?;
+        let check = on_own_thread(server.clone().refuse_role_of_session());
+        check.await?;
         Ok(server)
+    }
+
+    /// Fails if row-level security applies to this user on `table`, and no permissive policy lets it read. The table
+    /// would look empty.
+    ///
+    /// # Cancel safety
+    ///
+    /// It only reads.
+    pub async fn refuse_hidden_rows(&self, table: &'static str) -> Result<()> {
+        const HIDDEN: &str = "SELECT format('CREATE POLICY %I ON %I.%I TO %I USING (true)',
+                'tenure_' || current_user, nspname, relname, current_user)
+            FROM pg_class ours JOIN pg_namespace space ON space.oid = relnamespace
+            WHERE ours.oid = to_regclass($1) AND row_security_active(ours.oid) AND NOT EXISTS (
+                SELECT FROM pg_policy, unnest(polroles) role WHERE polrelid = ours.oid AND polpermissive
+                AND polcmd IN ('r', '*') AND CASE role WHEN 0 THEN true ELSE pg_has_role(role, 'USAGE') END)";
+        let server = self.clone();
+        let find_policy = on_own_thread(async move {
+            let row = server.read(async |client| client.query_typed_opt(HIDDEN, &[(&table, Type::TEXT)]).await).await?;
+            Ok(row.map(|row| row.get::<_, String>(0)))
+        });
+
+        let Some(policy) = find_policy.await? else { return Ok(()) };
+        let what = format!("row-level security hides the rows of {table} from this user. Run {policy}");
+        Err(Error::new(ErrorKind::Denied, format!("{}: {what}", self.location())))
     }
 
     /// A server that is connected to when it is first needed, perhaps through a connection pooler.
