@@ -155,8 +155,8 @@ where
         let mut timed = time_limit::wait(&store.env, health_to_update, || due().min(repeat_at), pending_answer).await;
 
         if let Some(after) = repeat_after
-            && let Timed::Overdue(first_answer) = &mut timed
             && store.env.now() < due()
+            && let Timed::Overdue(first_answer) = timed
         {
             let mut has_repeated = false;
             let mut send_again = || {
@@ -167,10 +167,7 @@ where
                 has_repeated = true;
                 Some(send(operations_to_send).boxed())
             };
-            let result = Box::pin(repeat::until_answered(store, after, &due, first_answer, &mut send_again)).await;
-            if let Some(result) = result {
-                timed = Timed::InTime(result);
-            }
+            timed = Box::pin(repeat::until_answered(store, after, &due, first_answer, &mut send_again)).await;
             if has_repeated && purpose.counts_for_health() {
                 first_send_error = Some(repeat::ambiguity(&timed));
             }

@@ -5,16 +5,22 @@
 //!
 //! A repeat would only add to the load of a slow server. So a ping goes first, which also keeps the search going. Each
 //! connection answers in order, so a ping that overtakes the operation has found a better one.
+//!
+//! A server that has paused its writes answers pings too, and each repeat blocks one more of the few connections to it.
+//! So the second repeat needs a sign that the server has changed: a ping must have gone unanswered since the first.
 
 use std::time::Duration;
 
-use futures_util::future::{BoxFuture, Fuse, FutureExt};
+use futures_util::future::{BoxFuture, Fuse, FusedFuture, FutureExt};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 
 use crate::base::env::Moment;
 use crate::base::error::{Cause, Error, ErrorKind, Result};
 use crate::base::time_limit::{Timed, under_timer_of_caller};
 use crate::store::client_store::ClientStore;
+use crate::store::shared::excused;
+
+const MOST_REPEATS: usize = 2;
 
 type PendingAnswer<T> = BoxFuture<'static, Result<T>>;
 
@@ -24,40 +30,51 @@ pub(super) fn next_at(store: &ClientStore, after: Duration) -> Moment {
     now + store.health.grown_limit(after, now)
 }
 
-/// Returns the result of the first send, or an earlier success of a repeat. `None` if neither has come by `due`.
-/// `send` may decline to repeat the operation.
+/// Returns the result of the first send, or an earlier success of a repeat. If neither has come by `due`, it returns
+/// the first send as overdue. `send` may decline to repeat the operation.
 pub(super) async fn until_answered<T: 'static>(
     store: &ClientStore,
     after: Duration,
     due: &(dyn Fn() -> Moment + Sync),
-    first_answer: &mut PendingAnswer<T>,
+    mut first_answer: PendingAnswer<T>,
     send: &mut (dyn FnMut() -> Option<PendingAnswer<T>> + Send),
-) -> Option<Result<T>> {
+) -> Timed<T> {
     let mut repeats = FuturesUnordered::<PendingAnswer<T>>::new();
+    let mut repeats_sent = 0;
+    let mut may_repeat = true;
     let mut ping = Fuse::terminated();
     let mut ping_at = store.env.now();
     loop {
         let now = store.env.now();
         if now >= due() {
-            return None;
+            return Timed::Overdue(first_answer);
         }
         if now >= ping_at {
-            ping = store.inner.ping().fuse();
+            let is_last_ping_unanswered = !ping.is_terminated();
+            may_repeat |= is_last_ping_unanswered;
+            ping = excused::always(store.inner.ping()).boxed().fuse();
             ping_at = next_at(store, after);
         }
 
+        // The answer to a repeat, also to that of another operation, closes the connection of the first send.
+        let is_first_excused = repeats_sent > 0;
         tokio::select! {
             biased;
-            result = &mut *first_answer => return Some(result),
+            result = excused::when(is_first_excused, &mut first_answer) => return Timed::InTime(result),
             Some(result) = repeats.next() => {
                 // The first send may still succeed after a repeat has failed.
                 if result.is_ok() {
-                    return Some(result);
+                    drop(excused::always(first_answer));
+                    return Timed::InTime(result);
                 }
             }
             pong = &mut ping => {
-                if pong.is_ok() && let Some(answer) = send() {
-                    repeats.push(under_timer_of_caller(answer).boxed());
+                if pong.is_err() {
+                    may_repeat = true;
+                } else if may_repeat && repeats_sent < MOST_REPEATS && let Some(answer) = send() {
+                    repeats.push(excused::always(under_timer_of_caller(answer)).boxed());
+                    repeats_sent += 1;
+                    may_repeat = false;
                 }
             }
             () = store.env.sleep_until(ping_at.min(due())) => {}
@@ -73,3 +90,6 @@ pub(super) fn ambiguity<T>(timed: &Timed<T>) -> Error {
     let message = "the store answered late, so the operation was sent again; it may have done what was asked";
     Error::new(ErrorKind::NoReply, message).with_cause(Cause::Silent)
 }
+
+#[cfg(all(test, feature = "internals"))]
+mod tests;

@@ -6,10 +6,12 @@
 //! | `notes.rs`, `commit.rs` | optional parts of a store: notes for jobs, and commits that check a lock |
 //! | `notifications.rs` | how a notification finds its waiter or holder in this process |
 //! | `scheme.rs`, `url.rs` | how a store describes its URLs, and the parser that follows the description |
+//! | `excused.rs` | the calls that a circuit breaker must not count as failures |
 //! | `net/` | connecting, TLS and passwords |
 
 pub(super) mod commit;
 mod contract;
+pub(super) mod excused;
 #[cfg(any(feature = "redis", feature = "postgres", feature = "etcd", feature = "kubernetes"))]
 pub(super) mod net;
 mod notes;

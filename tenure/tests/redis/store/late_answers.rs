@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering::Relaxed};
 
-use tenure::store::Store;
+use tenure::store::{Breaker, BreakerState, Store};
 use testkit::{Gateway, Link};
 
 use crate::*;
@@ -68,6 +68,46 @@ async fn a_commit_with_a_long_op_timeout_finds_a_master_that_takes_over_late() {
     let (committed, ()) = tokio::join!(within(transaction.commit()), fail_over);
     committed.unwrap();
     assert_eq!(address.new.command(&["GET", "balance"]), "$1\r\n1\r\n");
+}
+
+#[tokio::test]
+async fn a_new_master_gets_a_write_that_was_repeated_on_the_old_one() {
+    let fail_over_with = async |right: &str| {
+        let address = MovingAddress::start();
+        for server in [&address.old, &address.new] {
+            server.command(&["ACL", "SETUSER", "locks", "on", ">pw", "~*", "&*", "+@all", right]);
+        }
+        let client = open(&address.url().replace("redis://", "redis://locks:pw@")).await;
+        address.old.command(&["CLIENT", "PAUSE", "600000", "WRITE"]);
+        let fail_over = async {
+            until("the write is repeated", async || info(&address.old, "blocked_clients") >= 2).await;
+            client.info("b").await.unwrap();
+            address.old.pause();
+            address.fail_over();
+        };
+        // The first connection stays open for longer than this limit.
+        let (guard, ()) = tokio::join!(client.lock("a").op_timeout(secs(20)).try_lock(), fail_over);
+        assert!(guard.unwrap().is_some(), "{right}");
+    };
+    // Without `INFO`, the client cannot tell the new master from the old one.
+    tokio::join!(fail_over_with("+info"), fail_over_with("-info"));
+}
+
+#[tokio::test]
+async fn a_breaker_stays_closed_while_a_call_waits_out_a_stall() {
+    let server = testkit::Redis::start();
+    let link = Link::to(server.port());
+    let breaker = Breaker::builder(Arc::new(connect(&link.redis_url()).await)).failures(1).build().unwrap();
+    let client = patient_client(breaker.clone());
+    let before = calls(&server, "ping");
+    link.hold_replies();
+    let end_stall = async {
+        until("the first ping is given up", async || calls(&server, "ping") >= before + 2).await;
+        assert_eq!(breaker.state(), BreakerState::Closed);
+        link.deliver();
+    };
+    let (guard, ()) = tokio::join!(client.lock("a").try_lock(), end_stall);
+    assert!(guard.unwrap().is_some());
 }
 
 #[tokio::test]

@@ -11,6 +11,7 @@ use crate::base::env::{self, Env, Moment};
 use crate::base::error::{Cause, Error, ErrorKind, Result};
 use crate::base::sync::modelled::Mutex;
 use crate::record::Op;
+use crate::store::shared::excused::is_excused;
 
 /// The thresholds of a breaker, and its state.
 #[derive(Debug)]
@@ -197,8 +198,16 @@ impl Request<'_> {
     pub(super) fn record_outcome(&mut self, error: Option<&Error>) {
         self.is_recorded = true;
         match error {
-            Some(error) if error.is_transient() => self.circuit.record_failure(self.is_trial, Some(error)),
+            Some(error) if error.is_transient() => self.record_failure(Some(error)),
             _ => self.circuit.record_answer(self.sent),
+        }
+    }
+
+    fn record_failure(&self, error: Option<&Error>) {
+        if !is_excused() {
+            self.circuit.record_failure(self.is_trial, error);
+        } else if self.is_trial {
+            self.circuit.allow_next_trial_now();
         }
     }
 }
@@ -211,7 +220,7 @@ impl Drop for Request<'_> {
 
         let waited = self.circuit.env.now() - self.sent;
         if waited >= self.circuit.silence {
-            self.circuit.record_failure(self.is_trial, None);
+            self.record_failure(None);
         } else if self.is_trial {
             self.circuit.allow_next_trial_now();
         }

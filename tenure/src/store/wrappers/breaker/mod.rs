@@ -55,7 +55,8 @@ mod circuit;
 ///
 /// These are failures: [`Unavailable`](ErrorKind::Unavailable), [`NoReply`](ErrorKind::NoReply), and a request that its
 /// caller gave up after [`silence`](BreakerBuilder::silence). Any other answer shows that the store is up. A request
-/// that fails fast was not sent, so it was certainly not carried out.
+/// that fails fast was not sent, so it was certainly not carried out. The pings and repeats that a client sends while
+/// an operation waits for Redis are never failures.
 ///
 /// Around a Redis Cluster or a ring, each node has a circuit of its own, so only the locks of a failing node are
 /// refused. A quorum counts as one node: it leaves out its dead members itself.
