@@ -172,3 +172,24 @@ async fn listings_include_a_master_that_the_client_has_never_used() {
     assert_eq!(for_plain_names.scan().await.unwrap(), [key("a")]);
     assert_eq!(for_notes.list().await.unwrap(), [key("a")]);
 }
+
+#[tokio::test]
+async fn listings_keep_a_master_that_names_its_old_address() {
+    let (mut cluster, _turn) = steady_cluster().await;
+    let moved = &mut cluster.nodes[0];
+    moved.kill();
+    // A node that has returned at a new address has the old one in this file.
+    let path = moved.dir().join("nodes.conf");
+    let address = format!("127.0.0.1:{}@", moved.port());
+    let nodes = std::fs::read_to_string(&path).unwrap();
+    std::fs::write(path, nodes.replace(&address, &address.replace("127.0.0.1", "127.0.0.9"))).unwrap();
+    moved.restart();
+    cluster.until_whole();
+    assert!(cluster.nodes[0].command(&["CLUSTER", "SLOTS"]).contains("127.0.0.9"), "the node corrects its address");
+
+    let store = connect(&format!("redis-cluster://127.0.0.1:{}", cluster.nodes[1].port())).await;
+    // The first answer counts, which is a matter of chance.
+    for _ in 0..100 {
+        store.scan().await.unwrap();
+    }
+}

@@ -7,8 +7,7 @@
 //! | any other error | `errors.rs` decides | return it: the caller tries again |
 //! | no reply | perhaps | the same: a command is never sent twice here |
 //!
-//! The *map* is a node's answer to `CLUSTER SLOTS`: it lists the nodes with their ids, and says which master has which
-//! slots. The *owner* of a slot is its master. The *seeds* are the nodes in the URL.
+//! The *map* says which master has which slots; see `node_map.rs`. The *owner* of a slot is its master. The *seeds* are the nodes in the URL.
 //!
 //! A node that fails, has become a replica, or no longer has a slot shows that the cluster has changed. Then its map is
 //! read again.
@@ -27,6 +26,7 @@ use tokio::task::JoinHandle;
 use tracing::Level;
 
 use super::belonging::{KnownCluster, node_ids, without_slots};
+use super::node_map::{self, Node, NodeMap, Range, check_one_cluster, epoch_in, ranges};
 use super::server::ServerConnection;
 use super::target::Target;
 use crate::base::env;
@@ -75,6 +75,8 @@ struct Map {
     masters: BTreeMap<Address, Arc<Master>>,
     /// The master of each slot, if it is known.
     owners: Vec<Option<Arc<Master>>>,
+    /// The nodes of the last map that was adopted.
+    nodes: BTreeSet<Node>,
     /// The task that reads the map again.
     refresh: Option<JoinHandle<()>>,
 }
@@ -100,25 +102,6 @@ impl Hop {
             Self::Owner(master) | Self::Receiver(master) => master,
         }
     }
-}
-
-/// The cluster as one node knows it.
-struct NodeMap<'a> {
-    address: &'a Address,
-    /// It rises with each change of the cluster, so the newest map has the highest one.
-    epoch: u64,
-    ranges: Vec<Range>,
-    /// The ids of the nodes in those ranges.
-    ids: BTreeSet<String>,
-}
-
-/// Slots with one master.
-#[derive(Debug, PartialEq, Eq)]
-struct Range {
-    first: u16,
-    last: u16,
-    master: Address,
-    replicas: Vec<Address>,
 }
 
 impl Cluster {
@@ -357,8 +340,11 @@ impl Cluster {
 
         check_one_cluster(&maps)?;
         // Of several maps with the highest epoch, the first that arrived counts.
-        let newest = maps.into_iter().reduce(|newest, map| if map.epoch > newest.epoch { map } else { newest });
-        newest.ok_or(error_to_report)
+        let newest = maps.iter().reduce(|newest, map| if map.epoch > newest.epoch { map } else { newest });
+        let mut newest = newest.ok_or(error_to_report)?.clone();
+        let last_nodes = self.map.lock().nodes.clone();
+        node_map::correct_addresses(&mut newest, &maps, &last_nodes);
+        Ok(newest)
     }
 
     async fn map_of<'a>(&self, address: &'a Address) -> Result<NodeMap<'a>> {
@@ -382,8 +368,9 @@ impl Cluster {
     /// masters are dropped.
     fn adopt(&self, ranges: &[Range]) {
         // This has the master of each range, so a master with several ranges is there several times.
-        let masters: Vec<_> = ranges.iter().map(|range| self.get_or_add_master(&range.master)).collect();
+        let masters: Vec<_> = ranges.iter().map(|range| self.get_or_add_master(&range.master.address)).collect();
         let mut map = self.map.lock();
+        map.nodes = node_map::nodes_of(ranges);
         let old_owners = std::mem::replace(&mut map.owners, vec![None; usize::from(SLOTS)]);
         for (range, master) in ranges.iter().zip(&masters) {
             let slots = usize::from(range.first)..=usize::from(range.last);
@@ -417,16 +404,16 @@ impl Cluster {
     }
 
     /// Keeps the connections to the replicas that remain, because each listing reads the map.
-    fn set_replicas(&self, master: &Master, addresses: &[Address]) {
+    fn set_replicas(&self, master: &Master, nodes: &[Node]) {
         let mut replicas = master.replicas.lock();
-        let connection_to = |address| {
-            let config = self.config.at(address);
+        let connection_to = |node: &Node| {
+            let config = self.config.at(&node.address);
             match replicas.iter().find(|replica| replica.server() == config.server) {
                 Some(known) => known.clone(),
                 None => ServerConnection::new(config, Target::Node(self.known.clone()), self.env.clone()),
             }
         };
-        *replicas = addresses.iter().map(connection_to).collect();
+        *replicas = nodes.iter().map(connection_to).collect();
     }
 
     /// The master at an address. It is added to the map if it is new.
@@ -456,13 +443,6 @@ impl Cluster {
     }
 }
 
-impl NodeMap<'_> {
-    fn has_all_slots(&self) -> bool {
-        let slots: usize = self.ranges.iter().map(|range| usize::from(range.last - range.first) + 1).sum();
-        slots == usize::from(SLOTS)
-    }
-}
-
 /// A node that is receiving the slot of the commands. It only carries out a command that follows `ASKING`.
 struct Asking<'a>(&'a ServerConnection);
 
@@ -489,67 +469,6 @@ fn redirection_address(error: &ServerError, asked_host: &str) -> Option<Address>
     Some(Address { host: host.to_owned(), port: port.parse().ok()? })
 }
 
-/// Refuses nodes of separate clusters, each of which would grant the same lock. Their maps have no node in common.
-fn check_one_cluster(maps: &[NodeMap<'_>]) -> Result<()> {
-    // We only compare maps that cover all slots and have ids. While a cluster is being created, each node knows only
-    // itself and its own slots, and so would look like a separate cluster. And a proxy may leave the ids out.
-    let mut comparable = maps.iter().filter(|map| map.has_all_slots() && !map.ids.is_empty());
-    let Some(first) = comparable.next() else { return Ok(()) };
-    for other in comparable {
-        let has_common_node = !other.ids.is_disjoint(&first.ids);
-        if !has_common_node {
-            let message = format!(
-                "Redis at {} and at {} belong to separate clusters, each of which would grant the same lock. Name the nodes of \
-                 only one cluster",
-                first.address, other.address
-            );
-            return Err(Error::new(ErrorKind::Invalid, message));
-        }
-    }
-    Ok(())
-}
-
-/// The epoch in the answer to `CLUSTER INFO`.
-fn epoch_in(info: Value) -> Option<u64> {
-    let info: String = redis::from_redis_value(info).ok()?;
-    info.lines().find_map(|line| line.strip_prefix("cluster_current_epoch:")?.trim().parse().ok())
-}
-
-/// Parses the answer to `CLUSTER SLOTS`, which the node at `asked_host` gave.
-fn ranges(answer: &Value, asked_host: &str) -> Option<Vec<Range>> {
-    answer.as_sequence()?.iter().map(|range| parse_range(range, asked_host)).collect()
-}
-
-/// Parses one range of that answer. Replicas without a usable address are left out.
-fn parse_range(range: &Value, asked_host: &str) -> Option<Range> {
-    let [Value::Int(first), Value::Int(last), master, replicas @ ..] = range.as_sequence()? else { return None };
-    let first = u16::try_from(*first).ok()?;
-    let last = u16::try_from(*last).ok()?;
-    if first > last || last >= SLOTS {
-        return None;
-    }
-
-    let master = parse_node(master, asked_host)?;
-    let replicas = replicas.iter().filter_map(|replica| parse_node(replica, asked_host)).collect();
-    Some(Range { first, last, master, replicas })
-}
-
-/// The address of one node of a range.
-fn parse_node(node: &Value, asked_host: &str) -> Option<Address> {
-    let [host, Value::Int(port), ..] = node.as_sequence()? else { return None };
-    let host: Option<String> = redis::from_redis_value_ref(host).ok()?;
-    let host = match host {
-        Some(host) if !host.is_empty() => host,
-        // A node that does not know its own host is reached at the host that was asked.
-        _ => asked_host.to_owned(),
-    };
-    // Redis gives the host `?` if the node has to be reached by its name, and the asked node does not know that name.
-    if host == "?" {
-        return None;
-    }
-    Some(Address { host, port: u16::try_from(*port).ok()? })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -567,35 +486,5 @@ mod tests {
         assert_eq!(read("-MOVED 1 :7000\r\n"), Some(("here".into(), 7000)));
         assert_eq!(read("-MOVED 1\r\n"), None);
         assert_eq!(read("-TRYAGAIN later\r\n"), None);
-    }
-
-    #[test]
-    fn only_whole_maps_without_a_common_node_are_of_separate_clusters() {
-        let address = &Address { host: "here".into(), port: 7000 };
-        let map = |last, ids: &[&str]| NodeMap {
-            address,
-            epoch: 0,
-            ranges: vec![Range { first: 0, last, master: address.clone(), replicas: vec![] }],
-            ids: ids.iter().map(ToString::to_string).collect(),
-        };
-        assert!(check_one_cluster(&[map(SLOTS - 1, &["a"]), map(SLOTS - 1, &["b"])]).is_err());
-        assert!(check_one_cluster(&[map(SLOTS - 1, &["a", "b"]), map(SLOTS - 1, &["b", "c"])]).is_ok());
-        assert!(check_one_cluster(&[map(5_460, &["a"]), map(5_460, &["b"])]).is_ok());
-        assert!(check_one_cluster(&[map(SLOTS - 1, &[]), map(SLOTS - 1, &["b"])]).is_ok());
-    }
-
-    #[test]
-    fn a_map_is_read_with_hosts_that_a_node_does_not_know() {
-        let parsed = |text: &str| redis::parse_redis_value(text.as_bytes()).unwrap();
-        let at = |host: &str, port| Address { host: host.into(), port };
-        let map = parsed(
-            "*2\r\n*4\r\n:0\r\n:5460\r\n*4\r\n$9\r\n127.0.0.1\r\n:7000\r\n$1\r\na\r\n*0\r\n*3\r\n$1\r\n?\r\n:7003\r\n$1\r\nb\r\n\
-             *3\r\n:5461\r\n:16383\r\n*4\r\n$-1\r\n:7001\r\n$1\r\nc\r\n*0\r\n",
-        );
-        let first = Range { first: 0, last: 5_460, master: at("127.0.0.1", 7000), replicas: vec![] };
-        let second = Range { first: 5_461, last: 16_383, master: at("here", 7001), replicas: vec![] };
-        assert_eq!(ranges(&map, "here"), Some(vec![first, second]));
-        assert_eq!(ranges(&Value::Okay, "here"), None);
-        assert_eq!(ranges(&parsed("*1\r\n*2\r\n:0\r\n:16384\r\n"), "here"), None);
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! `server.rs` sends commands to one server, and `connector/` stays connected to that server, as `sessions.rs` decides.
 //! `target.rs` says which server that is: with Sentinels, `sentinel.rs` finds it. `cluster.rs` has one such connection
-//! for each node, which `belonging.rs` checks. This file gives all three topologies the same methods. `replica.rs`
-//! finds the replica of a single server for a quorum.
+//! for each node of the map in `node_map.rs`, and `belonging.rs` checks each. This file gives all three topologies the
+//! same methods. `replica.rs` finds the replica of a single server for a quorum.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -26,6 +26,7 @@ use crate::record::Micros;
 mod belonging;
 mod cluster;
 mod connector;
+mod node_map;
 pub(super) mod replica;
 mod sentinel;
 pub(super) mod server;
