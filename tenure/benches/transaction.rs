@@ -70,7 +70,7 @@ impl Server {
         let redis = Redis::start();
         let client = redis::Client::open(redis.url()).expect("its address is a URL");
         let mut connection = client.get_connection().expect("the server can be connected to");
-        for source in [script::LOCK.source, commit::COMMIT.source] {
+        for source in [&script::LOCK.source, &commit::COMMIT.source] {
             redis::cmd("SCRIPT").arg("LOAD").arg(source).exec(&mut connection).expect("the script is one");
         }
         Self { redis, connection, fences: Vec::new(), made: 0 }

@@ -80,7 +80,7 @@ impl Twins {
             redis::cmd("SCRIPT").arg("LOAD").arg(source).query(&mut server).unwrap()
         };
         let sources = [
-            script::LOCK.source,
+            script::LOCK.source.as_str(),
             include_str!("../../redis/released/b513435.lua"),
             include_str!("../../redis/released/5b34e3f.lua"),
         ];

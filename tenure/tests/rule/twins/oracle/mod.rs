@@ -96,13 +96,13 @@ impl Scripts {
         };
 
         let old_small = replace_once(&with_small_crowds(OLD_LOCK), ">= 10000 ", ">= 12 ");
-        let new_small = replace_once(&with_small_crowds(LOCK.source), "REQUESTS = 10000\n", "REQUESTS = 12\n");
+        let new_small = replace_once(&with_small_crowds(&LOCK.source), "REQUESTS = 10000\n", "REQUESTS = 12\n");
         Self {
-            lock: load(OLD_LOCK, LOCK.source),
-            commit: load(OLD_COMMIT, COMMIT.source),
+            lock: load(OLD_LOCK, &LOCK.source),
+            commit: load(OLD_COMMIT, &COMMIT.source),
             small_lock: load(&old_small, &new_small),
-            small_commit: load(&with_small_crowds(OLD_COMMIT), &with_small_crowds(COMMIT.source)),
-            resolve: load(released!("resolve"), RESOLVE.source),
+            small_commit: load(&with_small_crowds(OLD_COMMIT), &with_small_crowds(&COMMIT.source)),
+            resolve: load(released!("resolve"), &RESOLVE.source),
             first_release: load(FIRST_RELEASE, FIRST_RELEASE),
             plain_command: load(PLAIN_COMMAND, PLAIN_COMMAND),
         }

@@ -25,11 +25,13 @@ use super::connection::transport::Transport;
 use super::errors;
 use crate::base::error::{ErrorKind, Result};
 
+mod strip;
+
 /// A Lua script.
 #[derive(Debug)]
 pub struct Script {
-    /// The text for `SCRIPT LOAD`.
-    pub source: &'static str,
+    /// The text for `SCRIPT LOAD`, without comments and indentation. Its lines have their original numbers.
+    pub source: String,
     /// The SHA-1 hash of the source, in hexadecimal.
     pub sha: String,
 }
@@ -37,17 +39,19 @@ pub struct Script {
 impl Script {
     /// The script with this source.
     pub fn new(source: &'static str) -> Self {
-        Self { source, sha: sha1_smol::Sha1::from(source).digest().to_string() }
+        let source = strip::strip(source);
+        let sha = sha1_smol::Sha1::from(&source).digest().to_string();
+        Self { source, sha }
     }
 
     /// The command that loads it into the server.
     pub(super) fn load(&self) -> Cmd {
-        redis::cmd("SCRIPT").arg("LOAD").arg(self.source).take()
+        redis::cmd("SCRIPT").arg("LOAD").arg(&self.source).take()
     }
 
     /// An `EVALSHA` as `EVAL`, after which the server has the script.
     fn to_eval(&self, command: &Cmd) -> Cmd {
-        let mut eval = redis::cmd("EVAL").arg(self.source).take();
+        let mut eval = redis::cmd("EVAL").arg(&self.source).take();
         // The first two words are `EVALSHA` and the hash.
         for arg in command.args_iter().skip(2) {
             if let Arg::Simple(arg) = arg {
