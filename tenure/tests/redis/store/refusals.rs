@@ -169,6 +169,8 @@ async fn errors_of_the_server_have_the_right_kind_and_say_what_to_do() {
         ("ERR This Redis command is not allowed from script", ErrorKind::NoReply, "such as TIME"),
         ("ERR Unknown Redis command called from script", ErrorKind::NoReply, "such as TIME"),
         ("ERR unknown command 'EVALSHA'", ErrorKind::Unsupported, "EVALSHA"),
+        ("ERR Could not find scripting engine 'lua'", ErrorKind::Unsupported, "Load its Lua module"),
+        ("ERR Error compiling script (new function): user_script:1: oops", ErrorKind::Unsupported, "refused"),
         ("NOSCRIPT No matching script.", ErrorKind::Unavailable, "SCRIPT FLUSH"),
     ] {
         let server = Fake::start(move |command| match &*command[0] {

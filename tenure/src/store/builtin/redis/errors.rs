@@ -174,6 +174,7 @@ fn recognise(error: &ServerError) -> Option<(ErrorKind, &'static str)> {
             (Unsupported, "has no database with that number. Remove it from the URL")
         }
         _ if lacks_scan(detail) => (Unsupported, NO_SCAN),
+        _ if detail.starts_with("Could not find scripting engine") => (Unsupported, NO_LUA),
         _ if is_lasting_refusal(error) => (Unsupported, REFUSED),
         _ if detail.contains("cluster support disabled") => (Unsupported, "is not a cluster. Use redis://"),
         _ if cause == Cause::Full => (Unavailable, "has too many clients. Raise maxclients"),
@@ -192,14 +193,15 @@ fn recognise(error: &ServerError) -> Option<(ErrorKind, &'static str)> {
     })
 }
 
-/// Whether the server lacks or bars the command, or has put `ERR` before the code of a refusal, as Redis Enterprise
-/// does.
+/// Whether the server lacks or bars the command, cannot compile the script, or has put `ERR` before the code of a
+/// refusal, as Redis Enterprise does.
 fn is_lasting_refusal(error: &ServerError) -> bool {
-    const BEGINNINGS: [&str; 11] = [
+    const BEGINNINGS: [&str; 12] = [
         "unknown command",
         "unknown subcommand",
         "unsupported command",
         "syntax error",
+        "error compiling script",
         "command is not allowed",
         "command disallowed",
         "max request size",
@@ -237,6 +239,7 @@ const NO_KEYS: &str =
     "does not let this user use a key. Correct the prefix, or grant the key: `tenure doctor` prints the rights";
 const NO_RECORD: &str =
     "has a value there that is not a lock record, and did not change it. Use another name or prefix, or delete the key";
+const NO_LUA: &str = "has no Lua, which locks need. Load its Lua module, or use another server";
 const NO_SCAN: &str =
     "has no SCAN, so it cannot list. Locks work without it. Ask for a lock by its name, or turn SCAN on";
 const SCAN_DENIED: &str = "does not let this user call SCAN. Locks work without it. To list them, grant +scan";
