@@ -1,5 +1,5 @@
 //! The program that `cargo xtask compat network` puts through a bad network. It is built with this tree and with the last two releases,
-//! so it may only use what all of them have. It sets no option but the `op_timeout` of its arguments.
+//! so it may only use what all of them have. It sets only the options of its arguments.
 //!
 //! | order | what the service does |
 //! | --- | --- |
@@ -18,17 +18,18 @@
 //! | `open`, `closed` | The client is open, or `close` has returned. |
 //! | `work NAME FENCE TIME` | It has done one step of work. Times are microseconds of the wall clock. |
 //! | `lost NAME` | A guard has ended during its work, or its release or refresh has found it lost. |
-//! | `tried NAME RESULT BEGUN ENDED` | The result is `taken`, `busy` or `failed`. |
+//! | `tried NAME RESULT BEGUN ENDED` | The result is `taken`, `busy` or `failed`. A try that the fallback has answered has failed. |
 //! | `committed NUMBER RESULT TIME` | The result is `written`, `unwritten` or `unknown`. |
 //! | `slot NAME SLOT` | A run of the job has begun. |
 
 #![allow(clippy::disallowed_methods, reason = "it lives in real time")]
 
+use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use tenure::job::Run;
-use tenure::store::Quorum;
-use tenure::{Client, ErrorKind, Guard};
+use tenure::store::{Breaker, Quorum};
+use tenure::{Client, ErrorKind, Fallback, Guard};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -76,15 +77,22 @@ pub(crate) async fn serve(store: &[String]) {
 }
 
 /// `store` is a URL, or `--op-timeout SECONDS URL`, or `NAME=URL` for each node of a quorum.
+/// `--breaker SECONDS URL` sets that timeout too, and adds a breaker and a fallback.
 async fn open(store: &[String]) -> tenure::Result<Client> {
     if let [url] = store {
         return tenure::open(url).await;
     }
     if let [option, seconds, url] = store
-        && option == "--op-timeout"
+        && option.starts_with("--")
     {
         let op_timeout = Duration::from_secs(seconds.parse().expect("the option has a number"));
-        return Client::builder(tenure::store::open(url).await?).op_timeout(op_timeout).build();
+        let store = tenure::store::open(url).await?;
+        let builder = match option.as_str() {
+            "--op-timeout" => Client::builder(store),
+            "--breaker" => Client::builder(Arc::new(Breaker::new(store))).fallback(async |_, _| Ok(Fallback::Unlocked)),
+            _ => panic!("there is no option {option}"),
+        };
+        return builder.op_timeout(op_timeout).build();
     }
 
     let mut quorum = Quorum::builder();
@@ -113,6 +121,7 @@ async fn keep(client: Client, name: String) {
 async fn contend(client: Client, name: String) {
     loop {
         match client.lock(&*name).await {
+            Ok(guard) if guard.is_degraded() => eprintln!("{} the wait for {name} has ended without the lock", now()),
             Ok(guard) => {
                 work(&guard, MOMENT).await;
                 report_loss(&name, guard.release().await);
@@ -139,6 +148,10 @@ async fn try_and_refresh(client: Client, name: String) {
 async fn try_once(client: &Client, name: &str) -> Option<Guard> {
     let begun = now();
     let (result, guard) = match client.lock(name).try_lock().await {
+        Ok(Some(guard)) if guard.is_degraded() => {
+            eprintln!("{} the try of {name} has gone on without the lock", now());
+            ("failed", None)
+        }
         Ok(Some(guard)) => ("taken", Some(guard)),
         Ok(None) => ("busy", None),
         Err(error) => {

@@ -29,6 +29,7 @@ const CHOSEN: &[(Store, Fault, u64)] = &[
     (Store::TwoHosts, Fault::Failover(Failover::Kill), LONG_OP_TIMEOUT),
     (Store::Proxy, Fault::ErrorBefore, DEFAULT_OP_TIMEOUT),
     (Store::Redis, Fault::Stall, LONG_OP_TIMEOUT),
+    (Store::Breaker, Fault::Stall, LONG_OP_TIMEOUT),
     (Store::Sentinel, Fault::Failover(Failover::Switch), DEFAULT_OP_TIMEOUT),
     (Store::Cluster, Fault::Failover(Failover::Switch), DEFAULT_OP_TIMEOUT),
     (Store::Address, Fault::Failover(Failover::Switch), DEFAULT_OP_TIMEOUT),
@@ -52,10 +53,12 @@ pub(crate) enum Store {
     TwoHosts,
     /// Redis behind a proxy.
     Proxy,
+    /// Redis behind a `Breaker`, with a fallback that goes on without the lock.
+    Breaker,
 }
 
 impl Store {
-    pub(crate) const ALL: [Self; 10] = [
+    pub(crate) const ALL: [Self; 11] = [
         Self::Redis,
         Self::Quorum,
         Self::Postgres,
@@ -66,6 +69,7 @@ impl Store {
         Self::Address,
         Self::TwoHosts,
         Self::Proxy,
+        Self::Breaker,
     ];
     /// The stores for which a seed draws cases.
     pub(crate) const DRAWN: [Self; 5] = [Self::Redis, Self::Quorum, Self::Postgres, Self::Pooled, Self::Etcd];
@@ -82,6 +86,7 @@ impl Store {
             Self::Address => "address",
             Self::TwoHosts => "two-hosts",
             Self::Proxy => "proxy",
+            Self::Breaker => "breaker",
         }
     }
 
@@ -90,13 +95,14 @@ impl Store {
             Fault::Repeat => self == Self::Etcd,
             Fault::Failover(_) => matches!(self, Self::Sentinel | Self::Cluster | Self::Address | Self::TwoHosts),
             Fault::ErrorBefore | Fault::ErrorAfter => self == Self::Proxy,
+            Fault::Stall if self == Self::Breaker => true,
             _ => Self::DRAWN.contains(&self),
         }
     }
 
-    /// The many drawn cases have no processor time for jobs and commits.
+    /// The many drawn cases have no processor time for jobs and commits. The breaker's case is about tries.
     pub(crate) fn gets_jobs(self) -> bool {
-        !Self::DRAWN.contains(&self)
+        !Self::DRAWN.contains(&self) && self != Self::Breaker
     }
 
     pub(crate) fn gets_commits(self) -> bool {

@@ -103,9 +103,14 @@ impl<'a> Run<'a> {
             link.delay(USUAL_DELAY);
         }
         let witness = Arc::new(Witness::default());
-        let far = match case.op_timeout {
-            DEFAULT_OP_TIMEOUT => vec![servers.far_url.clone()],
-            seconds => vec!["--op-timeout".to_owned(), seconds.to_string(), servers.far_url.clone()],
+        let url = &servers.far_url;
+        let far = match (case.store, case.op_timeout) {
+            // With the default `response_timeout`, new tries would fail in a stall, and rightly open the breaker.
+            (Store::Breaker, seconds) => {
+                vec!["--breaker".to_owned(), seconds.to_string(), format!("{url}?response_timeout={seconds}s")]
+            }
+            (_, DEFAULT_OP_TIMEOUT) => vec![url.clone()],
+            (_, seconds) => vec!["--op-timeout".to_owned(), seconds.to_string(), url.clone()],
         };
         let endangers_short_holds = |fault: &Fault| matches!(fault, Fault::Repeat | Fault::Failover(Failover::Depose));
         let start = |role, store| Process::start(version, store, role, witness.clone(), version.log(case, role));

@@ -49,7 +49,7 @@ pub(crate) enum Paused<'a> {
 impl Servers {
     pub(crate) fn start(case: &Case, version: Version) -> Self {
         match case.store {
-            Store::Redis => Self::redis(),
+            Store::Redis | Store::Breaker => Self::redis(),
             Store::Quorum => Self::quorum(version),
             Store::Postgres => Self::postgres(version, ""),
             Store::Pooled => Self::postgres(version, "?pgbouncer=true"),

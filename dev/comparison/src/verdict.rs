@@ -129,7 +129,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::case::{Fault, Store};
+    use crate::case::{Ending, Fault, Store};
 
     fn compare(figures: [Option<Figures>; 3]) -> Comparison {
         let case = Case::new(Store::Redis, &[Fault::Cut], 1);
@@ -156,10 +156,12 @@ mod tests {
 
     #[test]
     fn a_listed_price_excuses_only_its_own_cases_and_only_up_to_its_size() {
-        let peak = |peak_connections| Some(Figures { peak_connections, ..Figures::default() });
-        for (fault, today, is_found) in [(Fault::Pause, 5, false), (Fault::Pause, 9, true), (Fault::Cut, 5, true)] {
-            let comparison =
-                Comparison { case: Case::new(Store::Redis, &[fault], 1), ..compare([1, 9, today].map(peak)) };
+        let left = |locks| Some(Figures { locks_left: Some(locks), lost_short_holds: 1, ..Figures::default() });
+        for (ending, today, is_found) in
+            [(Ending::Return, 3, false), (Ending::Return, 4, true), (Ending::Close, 3, true)]
+        {
+            let mut comparison = compare([0, 9, today].map(left));
+            comparison.case.ending = ending;
             assert_eq!(!comparison.findings().is_empty(), is_found, "{}", comparison.row());
         }
     }

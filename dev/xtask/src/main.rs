@@ -72,7 +72,8 @@ cargo xtask: tests, checks and benchmarks of tenure
       silent or cut connections, new ones that hang, a pause of writes, a freeze of the client, and on etcd a repeat of
       requests. Write the words slow, stall, silent, cut, hang, pause, freeze and repeat. The seed (1) draws the pairs and
       the endings. The chosen cases add a long op_timeout, failovers and a proxy. The stores sentinel, cluster, address and
-      two-hosts have the faults kill, depose and switch. The store proxy has error-before and error-after.
+      two-hosts have the faults kill, depose and switch. The store proxy has error-before and error-after. The store
+      breaker is Redis behind a circuit breaker with a fallback, and has the fault stall.
       With --judge, the latest release is judged against the one before it.
   cargo xtask layers [CRATE…]
       Finds imports against the layers of `tenure`, and circles of imports. In other crates, only circles.
