@@ -8,6 +8,7 @@
 //! a failed attempt or missed slots. A *lasting error* is one that waiting cannot help with, so it ends the schedule.
 
 mod alerts;
+mod delay;
 mod operator;
 mod plan;
 mod running;
@@ -25,12 +26,13 @@ use futures_util::future::{BoxFuture, FusedFuture};
 use tenure_fence::Fence;
 use tokio::sync::Notify;
 
+use self::delay::useless_delay_warning;
 use self::operator::{forget, retry, trigger};
 use self::plan::Plan;
 pub use self::running::next::Skip;
-use self::running::run::make_attempt;
 pub use self::running::run::{Outcome, Run};
-use self::running::scheduler::{LONGEST_SLEEP, Notice, Scheduler};
+use self::running::run::{Turn, make_attempt};
+use self::running::scheduler::{Notice, Scheduler};
 use self::running::slot::Slot;
 pub use self::stored::gaps::{Gap, GapReason};
 pub use self::stored::history::History;
@@ -38,10 +40,10 @@ pub use self::stored::info::{JobInfo, RunInfo, RunResult};
 use self::stored::pause;
 pub use self::stored::pause::PauseInfo;
 pub use self::stored::source::Source;
+use self::stored::wake::LONGEST_SLEEP;
 use self::time::schedule::Schedule;
-#[cfg(doc)]
-use crate::base::error::ErrorKind;
-use crate::base::error::{Result, invalid};
+use crate::base::duration;
+use crate::base::error::{Error, ErrorKind, Result, invalid};
 use crate::base::key::Key;
 use crate::client::client::Client;
 use crate::client::guard::Guard;
@@ -58,10 +60,11 @@ pub mod internals {
     pub use super::alerts::Alerts;
     pub use super::alerts::alert::Alert;
     pub use super::alerts::marks::RETRIES;
+    pub use super::delay::useless_delay_warning;
     pub use super::plan::Plan;
     pub use super::running::attempt::Attempt;
     pub use super::running::scheduler::{Notice, Scheduler, longest_outage};
-    pub use super::running::slot::{Skipped, Slot};
+    pub use super::running::slot::{NotBegun, Skipped, Slot};
     pub use super::time::schedule::Schedule;
 }
 
@@ -85,6 +88,7 @@ impl Client {
             when: None,
             zone: None,
             attempts: 1,
+            attempt_delay: None,
             late: None,
             ttl: self.options.ttl,
             max_hold: self.options.max_hold,
@@ -118,6 +122,7 @@ pub struct Job {
     when: Option<When>,
     zone: Option<String>,
     attempts: u32,
+    attempt_delay: Option<Duration>,
     late: Option<Duration>,
     ttl: Duration,
     max_hold: Option<Duration>,
@@ -165,6 +170,16 @@ impl Job {
         self
     }
 
+    /// Begins the next attempt no sooner than this after a failure, or after the start of an interrupted attempt,
+    /// whichever machine has made it. Give all machines the same delay.
+    ///
+    /// Without it, a job that keeps its schedule backs off from a second to a minute, and [`run_once`](Self::run_once)
+    /// does not wait. A [retry](Self::retry), a [trigger](Self::trigger) and the next slot end the delay.
+    pub fn attempt_delay(mut self, delay: Duration) -> Self {
+        self.attempt_delay = Some(delay);
+        self
+    }
+
     /// Starts no attempt later than this after its slot. By default the latest slot is run, however old it is.
     ///
     /// A slot that is too late is skipped. It is missed, and raises an alert, if something kept it from starting in
@@ -187,7 +202,7 @@ impl Job {
         self
     }
 
-    /// How long [`run_once`](Self::run_once) waits for the store and for the lock: one period by default.
+    /// How long [`run_once`](Self::run_once) waits for the store, the lock and the attempt delay: one period by default.
     ///
     /// **It does not limit a run**, as [`max_hold`](Self::max_hold) does. All other methods ignore it. Those that keep
     /// the schedule warn of that, unless the job has a `max_hold`.
@@ -382,7 +397,8 @@ impl Job {
     /// # Errors
     ///
     /// [`ErrorKind::Lost`] if the lock was lost, so that the work was dropped. [`ErrorKind::Timeout`] if the lock was
-    /// busy until the [`timeout`](Self::timeout). [`ErrorKind::Mismatch`] if this machine's clock and the store's are
+    /// busy, or the [delay](Self::attempt_delay) lasted, until the [`timeout`](Self::timeout).
+    /// [`ErrorKind::Mismatch`] if this machine's clock and the store's are
     /// more than 5 minutes apart. Another kind for an invalid option, and if the store fails.
     ///
     /// # Cancel safety
@@ -412,25 +428,31 @@ impl Job {
             return Ok(Outcome::Skipped(skipped.skip));
         }
 
-        // We try without waiting first, so that a free lock is taken even if no time is left.
-        let guard = match lock.try_lock().await {
-            Ok(Some(guard)) => guard,
-            // We also keep asking after a failure of the store, until the time is up.
-            Ok(None) | Err(_) => {
-                // This gives a known cause to a slot that is missed meanwhile.
-                let record_holders = slot.wait_for_lock();
-                tokio::select! {
-                    biased;
-                    guard = lock.lock().timeout(give_up_at - env.now()) => guard?,
-                    never = record_holders => match never {},
-                }
-            }
-        };
+        // Only the attempt that begins takes the work.
+        let mut work = Some(work);
+        loop {
+            let guard = lock_for_slot(&lock, &slot, give_up_at - env.now()).await?;
+            let run_delays_close = self.client.core.closing.wait_for(self.ttl);
+            slot.catch_up(to_system_time(env.wall()))?;
+            let call_work = |run| work.take().expect("an attempt ends the loop")(run);
+            let never_give_up_recording = pending();
+            let remaining = match make_attempt(&slot, guard, self.max_hold, call_work, never_give_up_recording).await? {
+                Turn::Over(outcome) => return Ok(outcome),
+                Turn::Delayed(remaining) => remaining,
+            };
+            drop(run_delays_close);
 
-        let _run_delays_close = self.client.core.closing.wait_for(self.ttl);
-        slot.catch_up(to_system_time(env.wall()))?;
-        let never_give_up_recording = pending();
-        make_attempt(&slot, guard, self.max_hold, work, never_give_up_recording).await
+            let time_left = give_up_at - env.now();
+            if time_left.is_zero() {
+                let message = format!(
+                    "the job {:?} was not started, because its `attempt_delay` lasts for another {}. Raise its `timeout`",
+                    self.name,
+                    duration::text(remaining)
+                );
+                return Err(Error::new(ErrorKind::Timeout, message));
+            }
+            slot.sleep_in_delay(remaining.min(time_left)).await;
+        }
     }
 
     /// The job's state; `None` if the store does not know the job. It needs no schedule.
@@ -571,8 +593,14 @@ impl Job {
         for warning in schedule.warnings() {
             tracing::warn!(lock = name.as_ref(), "{warning}");
         }
+        let now = to_system_time(client.core.store.env.wall());
+        if let Some(delay) = self.attempt_delay
+            && let Some(warning) = useless_delay_warning(delay, self.attempts, self.late, &schedule, now)
+        {
+            tracing::warn!(lock = name.as_ref(), "{warning}");
+        }
         let plan = Plan::new(client, name, schedule, self.attempts, self.late)?;
-        Ok((plan, lock))
+        Ok((plan.with_attempt_delay(self.attempt_delay), lock))
     }
 
     fn build_for_schedule(&self) -> Result<(Plan, Lock)> {
@@ -584,7 +612,8 @@ impl Job {
                  takes too long, set `max_hold`"
             );
         }
-        self.build()
+        let (plan, lock) = self.build()?;
+        Ok((plan.with_backoff(), lock))
     }
 }
 
@@ -620,12 +649,30 @@ async fn next_run<'a>(scheduler: &mut Scheduler<'a>, lock: &Lock) -> Result<(Slo
     }
 }
 
+/// Takes the job's lock for a caller that makes one attempt.
+async fn lock_for_slot(lock: &Lock, slot: &Slot<'_>, timeout: Duration) -> Result<Guard> {
+    let give_up_at = slot.plan.env().now() + timeout;
+    // We try without waiting first, so that a free lock is taken even if no time is left. We also keep asking after a
+    // failure of the store, until the time is up.
+    if let Ok(Some(guard)) = lock.try_lock().await {
+        return Ok(guard);
+    }
+
+    // This gives a known cause to a slot that is missed meanwhile.
+    let record_holders = slot.wait_for_lock();
+    tokio::select! {
+        biased;
+        guard = lock.lock().timeout(give_up_at - slot.plan.env().now()) => guard,
+        never = record_holders => match never {},
+    }
+}
+
 /// Tells the scheduler how an attempt has ended, so that it can choose when to read the job again. It only returns
 /// lasting errors.
 fn report_outcome(
     scheduler: &mut Scheduler<'_>,
     slot: &Slot<'_>,
-    outcome: Result<Outcome>,
+    outcome: Result<Turn>,
     log: impl FnMut(Notice),
 ) -> Result<()> {
     if outcome.is_ok() {
@@ -633,10 +680,11 @@ fn report_outcome(
     }
 
     match outcome {
-        Ok(Outcome::Succeeded) => scheduler.finish_slot(slot, Skip::Done),
-        Ok(Outcome::Skipped(skip)) => scheduler.finish_slot(slot, skip),
+        Ok(Turn::Over(Outcome::Succeeded)) => scheduler.finish_slot(slot, Skip::Done),
+        Ok(Turn::Over(Outcome::Skipped(skip))) => scheduler.finish_slot(slot, skip),
         // The slot may get another attempt.
-        Ok(Outcome::Failed(_)) => scheduler.ended(slot),
+        Ok(Turn::Over(Outcome::Failed(_))) => scheduler.attempt_failed(slot),
+        Ok(Turn::Delayed(_)) => scheduler.delayed(),
         Err(error) => {
             let severity = scheduler.record_error(&error);
             if severity == Severity::Lasting {
@@ -645,7 +693,7 @@ fn report_outcome(
 
             // A lost lock counts like a failed attempt. With any other error, the attempt could not begin.
             if error.is_lost() {
-                scheduler.ended(slot);
+                scheduler.attempt_failed(slot);
             } else {
                 scheduler.not_started(slot, GapReason::StoreFailed, &error.to_string(), log);
             }

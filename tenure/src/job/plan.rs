@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use super::alerts::Alerts;
+use super::delay::Delay;
 use super::stored::companion::is_companion;
 use super::stored::state::{MAX_ATTEMPTS, State, check_has_notes};
 use super::time::schedule::Schedule;
@@ -22,6 +23,7 @@ pub struct Plan {
     pub(super) schedule: Schedule,
     pub(super) attempts: u32,
     pub(super) late: Option<Duration>,
+    pub(super) delay: Delay,
     pub(super) alerts: Alerts,
 }
 
@@ -49,7 +51,19 @@ impl Plan {
         check_has_notes(client)?;
 
         let alerts = Alerts::new(client.clone(), key.clone(), attempts);
-        Ok(Self { client: client.clone(), key, schedule, attempts, late, alerts })
+        Ok(Self { client: client.clone(), key, schedule, attempts, late, delay: Delay::default(), alerts })
+    }
+
+    /// Sets the option `attempt_delay`.
+    pub fn with_attempt_delay(mut self, delay: Option<Duration>) -> Self {
+        self.delay.option = delay;
+        self
+    }
+
+    /// Says that the caller keeps the schedule, so that attempts back off even without `attempt_delay`.
+    pub fn with_backoff(mut self) -> Self {
+        self.delay.has_backoff = true;
+        self
     }
 
     /// Says whether the caller gives the alerts to a hook, and not only to its log.

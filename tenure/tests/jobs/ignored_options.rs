@@ -133,3 +133,31 @@ async fn the_defaults_of_a_client_and_options_in_use_cause_no_warning() -> Resul
     assert_eq!(warnings.take(), [""; 0]);
     Ok(())
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_attempt_delay_that_allows_no_second_attempt_causes_a_warning() {
+    let (warnings, _subscribed) = Warnings::record();
+    let job = || client().job("x").every(secs(60)).attempts(2).attempt_delay(secs(30));
+    for (job, says) in [
+        (job(), &[][..]),
+        (job().attempts(1), &["only one attempt"]),
+        (job().late(secs(30)), &["too late"]),
+        (job().attempt_delay(secs(60)), &["before the next slot"]),
+    ] {
+        job.start(work).unwrap().stop().await.unwrap();
+        let warned = warnings.take();
+        assert!(
+            warned.len() == says.len() && warned.iter().zip(says).all(|(all, part)| all.contains(part)),
+            "{warned:?}"
+        );
+    }
+
+    for (seconds_of_work, leaves_time) in [(0, true), (40, false)] {
+        let slow = async |_| {
+            sleep(seconds_of_work).await;
+            Err("no luck".into())
+        };
+        let _ = job().run_once(slow).await.unwrap();
+        assert_eq!(warnings.take().iter().all(|line| !line.contains("leaves no time")), leaves_time);
+    }
+}

@@ -6,6 +6,7 @@ mod accounting;
 #[cfg(feature = "calendar")]
 mod calendar;
 mod closures;
+mod delays;
 mod history;
 mod ignored_options;
 mod job;

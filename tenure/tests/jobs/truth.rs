@@ -138,8 +138,8 @@ async fn the_pause_between_attempts_begins_at_a_second_in_each_slot() {
     let (world, log) = (World::new(1), Starts::new());
     minutely(&world.client()).attempts(99).run_until(sleep(239), work(&log, 99)).await.unwrap();
     let attempts = |slot| log.all().iter().filter(|start| start.0 == slot).count();
-    // Runs of 5 s with pauses of 1, 2, 4, 8 and 16 s.
-    assert_eq!([60, 120, 180].map(attempts), [6; 3]);
+    // Runs of 5 s with pauses of 1, 2, 4 and 8 s. The last two pauses are cut short, because the slot has little time left.
+    assert_eq!([60, 120, 180].map(attempts), [7; 3]);
 }
 
 #[derive(Debug)]

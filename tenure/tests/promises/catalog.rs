@@ -379,6 +379,8 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
                 "After `start`, a job and a leader go on after a panic of their work, and `stop` releases their locks.";
             jobs::a_slot_is_started_as_often_as_its_attempts_allow:
                 "A slot that fails is started as often as `attempts` allows, and the failure is recorded.";
+            jobs::the_attempt_delay_holds_for_all_machines:
+                "After a failure on one machine, another one waits for the `attempt_delay`.";
             jobs::a_failure_stays_in_the_history_after_a_success:
                 "A failure and its cause stay in a job's history after a success.", except RING_SPREADS_JOBS;
             jobs::a_retry_allows_exactly_one_more_attempt:

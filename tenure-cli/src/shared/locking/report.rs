@@ -50,6 +50,8 @@ pub(crate) enum Event {
     Overdue { message: String },
     /// The job's slot is not ours to run.
     Skipped { slot: String, reason: String },
+    /// The next attempt at the job's slot may not begin yet.
+    Delayed { slot: String, remaining_ms: u64 },
     /// An attempt at the job's slot is ours.
     Began { slot: String, attempt: u32 },
     /// The job's schedule may not mean what its author expects.
@@ -59,7 +61,7 @@ pub(crate) enum Event {
     /// The job's slot is skipped, because an operator has paused the job.
     Paused { slot: String, reason: String, until: Option<String> },
     /// An attempt at the job's slot has failed: ours, or the last one on the machine `host`.
-    Failed { slot: String, attempt: u32, attempts: u32, cause: String, host: Option<String> },
+    Failed { slot: String, attempt: u32, attempts: u32, cause: String, host: Option<String>, delay_outlasts_slot: bool },
     /// The attempt before ours, on the machine `host`, recorded no end.
     Interrupted { slot: String, attempt: u32, host: String },
     /// A run outside the job's schedule has failed.
@@ -286,8 +288,10 @@ impl Event {
                 let reason = if reason.is_empty() { String::new() } else { format!(": {reason}") };
                 format!("skipped the slot {slot} of {name}, which is paused{until}{reason}")
             }
-            Event::Failed { slot, attempt, attempts, cause, host: None } if attempt < attempts => {
-                format!("attempt {attempt} of {attempts} at the slot {slot} of {name} failed: {cause}")
+            Event::Failed { slot, attempt, attempts, cause, host: None, delay_outlasts_slot } if attempt < attempts => {
+                let no_time =
+                    if *delay_outlasts_slot { "; --attempt-delay leaves no time for another attempt" } else { "" };
+                format!("attempt {attempt} of {attempts} at the slot {slot} of {name} failed: {cause}{no_time}")
             }
             Event::Failed { slot, cause, host, .. } => {
                 let on_host = host.as_ref().map(|host| format!(" on {host}")).unwrap_or_default();
@@ -303,6 +307,10 @@ impl Event {
             Event::HookFailed { cause } => format!("the command of --on-failure for {name} failed: {cause}"),
             Event::Killed { command, cause } => format!("{command} was {cause} while it held {name}"),
             Event::Skipped { slot, reason } => format!("skipped the slot {slot} of {name}: {reason}"),
+            Event::Delayed { slot, remaining_ms } => format!(
+                "an attempt at the slot {slot} of {name} has failed, and --attempt-delay lasts for another {}",
+                duration_text(remaining_ms)
+            ),
             Event::Began { slot, attempt } => format!("began attempt {attempt} at the slot {slot} of {name}"),
             Event::Recording { ending } => format!(
                 "{name} has ended ({ending}), but the store is slow or fails; still trying to record the result"

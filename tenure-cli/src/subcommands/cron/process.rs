@@ -34,6 +34,8 @@ pub(super) struct Order {
     pub(super) zone: String,
     pub(super) slot: SystemTime,
     pub(super) is_triggered: bool,
+    /// See `Slot::waited_for`.
+    pub(super) waited_for: Option<u128>,
 }
 
 /// How a `tenure run` has ended.
@@ -168,7 +170,7 @@ fn set_environment_and_choose_shell(hook: &mut Command, job: &Job, store: &Store
 }
 
 fn tenure_run_command(order: &Order, store: &StoreChoice) -> io::Result<Command> {
-    let Order { job, zone, slot, is_triggered } = order;
+    let Order { job, zone, slot, is_triggered, waited_for } = order;
     let slot_micros = slot.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros().to_string();
     let mut run = Command::new(this_program()?);
     environment::remove_service_variables(&mut run);
@@ -177,6 +179,9 @@ fn tenure_run_command(order: &Order, store: &StoreChoice) -> io::Result<Command>
     run.arg0("tenure").args(["run", "--cron", &job.when, "--tz", zone, "--exact-slot", &slot_micros, "--from-cron"]);
     if *is_triggered {
         run.arg("--triggered");
+    }
+    if let Some(step) = waited_for {
+        run.args(["--waited-for", &step.to_string()]);
     }
     run.args(&job.options.words);
     if job.options.name.is_none() {

@@ -195,7 +195,13 @@ impl<'a> Runner<'a> {
                 due = self.wait_for_slot_and_permit(&job.name, &mut scheduler, report) => due?,
             };
 
-            let order = Order { job, zone: zone.clone(), slot: slot.time(), is_triggered: slot.is_triggered };
+            let order = Order {
+                job,
+                zone: zone.clone(),
+                slot: slot.time(),
+                is_triggered: slot.is_triggered,
+                waited_for: slot.waited_for,
+            };
             let mut run = self.run_attempt(order, permit).boxed_local();
             // We only begin to miss slots if the run lasts until the next one.
             let delay = slot.until_next();
@@ -462,6 +468,7 @@ struct Timing {
     schedule: String,
     is_machine_zone: bool,
     attempts: u32,
+    attempt_delay: Option<Duration>,
     late: Option<Duration>,
     has_hook: bool,
 }
@@ -472,6 +479,7 @@ impl Timing {
             schedule: job.schedule.to_string(),
             is_machine_zone: job.is_machine_zone,
             attempts: job.options.attempts,
+            attempt_delay: job.options.attempt_delay,
             late: job.options.late,
             has_hook: job.options.on_failure.is_some(),
         }

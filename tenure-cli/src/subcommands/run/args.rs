@@ -157,6 +157,11 @@ pub(super) struct Job {
     #[arg(long, value_name = "N", default_value_t = 1, requires = "schedule")]
     pub(super) attempts: u32,
 
+    /// Begin the next attempt no sooner than this after a failure on any machine [default: none, and for `tenure cron` a
+    /// backoff from 1s to 1m]
+    #[arg(long, value_name = "DUR", value_parser = duration::parse, requires = "schedule")]
+    pub(super) attempt_delay: Option<Duration>,
+
     /// Skip the run if its scheduled time is longer ago than this
     #[arg(long, value_name = "DUR", value_parser = duration::parse, requires = "schedule")]
     pub(super) late: Option<Duration>,
@@ -178,6 +183,10 @@ pub(super) struct Job {
     /// For `tenure cron`: leave the terminal, announce the attempt on stdout, and kill the command after ALRM
     #[arg(long, hide = true, requires = "exact_slot")]
     pub(super) from_cron: bool,
+
+    /// For `tenure cron`: the step of the job's state whose attempt delay is over
+    #[arg(long, value_name = "STEP", hide = true, requires = "exact_slot")]
+    pub(super) waited_for: Option<u128>,
 
     /// For `tenure cron`: make the run that `tenure jobs trigger` has asked for
     #[arg(long, hide = true, requires = "exact_slot")]

@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tenure::Guard;
 use tenure::job::Skip;
-use tenure::job::internals::{Attempt, Plan, Schedule, Skipped, Slot};
+use tenure::job::internals::{Attempt, NotBegun, Plan, Schedule, Skipped, Slot, useless_delay_warning};
 
 use super::alerts::OwnFailure;
 use super::args::Job;
@@ -48,6 +48,14 @@ enum ChosenBy {
     Us { started: SystemTime },
 }
 
+/// What the holder of the job's lock may do.
+#[expect(clippy::large_enum_variant, reason = "a run has only a few of them")]
+pub(super) enum Turn<'a> {
+    Begun(Attempt<'a>),
+    /// It has to wait for this time, without the lock.
+    Delayed(Duration),
+}
+
 impl<'a> Due<'a> {
     /// Chooses the slot: the one that `tenure cron` has named, or else the one in which this process was `started`. It
     /// asks the store for the time, and tries a failing store again for `retry_for`.
@@ -62,6 +70,7 @@ impl<'a> Due<'a> {
             None => Slot::of_caller(plan, started, clock::wall(), retry_for).await?,
         };
         slot.is_triggered = options.triggered;
+        slot.waited_for = options.waited_for;
         let chosen_by = if options.exact_slot.is_some() { ChosenBy::Scheduler } else { ChosenBy::Us { started } };
         Ok(Self { slot, chosen_by, has_warned_of_schedule: false })
     }
@@ -99,12 +108,15 @@ impl<'a> Due<'a> {
 
     /// Records in the store that we begin the slot's next attempt. Call this with the job's lock. It stops the run if
     /// the slot must be skipped by now, as when another machine has run it while we waited.
-    pub(super) async fn begin(&mut self, guard: &Guard, reporter: Reporter<'_>) -> Result<Attempt<'_>, Stop> {
+    pub(super) async fn begin(&mut self, guard: &Guard, reporter: Reporter<'_>) -> Result<Turn<'a>, Stop> {
         // If a later slot has become due while we waited for the lock, we run that one instead.
         self.slot.catch_up(clock::wall())?;
         let attempt = match self.slot.begin(guard).await? {
             Ok(attempt) => attempt,
-            Err(skipped) => return Err(self.report_skip(skipped, reporter).await),
+            Err(NotBegun::Skipped(skipped)) => return Err(self.report_skip(skipped, reporter).await),
+            // `tenure cron` waits for the delay itself.
+            Err(NotBegun::Delayed(_)) if self.chosen_by == ChosenBy::Scheduler => return Err(Stop::End(End::Code(0))),
+            Err(NotBegun::Delayed(remaining)) => return Ok(Turn::Delayed(remaining)),
         };
 
         // We only warn at the first attempt, because a later attempt is late for a good reason.
@@ -112,7 +124,7 @@ impl<'a> Due<'a> {
             self.warn_if_far_from_slot(reporter);
         }
         reporter.say(&Event::Began { slot: slot_name(attempt.slot()), attempt: attempt.number() });
-        Ok(attempt)
+        Ok(Turn::Begun(attempt))
     }
 
     /// Reports why the slot is skipped, and returns a [`Stop`] with the exit code 0.
@@ -142,6 +154,7 @@ impl<'a> Due<'a> {
                 attempts: last_attempt.attempts,
                 cause,
                 host: Some(last_attempt.host),
+                delay_outlasts_slot: false,
             });
         }
         Stop::End(End::Code(0))
@@ -159,8 +172,11 @@ impl<'a> Due<'a> {
 }
 
 /// Says what is doubtful about the job, before the store is opened.
-pub(super) fn warn_of_doubtful_schedule(schedule: &Schedule, reporter: Reporter<'_>) {
-    for message in schedule.warnings() {
+pub(super) fn warn_of_doubtful_schedule(schedule: &Schedule, options: &Job, reporter: Reporter<'_>) {
+    let useless_delay = options
+        .attempt_delay
+        .and_then(|delay| useless_delay_warning(delay, options.attempts, options.late, schedule, clock::wall()));
+    for message in schedule.warnings().iter().chain(&useless_delay) {
         reporter.say(&Event::DoubtfulSchedule { message: message.clone() });
     }
 }
@@ -256,6 +272,7 @@ fn report_failure(attempt: &Attempt<'_>, cause: String, reporter: Reporter<'_>) 
             attempts: attempt.last_number(),
             cause,
             host: None,
+            delay_outlasts_slot: attempt.delay_outlasts_slot(),
         });
     }
 }

@@ -31,14 +31,15 @@ use tenure::{Client, ErrorKind, Guard, Lock};
 use self::alerts::{Hook, OwnFailure};
 use self::args::Options;
 pub(crate) use self::args::{Run, Try};
-use self::job::Due;
+use self::job::{Due, Turn};
 use self::probe::probe;
 use self::tail::Tail;
+use crate::shared::attempt::slot_name;
 use crate::shared::clock::{self, ms, unix_ms};
 use crate::shared::exit::{End, Failure, LOST, Result};
 use crate::shared::identity;
 use crate::shared::locking::acquire::{self, Stop, lock_and_renew_if_short, unless_signalled};
-use crate::shared::locking::report::{self, Event, Reporter};
+use crate::shared::locking::report::{self, Event, Level, Reporter};
 use crate::shared::locking::waiting::fail_if_outer_tenure_holds;
 use crate::shared::output::Output;
 use crate::shared::process::child::{Setup, Streams, cannot_start};
@@ -131,7 +132,7 @@ struct Timing {
     wall_start: SystemTime,
     /// The start on the monotonic clock, from which we measure the wait.
     start: Instant,
-    /// How long we wait for the lock; `None` for no limit.
+    /// How long after the start we wait for the lock; `None` for no limit.
     wait: Option<Duration>,
     /// How long we wait for a store that is down at the start. `None` if the command is no job, and the user has given
     /// no limit.
@@ -211,14 +212,42 @@ impl Steps<'_> {
 
         let tail_and_pipes =
             if self.options.job.keep_output { Some(Tail::start().map_err(cannot_start)?) } else { None };
-        let guard = self.acquire(&client, &lock, due_slot.as_ref()).await?;
-        let ending = match due_slot {
-            Some(due) => self.run_attempt(&client, &guard, due, tail_and_pipes).await,
-            None => self.run_without_job(&client, &guard).await,
-        };
-        // `finish` releases the lock, also after an error.
-        self.cleanup.held = Some(HeldLock { client, guard });
-        Ok(ending?.end())
+        loop {
+            let guard = self.acquire(&client, &lock, due_slot.as_ref()).await?;
+            let ending = match &mut due_slot {
+                None => self.run_without_job(&client, &guard).await,
+                Some(due) => {
+                    match unless_signalled(&mut self.signals, due.begin(&guard, self.reporter)).await.flatten() {
+                        Ok(Turn::Begun(attempt)) => self.run_attempt(&client, &guard, attempt, tail_and_pipes).await,
+                        Ok(Turn::Delayed(remaining)) => {
+                            // The client repeats a release that fails.
+                            let _ = guard.release().await;
+                            self.wait_in_delay(&mut due.slot, remaining).await?;
+                            continue;
+                        }
+                        Err(stop) => Err(stop),
+                    }
+                }
+            };
+            // `finish` releases the lock, also after an error.
+            self.cleanup.held = Some(HeldLock { client, guard });
+            return Ok(ending?.end());
+        }
+    }
+
+    /// Sleeps for a part of the `remaining` time of `--attempt-delay`. If our wait is over, the run ends as for a busy
+    /// lock.
+    async fn wait_in_delay(&mut self, slot: &mut Slot<'_>, remaining: Duration) -> Result<(), Stop> {
+        let time_left = self.timing.wait.unwrap_or(Duration::MAX).saturating_sub(clock::now() - self.timing.start);
+        let delayed = Event::Delayed { slot: slot_name(slot.time()), remaining_ms: ms(remaining) };
+        if time_left.is_zero() {
+            self.reporter.say(&delayed);
+            return Err(Stop::End(End::Code(self.options.request.busy_code)));
+        }
+
+        self.reporter.say_at(Level::Info, &delayed);
+        unless_signalled(&mut self.signals, slot.sleep_in_delay(remaining.min(time_left))).await?;
+        Ok(())
     }
 
     /// Releases the lock, waits for the hook and for the command's last output, and returns how our process ends. `end`
@@ -270,21 +299,17 @@ impl Steps<'_> {
         Ok(end)
     }
 
-    /// Opens the store. The time that this takes is deducted from the wait for the lock.
+    /// Opens the store.
     async fn connect(&mut self) -> Result<Client, Stop> {
         // With `exact_slot`, `tenure cron` has started us, and prints this warning itself.
         if self.options.job.exact_slot.is_none()
             && let Some(schedule) = &self.timing.schedule
         {
-            job::warn_of_doubtful_schedule(schedule, self.reporter);
+            job::warn_of_doubtful_schedule(schedule, &self.options.job, self.reporter);
         }
 
         let open = acquire::open(self.store, self.timing.wait_for_store, self.reporter);
-        let client = unless_signalled(&mut self.signals, open).await??;
-
-        let spent = clock::now() - self.timing.start;
-        self.timing.wait = acquire::remaining_wait(self.timing.wait, spent);
-        Ok(client)
+        Ok(unless_signalled(&mut self.signals, open).await??)
     }
 
     fn build_lock(&self, client: &Client) -> Result<Lock> {
@@ -298,8 +323,11 @@ impl Steps<'_> {
     fn build_plan(&self, client: &Client) -> Result<Option<Rc<Plan>>> {
         let Some(schedule) = self.timing.schedule.clone() else { return Ok(None) };
         let Options { request, job, .. } = self.options;
-        let plan = Plan::new(client, &request.name, schedule, job.attempts, job.late)?;
-        Ok(Some(Rc::new(plan.with_hook(job.on_failure.is_some()))))
+        let mut plan = Plan::new(client, &request.name, schedule, job.attempts, job.late)?;
+        if job.exact_slot.is_some() {
+            plan = plan.with_backoff();
+        }
+        Ok(Some(Rc::new(plan.with_attempt_delay(job.attempt_delay).with_hook(job.on_failure.is_some()))))
     }
 
     /// Chooses the job's slot. It stops the run if that slot must be skipped, as when another machine has run it.
@@ -328,7 +356,7 @@ impl Steps<'_> {
             // itself.
             acquire::if_free(lock, client, ttl, self.reporter, &mut self.signals).await?
         } else {
-            let wait = self.timing.wait;
+            let wait = acquire::remaining_wait(self.timing.wait, clock::now() - self.timing.start);
             let least_remaining = ttl / 2;
             let acquiring = async {
                 match due {
@@ -355,7 +383,7 @@ impl Steps<'_> {
         Ok(ending)
     }
 
-    /// Begins an attempt at the job's slot, runs the command, and records its result in the store.
+    /// Runs the command of an attempt that has begun, and records its result in the store.
     ///
     /// With `--keep-output`, `tail_and_pipes` has the copier of the command's output, and the pipes that the command
     /// must write to.
@@ -363,10 +391,9 @@ impl Steps<'_> {
         &mut self,
         client: &Client,
         guard: &Guard,
-        mut due: Due<'_>,
+        attempt: Attempt<'_>,
         tail_and_pipes: Option<(Tail, Streams)>,
     ) -> Result<Ending, Stop> {
-        let attempt = unless_signalled(&mut self.signals, due.begin(guard, self.reporter)).await??;
         if self.options.job.from_cron {
             job::announce_attempt(&attempt);
             self.cleanup.has_announced = true;

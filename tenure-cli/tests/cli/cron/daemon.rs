@@ -192,6 +192,26 @@ fn a_job_that_has_ended_while_the_store_is_down_is_not_logged_as_killed() {
 }
 
 #[test]
+fn a_second_machine_waits_for_the_delay_after_the_failure_of_the_first() {
+    for (option, least) in [("", 1.0), ("--attempt-delay 1500ms", 1.5)] {
+        let store = Store::sqlite();
+        let comment = format!("x --attempts 2 {option}");
+        let _first = yearly(
+            &store,
+            "",
+            &[(&comment, &format!("date +\\%s.\\%N >> runs; {WAIT}; date +\\%s.\\%N >> runs; false"))],
+        );
+        let second = Daemon::of(&store, "web2", store.line("cron shop"));
+        second.wait_for("keeping");
+        wait_for_lines(&store, "runs", 1);
+        fs::write(store.path("end"), "").unwrap();
+        wait_for_lines(&store, "runs", 3);
+        let times: Vec<f64> = read(&store, "runs").lines().map(|time| time.parse().unwrap()).collect();
+        assert!(times[2] - times[1] >= least, "{option}: {times:?}");
+    }
+}
+
+#[test]
 fn kill_reaches_all_processes_of_a_job_and_is_recorded() {
     let store = Store::sqlite();
     store.script("worker", &format!("trap 'touch $1.term' TERM; echo $$ > $1; {WAIT}"));

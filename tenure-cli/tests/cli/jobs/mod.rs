@@ -183,3 +183,19 @@ fn a_signal_ends_the_wait_to_record_a_result() {
     store.restart();
     assert_eq!((running.code(), &job(&store)["last_run"]["result"]), (3, &"interrupted".into()));
 }
+
+#[test]
+fn the_attempt_delay_ends_a_run_as_a_busy_lock_does_and_outlasts_no_clock() {
+    let (store, machine) = (Store::sqlite(), Machine::at("2025-06-01T12:14:00Z"));
+    let (code, said) = machine.run(&store, "--every 15m --attempts 3 --attempt-delay 2m", "exit 3");
+    assert!(code == 3 && said.ends_with("--attempt-delay leaves no time for another attempt"), "{said}");
+    for (wait, busy_code) in [("-n", 75), ("-w 100ms -E 9", 9)] {
+        let (code, said) = machine.run(&store, &format!("--every 15m --attempts 3 --attempt-delay 2m {wait}"), ECHO);
+        assert!(code == busy_code && said.contains("--attempt-delay lasts for another"), "{wait}: {said}");
+    }
+
+    // This machine's clock stands still, so the failure never gets older.
+    let delayed = machine.run(&store, "--every 15m --attempts 3 --attempt-delay 300ms", ECHO);
+    assert_eq!(delayed, (0, "2025-06-01T12:00:00Z 2".to_owned()));
+    assert!(machine.run(&store, "--every 15m --attempt-delay 1s", ECHO).1.contains("has no effect"));
+}

@@ -13,6 +13,7 @@ use crate::job::stored::history::Pages;
 use crate::job::stored::info::RunInfo;
 use crate::job::stored::state::{MAX_TEXT, Record, State, shorten};
 use crate::job::time::clock::Clock;
+use crate::record::Micros;
 
 /// Users filter their logs by this name, so it does not follow the module's path.
 const LOG_TARGET: &str = "tenure::job::attempt";
@@ -30,6 +31,8 @@ pub struct Attempt<'a> {
     pub(super) state: State,
     /// The pages as they were at its beginning.
     pub(super) history: Pages,
+    /// Its slot begins no attempt after this time.
+    pub(super) last_start: Micros,
     /// The attempt before this one, if it recorded no end.
     pub(super) interrupted: Option<Record>,
 }
@@ -44,6 +47,12 @@ impl Attempt<'_> {
     #[cfg(feature = "internals")]
     pub fn last_number(&self) -> u32 {
         self.run.shown_numbers().attempts
+    }
+
+    /// Whether the slot has attempts left, but could begin none after `attempt_delay` if this one failed now.
+    pub fn delay_outlasts_slot(&self) -> bool {
+        let has_attempts_left = self.run.attempt < self.run.attempts;
+        has_attempts_left && self.plan.delay.option.is_some_and(|delay| delay >= self.clock.until(self.last_start))
     }
 
     /// Whether it is outside the schedule.

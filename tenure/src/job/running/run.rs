@@ -9,7 +9,7 @@ use futures_util::FutureExt;
 use tenure_fence::Fence;
 
 use super::next::Skip;
-use super::slot::Slot;
+use super::slot::{NotBegun, Slot};
 use crate::base::duration::text;
 use crate::base::error::{Error, Result};
 use crate::base::loss::Loss;
@@ -20,6 +20,13 @@ use crate::leader::work::{WorkError, with_causes};
 /// Users filter their logs by this name, so it does not follow the module's path.
 const LOG_TARGET: &str = "tenure::job::run";
 
+/// The result of [`make_attempt`].
+pub(in crate::job) enum Turn {
+    Over(Outcome),
+    /// No attempt may begin for this time.
+    Delayed(Duration),
+}
+
 /// Makes the slot's next attempt, records its end unless `give_up_recording` completes first, and releases the lock.
 ///
 /// The guard itself enforces `max_hold`. This function only needs that limit for the text that explains a lost lock.
@@ -29,15 +36,18 @@ pub(in crate::job) async fn make_attempt<F>(
     max_hold: Option<Duration>,
     work: impl FnOnce(Run) -> F,
     give_up_recording: impl Future<Output = ()>,
-) -> Result<Outcome>
+) -> Result<Turn>
 where
     F: Future<Output = Result<(), WorkError>>,
 {
     let attempt = match slot.begin(&guard).await? {
         Ok(attempt) => attempt,
-        Err(skipped) => {
+        Err(why) => {
             let _ = guard.release().await;
-            return Ok(Outcome::Skipped(skipped.skip));
+            return Ok(match why {
+                NotBegun::Skipped(skipped) => Turn::Over(Outcome::Skipped(skipped.skip)),
+                NotBegun::Delayed(remaining) => Turn::Delayed(remaining),
+            });
         }
     };
     if let Some(earlier) = attempt.interrupted() {
@@ -61,7 +71,15 @@ where
 
     let error = end.cause(&guard, max_hold);
     if let Some(error) = &error {
-        tracing::warn!(target: LOG_TARGET, lock = guard.name(), attempt = attempt.number(), %error, "the job failed");
+        let no_time = if attempt.delay_outlasts_slot() {
+            ", and its `attempt_delay` leaves no time for another attempt"
+        } else {
+            ""
+        };
+        tracing::warn!(
+            target: LOG_TARGET, lock = guard.name(), attempt = attempt.number(), %error,
+            "the job failed{no_time}"
+        );
     }
 
     let recorded = tokio::select! {
@@ -84,8 +102,8 @@ where
     }
 
     match end {
-        WorkEnd::Succeeded => Ok(Outcome::Succeeded),
-        WorkEnd::Failed(error) => Ok(Outcome::Failed(error)),
+        WorkEnd::Succeeded => Ok(Turn::Over(Outcome::Succeeded)),
+        WorkEnd::Failed(error) => Ok(Turn::Over(Outcome::Failed(error))),
         WorkEnd::LockLost(error) => Err(error),
         WorkEnd::Panicked(panic) => resume_unwind(panic),
     }

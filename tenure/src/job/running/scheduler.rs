@@ -18,15 +18,12 @@ use crate::job::stored::companion::hash;
 use crate::job::stored::gaps::GapReason;
 use crate::job::stored::source::Source;
 use crate::job::stored::state::State;
-use crate::job::stored::wake::{OnFailure, Sleeper};
+use crate::job::stored::wake::{LONGEST_SLEEP, OnFailure, Sleeper};
 use crate::job::time::clock::{Clock, MAX_SKEW, micros};
 use crate::job::time::schedule::Schedule;
 use crate::leader::work::{Denials, Severity, pause_after};
 use crate::record::Micros;
 
-/// How often the store is read between two slots. Its clock may be set, a run may be interrupted, and we may miss an
-/// operator's change.
-pub(in crate::job) const LONGEST_SLEEP: Duration = Duration::from_secs(60);
 /// The shortest and the longest pause between two reads of [`Scheduler::watch`].
 const SHORTEST_WATCH_PAUSE: Duration = Duration::from_secs(1);
 const LONGEST_WATCH_PAUSE: Duration = Duration::from_secs(10);
@@ -55,6 +52,8 @@ pub struct Scheduler<'a> {
     /// Slots up to this time are skipped, unless an operator asks for a retry. `None` before the store was reached.
     done_up_to: Option<Micros>,
     failures: Failures,
+    /// After our own failure, we leave the slot's next attempt to the others until then.
+    others_first_until: Moment,
     /// The slot in which we last reported another schedule.
     warned_in: Option<Micros>,
     /// The last thing that has kept us from starting the job.
@@ -100,6 +99,7 @@ impl<'a> Scheduler<'a> {
             plan,
             done_up_to: None,
             failures: Failures::default(),
+            others_first_until: Moment::default(),
             warned_in: None,
             obstacle: None,
             is_in_outage: false,
@@ -254,13 +254,25 @@ impl<'a> Scheduler<'a> {
 
         let is_done = self.done_up_to.is_some_and(|done| slot.at <= done);
         if !is_done || state.retry {
-            let skipped = match slot.decide_and_record_gaps(&state).await? {
-                Decision::Run(_) => return Ok(Some(slot)),
-                Decision::Skip(skipped) => skipped,
-            };
-            self.finish_slot(&slot, skipped.skip);
-            if let Some(paused_until) = skipped.pause.and_then(|paused| paused.until) {
-                sleep_for = sleep_for.min(slot.clock.until(micros(paused_until)));
+            match slot.decide_and_record_gaps(&state).await? {
+                Decision::Run(next) => {
+                    let head_start_of_others = self.others_first_until - self.plan.env().now();
+                    let delay = slot
+                        .delay_before(&next, &state)
+                        .map_or(Duration::ZERO, |delay| delay.max(head_start_of_others));
+                    if delay.is_zero() {
+                        slot.waited_for = Some(state.step());
+                        slot.due_attempt = next.attempt;
+                        return Ok(Some(slot));
+                    }
+                    sleep_for = sleep_for.min(delay);
+                }
+                Decision::Skip(skipped) => {
+                    self.finish_slot(&slot, skipped.skip);
+                    if let Some(paused_until) = skipped.pause.and_then(|paused| paused.until) {
+                        sleep_for = sleep_for.min(slot.clock.until(micros(paused_until)));
+                    }
+                }
             }
         }
 
@@ -425,9 +437,8 @@ impl<'a> Scheduler<'a> {
         }
     }
 
-    /// Reports that an attempt at the slot has ended in any way, or could not be made. The store says whether another
-    /// one follows. That one comes after a pause, so that another machine can get it, and a passing fault has time to
-    /// pass.
+    /// Reports that an attempt at the slot has ended in any way, or could not be made. The next read of the job comes
+    /// after a pause, so that a passing fault has time to pass.
     pub fn ended(&mut self, slot: &Slot<'_>) {
         let earlier = if self.failures.slot == slot.at { self.failures.count } else { 0 };
         self.failures = Failures { slot: slot.at, count: earlier.saturating_add(1) };
@@ -435,15 +446,28 @@ impl<'a> Scheduler<'a> {
         self.next_sleep = slot.until_next().min(pause_after(self.failures.count));
     }
 
-    /// The same for a caller of [`due_and_free`](Self::due_and_free) whose attempt has failed. This machine may be
-    /// broken, so it waits until the others have seen that the lock is free.
+    /// Reports that our attempt has failed. This machine may be broken, so it lets the others go first.
+    pub(in crate::job) fn attempt_failed(&mut self, slot: &Slot<'_>) {
+        self.ended(slot);
+        let delay = self.plan.delay.after_own(slot.due_attempt, slot.time_left()).min(slot.until_next());
+        self.others_first_until = self.plan.env().now() + delay;
+        self.next_sleep = self.next_sleep.min(delay);
+    }
+
+    /// The same for a caller of [`due_and_free`](Self::due_and_free). It also waits until the others have seen that the
+    /// lock is free.
     #[cfg(feature = "internals")]
     pub fn failed(&mut self, slot: &Slot<'_>) {
-        self.ended(slot);
+        self.attempt_failed(slot);
         // The others get two reads of the lock, but at most half of the time that the slot has left.
         let head_start = (2 * lock_poll_interval(slot)).min(slot.time_left() / 2);
-        self.next_sleep = self.next_sleep.max(head_start);
+        self.others_first_until = self.others_first_until.max(self.plan.env().now() + head_start);
         self.plan.alerts.look_again();
+    }
+
+    /// Reports that another machine's attempt has failed since [`due`](Self::due), whose next call waits for the delay.
+    pub(in crate::job) fn delayed(&mut self) {
+        self.next_sleep = Duration::ZERO;
     }
 
     /// Reports that no attempt could be made for that reason.

@@ -26,6 +26,7 @@ use crate::job::stored::history::Pages;
 use crate::job::stored::holder::SLOW_START;
 use crate::job::stored::pause::{Pause, PauseInfo, UNTIL_RESUMED};
 use crate::job::stored::state::{Record, SLOT_HAS_BEGUN, START_UNKNOWN, State, Timetable};
+use crate::job::stored::wake::{LONGEST_SLEEP, OnFailure, Sleeper};
 use crate::job::time::clock::{Clock, MAX_SKEW, micros};
 use crate::record::Micros;
 
@@ -58,10 +59,25 @@ impl Skipped {
     }
 }
 
-/// Whether a slot is to be run. `T` is the attempt that may begin, or the one that has begun.
-pub(super) enum Decision<T> {
-    Run(T),
+/// Why no attempt has begun under the job's lock.
+#[derive(Debug)]
+pub enum NotBegun {
+    /// The slot is not to be run.
+    Skipped(Skipped),
+    /// The next attempt may only begin after this time. Release the lock meanwhile.
+    Delayed(Duration),
+}
+
+/// Whether a slot is to be run.
+pub(super) enum Decision {
+    Run(NextAttempt),
     Skip(Skipped),
+}
+
+#[expect(clippy::large_enum_variant, reason = "it only passes through a few calls")]
+enum Beginning<'a> {
+    Begun(Attempt<'a>),
+    Not(NotBegun),
 }
 
 /// One scheduled time of a job.
@@ -80,6 +96,12 @@ pub struct Slot<'a> {
     pub(super) obstacle: Option<Obstacle>,
     /// Whether the caller has come for a trigger, and not for this slot.
     pub is_triggered: bool,
+    /// The step of the job's state whose delay is over for the caller. A scheduler passes it to the process that makes
+    /// the attempt, which would otherwise wait again if the clocks differ.
+    pub waited_for: Option<u128>,
+    /// The number of the attempt that a scheduler has found due.
+    pub(super) due_attempt: u32,
+    sleeper: Sleeper,
 }
 
 impl<'a> Slot<'a> {
@@ -144,7 +166,18 @@ impl<'a> Slot<'a> {
     /// The latest slot that is not after that time.
     pub(super) fn containing(plan: &'a Plan, time: Micros, clock: Clock) -> Result<Self> {
         let (at, next) = plan.schedule.around(time)?;
-        Ok(Self { plan, at, next, clock, clock_behind: Duration::ZERO, obstacle: None, is_triggered: false })
+        Ok(Self {
+            plan,
+            at,
+            next,
+            clock,
+            clock_behind: Duration::ZERO,
+            obstacle: None,
+            is_triggered: false,
+            waited_for: None,
+            due_attempt: 1,
+            sleeper: Sleeper::default(),
+        })
     }
 
     /// The slot of the same caller that contains another time.
@@ -182,6 +215,34 @@ impl<'a> Slot<'a> {
             Some(until_too_late) => self.until_next().min(until_too_late),
             None => self.until_next(),
         }
+    }
+
+    /// The time after which no attempt begins, unless an operator asks for one.
+    fn last_start(&self) -> Micros {
+        let allowed = self.plan.late.map_or(self.period(), |late| late.min(self.period()));
+        self.at + allowed.as_micros() as Micros
+    }
+
+    /// What is left of the delay before the attempt `next`. `None` if no delay applies to it.
+    pub(super) fn delay_before(&self, next: &NextAttempt, state: &State) -> Option<Duration> {
+        let follows_failure = next.attempt > 1 && next.retries == 0;
+        let is_asked_for = state.retry || state.has_trigger_at(self.clock.now());
+        if !follows_failure || is_asked_for || self.waited_for == Some(state.step()) {
+            return None;
+        }
+        Some(self.plan.delay.remaining(state, state.run.as_ref()?, &self.clock, self.last_start()))
+    }
+
+    /// Sleeps for that time of a delay. It ends sooner if the next slot comes or an operator changes the job, and after
+    /// a minute, so ask [`begin`](Self::begin) again.
+    ///
+    /// # Cancel safety
+    ///
+    /// It only reads.
+    pub async fn sleep_in_delay(&mut self, time: Duration) {
+        // A caller whose clock is behind stays at this slot after its end, and must not ask all the time.
+        let limit = self.time_left().clamp(SHORTEST_RECORD_INTERVAL, LONGEST_SLEEP);
+        Box::pin(self.sleeper.sleep(&self.plan.client, &self.plan.key, time.min(limit), OnFailure::Sleep)).await;
     }
 
     /// Moves on to the latest slot, if its time has come while the caller waited for the lock. Otherwise callers that
@@ -345,10 +406,7 @@ impl<'a> Slot<'a> {
     /// Decides whether the slot is to be run, and records the slots that will not run as gaps. If the slot is skipped
     /// because of a pause or because it is too late, this also changes the stored state, so that the slot does not make
     /// the job overdue.
-    pub(super) fn decide_and_record_gaps<'b>(
-        &'b self,
-        state: &'b State,
-    ) -> BoxFuture<'b, Result<Decision<NextAttempt>>> {
+    pub(super) fn decide_and_record_gaps<'b>(&'b self, state: &'b State) -> BoxFuture<'b, Result<Decision>> {
         Box::pin(async move {
             let period = self.at..self.next;
             let verdict = if self.is_triggered {
@@ -449,8 +507,8 @@ impl<'a> Slot<'a> {
         Ok(run.filter(|run| run.cause().is_some() && !run.triggered))
     }
 
-    /// Records that the next attempt begins, unless the slot is no longer to be run. The inner `Err` says why it is
-    /// skipped then.
+    /// Records that the next attempt begins, unless the slot is no longer to be run or is delayed. The inner `Err` says why
+    /// none has begun.
     ///
     /// # Errors
     ///
@@ -460,28 +518,27 @@ impl<'a> Slot<'a> {
     /// # Cancel safety
     ///
     /// The attempt may be used up.
-    pub async fn begin(&self, guard: &Guard) -> Result<Result<Attempt<'a>, Skipped>> {
+    pub async fn begin(&self, guard: &Guard) -> Result<Result<Attempt<'a>, NotBegun>> {
         let retry_for = guard.remaining();
-        let unless_lost = guard.protect(self.begin_unless_paused(guard, retry_for)).await?;
-        match unless_lost? {
-            Decision::Run(attempt) => Ok(Ok(attempt)),
-            Decision::Skip(skipped) => Ok(Err(skipped)),
+        match guard.protect(self.begin_unless_paused(guard, retry_for)).await?? {
+            Beginning::Begun(attempt) => Ok(Ok(attempt)),
+            Beginning::Not(why) => Ok(Err(why)),
         }
     }
 
     /// Records that the next attempt begins. If that was slow, and the job was paused meanwhile, it ends the attempt at
     /// once.
-    async fn begin_unless_paused(&self, guard: &Guard, retry_for: Duration) -> Result<Decision<Attempt<'a>>> {
+    async fn begin_unless_paused(&self, guard: &Guard, retry_for: Duration) -> Result<Beginning<'a>> {
         let Plan { client, key, .. } = self.plan;
         let asked_at = self.plan.env().now();
         let attempt = match self.write_next_attempt(guard).await? {
-            Decision::Run(attempt) => attempt,
-            skip @ Decision::Skip(_) => return Ok(skip),
+            Beginning::Begun(attempt) => attempt,
+            not_begun @ Beginning::Not(_) => return Ok(not_begun),
         };
 
         let took = self.plan.env().now() - asked_at;
         if took <= SLOW_START {
-            return Ok(Decision::Run(attempt));
+            return Ok(Beginning::Begun(attempt));
         }
 
         // An operator may have paused the job while we were writing our attempt. The call that pauses a job waits until
@@ -490,7 +547,7 @@ impl<'a> Slot<'a> {
         // and do not start the work if there is one.
         let read_pause = || Pause::read(client, key, &attempt.state, ReadFor::Decision);
         let latest_pause = repeat_in_outage(client, retry_for, read_pause).await?;
-        let Some(pause) = latest_pause.active_at(self.clock.now()) else { return Ok(Decision::Run(attempt)) };
+        let Some(pause) = latest_pause.active_at(self.clock.now()) else { return Ok(Beginning::Begun(attempt)) };
 
         let skipped = Skipped::paused(pause, &attempt.state);
         let is_triggered = attempt.run.is_triggered();
@@ -503,12 +560,12 @@ impl<'a> Slot<'a> {
             // retry does.
             retry::retry(client, key, Some(guard.fence())).await?;
         }
-        Ok(Decision::Skip(skipped))
+        Ok(Beginning::Not(NotBegun::Skipped(skipped)))
     }
 
     /// Writes the next attempt into the job's state. If another write comes first, it decides again with the new state,
     /// until our attempt is stored or the slot is no longer to be run.
-    async fn write_next_attempt(&self, guard: &Guard) -> Result<Decision<Attempt<'a>>> {
+    async fn write_next_attempt(&self, guard: &Guard) -> Result<Beginning<'a>> {
         let plan = self.plan;
         let Plan { client, key, .. } = plan;
         let retry_for = guard.remaining();
@@ -518,8 +575,13 @@ impl<'a> Slot<'a> {
         loop {
             let next = match repeat_in_outage(client, retry_for, || self.decide_and_record_gaps(&stored)).await? {
                 Decision::Run(next) => next,
-                Decision::Skip(skipped) => return Ok(Decision::Skip(skipped)),
+                Decision::Skip(skipped) => return Ok(Beginning::Not(NotBegun::Skipped(skipped))),
             };
+            if let Some(remaining) = self.delay_before(&next, &stored)
+                && !remaining.is_zero()
+            {
+                return Ok(Beginning::Not(NotBegun::Delayed(remaining)));
+            }
 
             // Our attempt replaces the previous one in the state, so the previous one must be in the history first.
             if let Some(previous) = &stored.run {
@@ -538,8 +600,10 @@ impl<'a> Slot<'a> {
             let is_ours = stored.run.as_ref().is_some_and(|latest| latest.is_same_attempt_by_same_holder(&run));
             if is_ours {
                 let clock = self.clock.clone();
-                let attempt = Attempt { plan, clock, run, state, history, interrupted: interrupted_attempt };
-                return Ok(Decision::Run(attempt));
+                let last_start = self.last_start();
+                let attempt =
+                    Attempt { plan, clock, run, state, history, last_start, interrupted: interrupted_attempt };
+                return Ok(Beginning::Begun(attempt));
             }
         }
     }

@@ -206,6 +206,11 @@ impl State {
         (u128::from(run.position) << 64) | (u128::from(run.step()) << 32) | revision
     }
 
+    /// Its version without the revision. It only changes when an attempt begins or ends.
+    pub(in crate::job) fn step(&self) -> u128 {
+        self.version() >> 32
+    }
+
     /// If the state is too long for a note, this shortens the text that says why an attempt has failed.
     fn encode(mut self) -> Result<Note> {
         loop {

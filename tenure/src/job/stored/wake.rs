@@ -18,6 +18,9 @@ use crate::store::{Note, ask, attempt};
 /// Users filter their logs by this name, so it does not follow the module's path.
 const LOG_TARGET: &str = "tenure::job::wake";
 
+/// How often the store is read between two slots. Its clock may be set, a run may be interrupted, and we may miss an
+/// operator's change.
+pub(in crate::job) const LONGEST_SLEEP: Duration = Duration::from_secs(60);
 /// How often a client reads the note.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How many changes the note lists. After more than these between two reads, all schedulers wake.

@@ -73,6 +73,10 @@ impl Clock {
         self.time + (self.env.now() - self.read_at).as_micros() as Micros
     }
 
+    pub(in crate::job) fn moment(&self) -> Moment {
+        self.env.now()
+    }
+
     /// The time that this clock showed at an earlier moment, or its present time if the moment is still to come.
     pub(in crate::job) fn wall_time_of(&self, moment: Moment) -> Micros {
         self.now().saturating_sub((self.env.now() - moment).as_micros() as Micros)

@@ -53,6 +53,22 @@ pub(crate) async fn a_slot_is_started_as_often_as_its_attempts_allow(world: &Wor
     Ok(())
 }
 
+pub(crate) async fn the_attempt_delay_holds_for_all_machines(world: &World) -> Result<()> {
+    let (ours, theirs, name) = world.pair().await;
+    let job = |client, delay| rare_job(client, &name).attempts(3).attempt_delay(delay);
+    let fail = async |_| Err("the database is away".into());
+    let an_hour = Duration::from_secs(3_600);
+    assert!(matches!(job(&ours, an_hour).run_once(fail).await?, Outcome::Failed(_)));
+    let too_soon = job(&theirs, an_hour).timeout(ms(100)).run_once(fail).await;
+    assert!(too_soon.is_err(), "{too_soon:?}");
+
+    let outcome = soon("the delay ends", job(&theirs, ms(300)).run_once(async |_| Ok(()))).await?;
+    assert!(matches!(outcome, Outcome::Succeeded), "{outcome:?}");
+    let run = ours.job(&*name).info().await?.and_then(|job| job.last_run).expect("it has run");
+    assert_eq!(run.attempt, 2);
+    Ok(())
+}
+
 pub(crate) async fn a_job_is_listed_until_it_is_forgotten(world: &World) -> Result<()> {
     let (ours, theirs, name) = world.pair().await;
     let runs = Cell::new(0);

@@ -41,7 +41,10 @@ impl Job {
 
     pub(crate) fn plan(&self, client: &Client, schedule: Schedule) -> tenure::Result<Plan> {
         let plan = Plan::new(client, &self.name, schedule, self.options.attempts, self.options.late)?;
-        Ok(plan.with_hook(self.options.on_failure.is_some()))
+        Ok(plan
+            .with_backoff()
+            .with_attempt_delay(self.options.attempt_delay)
+            .with_hook(self.options.on_failure.is_some()))
     }
 }
 

@@ -24,6 +24,7 @@ pub(crate) struct Options {
     /// The hook is from the comment, and not from the command line.
     pub(crate) is_hook_from_crontab: bool,
     pub(crate) attempts: u32,
+    pub(crate) attempt_delay: Option<Duration>,
     pub(crate) late: Option<Duration>,
     pub(super) ttl: Option<Duration>,
 }
@@ -37,6 +38,7 @@ impl Default for Options {
             on_failure: None,
             is_hook_from_crontab: false,
             attempts: 1,
+            attempt_delay: None,
             late: None,
             ttl: None,
         }
@@ -91,6 +93,7 @@ impl Reader {
             is_hook_from_crontab: on_failure.is_some(),
             on_failure,
             attempts: value(&matches, "attempts").unwrap_or(1),
+            attempt_delay: value(&matches, "attempt_delay"),
             late: value(&matches, "late"),
             ttl: value(&matches, "ttl"),
         })

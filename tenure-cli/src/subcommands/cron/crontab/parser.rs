@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use nix::unistd::User;
 use tenure::Client;
-use tenure::job::internals::Schedule;
+use tenure::job::internals::{Schedule, useless_delay_warning};
 
 use super::job::{Job, Variable, Variables};
 use super::label;
@@ -19,6 +19,7 @@ use super::line::{self, Line};
 use super::name::Namer;
 use super::options::{self, Options};
 use super::repeats::Names;
+use crate::shared::clock;
 use crate::shared::output::excerpt;
 use crate::subcommands::cron::{Cron, parse_app};
 
@@ -246,6 +247,12 @@ impl Parser {
             Err(error) => return Err(error.to_string()),
         };
         self.warn_of_schedule(&when, &schedule);
+        if let Some(delay) = options.attempt_delay
+            && let Some(warning) =
+                useless_delay_warning(delay, options.attempts, options.late, &schedule, clock::wall())
+        {
+            self.warn(warning);
+        }
 
         let (command, input) = line::command_and_input(rest);
         self.check_command(&command)?;

@@ -1,0 +1,102 @@
+//! The delay between a failed attempt and the next one at the same slot. It counts from the times in the job's state, so
+//! it holds for all machines.
+
+#![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports some of this"))]
+
+use std::time::{Duration, SystemTime};
+
+use super::stored::state::{Record, State};
+use super::time::clock::{Clock, micros};
+use super::time::schedule::Schedule;
+use crate::base::duration::text;
+use crate::base::env::Moment;
+use crate::base::sync::Mutex;
+use crate::leader::work::pause_after;
+use crate::record::Micros;
+
+/// How much longer than the others a machine waits after its own failure, because it may be the broken one.
+const HEAD_START: Duration = Duration::from_millis(500);
+/// How many periods of a schedule are compared with a delay.
+const PERIODS_COMPARED: usize = 100;
+
+/// A job's rule for the delay, and the delay that this process is waiting for.
+#[derive(Debug, Default)]
+pub(super) struct Delay {
+    /// The option `attempt_delay`, which replaces the backoff.
+    pub(super) option: Option<Duration>,
+    /// Only callers that keep the schedule back off without the option.
+    pub(super) has_backoff: bool,
+    first_sight: Mutex<Option<Sight>>,
+}
+
+/// What was left of a delay when this process first saw its failure. A clock that is behind that of the failure would
+/// lengthen the delay, so the rest is measured here.
+#[derive(Clone, Copy, Debug)]
+struct Sight {
+    step: u128,
+    at: Moment,
+    remaining: Duration,
+}
+
+impl Delay {
+    /// The delay after that attempt, if the slot had `time_left` then.
+    fn after(&self, attempt: u32, time_left: Duration) -> Duration {
+        match self.option {
+            Some(delay) => delay,
+            // With the head start, this takes half of the time at most.
+            None if self.has_backoff => pause_after(attempt).min(time_left / 3),
+            None => Duration::ZERO,
+        }
+    }
+
+    /// The same for the machine that has made the attempt.
+    pub(super) fn after_own(&self, attempt: u32, time_left: Duration) -> Duration {
+        let delay = self.after(attempt, time_left);
+        delay.saturating_add(HEAD_START.min(time_left.saturating_sub(delay) / 4))
+    }
+
+    /// What is left of the delay after `run`, the latest attempt of `state`. Without an end, the attempt counts from
+    /// its start. Its slot can begin no attempt after `last_start`.
+    pub(super) fn remaining(&self, state: &State, run: &Record, clock: &Clock, last_start: Micros) -> Duration {
+        let now = clock.moment();
+        let mut first_sight = self.first_sight.lock();
+        let sight = first_sight.filter(|sight| sight.step == state.step()).unwrap_or_else(|| {
+            let failed_at = run.ended.unwrap_or(run.started).min(clock.now());
+            let delay = self.after(run.attempt, Duration::from_micros(last_start.saturating_sub(failed_at)));
+            Sight { step: state.step(), at: now, remaining: delay.saturating_sub(clock.since(failed_at)) }
+        });
+        *first_sight = Some(sight);
+        sight.remaining.saturating_sub(now - sight.at)
+    }
+}
+
+/// A warning if a job with these options can never make an attempt after that delay.
+pub fn useless_delay_warning(
+    delay: Duration,
+    attempts: u32,
+    late: Option<Duration>,
+    schedule: &Schedule,
+    now: SystemTime,
+) -> Option<String> {
+    let why = if attempts == 1 {
+        "has no effect, because the job has only one attempt. Give it more attempts"
+    } else if late.is_some_and(|late| delay >= late) {
+        "leaves no time for a second attempt, which would be too late. Give a shorter delay"
+    } else if !has_longer_period(schedule, delay, micros(now)) {
+        "leaves no time for a second attempt before the next slot. Give a shorter delay"
+    } else {
+        return None;
+    };
+    Some(format!("the attempt delay of {} {why}", text(delay)))
+}
+
+fn has_longer_period(schedule: &Schedule, delay: Duration, mut time: Micros) -> bool {
+    for _ in 0..PERIODS_COMPARED {
+        let Ok((slot, next)) = schedule.around(time) else { return true };
+        if Duration::from_micros(next - slot) > delay {
+            return true;
+        }
+        time = next;
+    }
+    false
+}
