@@ -16,6 +16,8 @@ use crate::record::Micros;
 
 /// How much longer than the others a machine waits after its own failure, because it may be the broken one.
 const HEAD_START: Duration = Duration::from_millis(500);
+/// How long another machine may need to notice that an attempt has ended.
+const HANDOVER: Duration = Duration::from_millis(500);
 /// How many periods of a schedule are compared with a delay.
 const PERIODS_COMPARED: usize = 100;
 
@@ -49,7 +51,7 @@ impl Delay {
         }
     }
 
-    /// The same for the machine that has made the attempt.
+    /// The same for the machine that has made the attempt. It waits even if the others have no time to.
     pub(super) fn after_own(&self, attempt: u32, time_left: Duration) -> Duration {
         let delay = self.after(attempt, time_left);
         delay.saturating_add(HEAD_START.min(time_left.saturating_sub(delay) / 4))
@@ -62,12 +64,21 @@ impl Delay {
         let mut first_sight = self.first_sight.lock();
         let sight = first_sight.filter(|sight| sight.step == state.step()).unwrap_or_else(|| {
             let failed_at = run.ended.unwrap_or(run.started).min(clock.now());
-            let delay = self.after(run.attempt, Duration::from_micros(last_start.saturating_sub(failed_at)));
+            let time_left = Duration::from_micros(last_start.saturating_sub(failed_at));
+            let delay = self.after(run.attempt, time_left.saturating_sub(time_until_last_attempt(run)));
             Sight { step: state.step(), at: now, remaining: delay.saturating_sub(clock.since(failed_at)) }
         });
         *first_sight = Some(sight);
         sight.remaining.saturating_sub(now - sight.at)
     }
+}
+
+/// How long the attempts between `run` and its slot's last one take without any delay, if they are like `run`. The
+/// backoff leaves them that time.
+fn time_until_last_attempt(run: &Record) -> Duration {
+    let took = Duration::from_micros(run.ended.map_or(0, |ended| ended.saturating_sub(run.started)));
+    let attempts_between = run.attempts.saturating_sub(run.attempt + 1);
+    (took + HANDOVER).saturating_mul(attempts_between)
 }
 
 /// A warning if a job with these options can never make an attempt after that delay.

@@ -67,6 +67,21 @@ async fn the_backoff_costs_no_attempt_if_the_slot_has_little_time() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_backoff_leaves_time_for_the_work_of_later_attempts() {
+    let world = World::new(7);
+    for _ in 0..3 {
+        let job = job(&world.client()).attempts(4).late(secs(7));
+        let slow_failure = async |_| {
+            sleep(2).await;
+            Err::<(), WorkError>("no luck".into())
+        };
+        tokio::spawn(async move { job.run(slow_failure).await });
+    }
+    sleep(2 * PERIOD - 1).await;
+    assert_eq!(history(&world).await.runs.len(), 4);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_retry_a_trigger_and_the_next_slot_end_a_delay() {
     let world = World::new(3);
     let starts = keep_schedules(&world, 1, |job| job.attempt_delay(secs(590)));
