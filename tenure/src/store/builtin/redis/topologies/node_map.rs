@@ -56,7 +56,8 @@ pub(super) fn nodes_of(ranges: &[Range]) -> BTreeSet<Node> {
 /// its old one, and only the other nodes learn the new one.
 ///
 /// Of the addresses that the maps name for a node, one that has just answered wins, and then the one that most maps
-/// name. `last_nodes` are those of the client's last map.
+/// name. But the only address at which another node can have answered loses, because a listing would read that node
+/// twice and miss this one. `last_nodes` are those of the client's last map.
 pub(super) fn correct_addresses(newest: &mut NodeMap<'_>, maps: &[NodeMap<'_>], last_nodes: &BTreeSet<Node>) {
     let mut named: Vec<Node> = maps.iter().flat_map(|map| nodes_of(&map.ranges)).collect();
     // If no other node has answered, only the client's last map can contradict this one. It must not overrule several
@@ -75,13 +76,20 @@ pub(super) fn correct_addresses(newest: &mut NodeMap<'_>, maps: &[NodeMap<'_>], 
     }
 
     let has_answered = |address: &Address| maps.iter().any(|map| map.address == address);
+    let is_taken_by_other = |address: &Address, id: &str| {
+        let mut others = votes_by_id.iter().filter(|(other, _)| **other != id);
+        others.any(|(_, votes)| votes.keys().filter(|named| has_answered(named)).eq([&address]))
+    };
     for range in &mut newest.ranges {
         for node in std::iter::once(&mut range.master).chain(&mut range.replicas) {
-            let Some(votes) = node.id.as_deref().and_then(|id| votes_by_id.get(id)) else { continue };
+            let Some((id, votes)) = node.id.as_deref().and_then(|id| votes_by_id.get_key_value(id)) else { continue };
+            if votes.len() == 1 {
+                continue;
+            }
             // In a tie, the address stays.
-            let best = votes
-                .iter()
-                .max_by_key(|(address, count)| (has_answered(address), **count, ***address == node.address));
+            let best = votes.iter().max_by_key(|(address, count)| {
+                (!is_taken_by_other(address, id), has_answered(address), **count, ***address == node.address)
+            });
             if let Some((address, _)) = best {
                 node.address = (*address).clone();
             }
@@ -189,6 +197,8 @@ mod tests {
         check("a third has not heard of it", "", &[(1, "a9 b2 c3"), (2, "a1 b2 c3"), (3, "a9 b2 c3")], "a1 b2 c3");
         check("only the moved one answers", "a1 b2", &[(1, "a9 b2")], "a1 b2");
 
+        check("one has moved to the other's old address", "", &[(4, "a2 b2"), (2, "a4 b3")], "a4 b2");
+        check("the same, and the other is newer", "", &[(2, "a4 b3"), (4, "a2 b2")], "a4 b2");
         check("another has taken its address", "a1 b2", &[(1, "a9 b1")], "a9 b1");
         check("all name a new address", "a1 b2", &[(1, "a9 b2"), (2, "a9 b2")], "a9 b2");
         check("a failover", "a1 b2", &[(2, "c3 b2"), (1, "a1 b2")], "c3 b2");
