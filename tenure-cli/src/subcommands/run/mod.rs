@@ -495,7 +495,8 @@ impl Steps<'_> {
         let verdict = tokio::select! {
             biased;
             verdict = release(&client, guard, known_loss, &self.supervision, self.reporter) => verdict,
-            () = time_is_up => {
+            // Other runs must not drop their signals here.
+            () = time_is_up, if self.options.job.from_cron => {
                 self.reporter.say(&Event::ReleaseFailed { error: "the store does not answer".to_owned() });
                 Verdict::KeepExitCode
             }
