@@ -7,8 +7,7 @@
 use tenure::Error;
 use tenure::internals::{Cause, LackingRights, RedisValue, Server, Session, cause};
 
-use super::finding::{Findings, NO_FIX, with_remark};
-use super::server::CANNOT_OPEN;
+use super::finding::{CANNOT_OPEN, Findings, NO_FIX, with_remark};
 
 /// The commands that all locks need, besides one that loads scripts. The last two are optional, but they make long
 /// queues cheaper.

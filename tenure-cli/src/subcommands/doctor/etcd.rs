@@ -3,7 +3,7 @@
 
 use tenure::internals::EtcdHealth;
 
-use super::finding::{Findings, NO_FIX};
+use super::finding::{CANNOT_OPEN, Findings, NO_FIX};
 use super::server;
 
 use crate::shared::store::op_timeout;
@@ -22,7 +22,7 @@ pub(super) async fn check(url: &str, findings: &mut Findings) -> bool {
             // A permanent error, such as a wrong password, does not mean that the cluster is down.
             let is_up = !error.is_transient();
             let found = op_timeout::message_with_hint_if_slow(error, op_timeout::HINT);
-            findings.error("open", found, server::CANNOT_OPEN, NO_FIX);
+            findings.error("open", found, CANNOT_OPEN, NO_FIX);
             return is_up;
         }
     };

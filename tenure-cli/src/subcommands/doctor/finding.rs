@@ -23,6 +23,8 @@ pub(super) enum Level {
 /// The `fix` of a finding for which we have no advice.
 pub(super) const NO_FIX: &[&str] = &[];
 
+pub(super) const CANNOT_OPEN: &str = "No lock can be taken while the store cannot be opened.";
+
 /// A line of a fix. Four spaces part the text that the user can copy from our remark about it.
 pub(super) fn with_remark(to_copy: &str, remark: &str) -> String {
     format!("{to_copy}    {remark}")

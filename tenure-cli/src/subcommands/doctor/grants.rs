@@ -5,7 +5,7 @@
 use tenure::internals::{LockTable, PostgresServer};
 
 use super::finding::{Findings, with_remark};
-use super::postgres::rows_or_warning;
+use super::rows::rows_or_warning;
 
 const AS_OWNER: &str = "as the owner of the tables";
 
@@ -58,7 +58,9 @@ pub(super) fn check_row_security(table: &LockTable, findings: &mut Findings) {
     let policies = table.row_security.missing_policies();
     let policies: Vec<String> = policies.iter().map(|policy| with_remark(policy, AS_OWNER)).collect();
     let mut fix: Vec<&str> = policies.iter().map(String::as_str).collect();
-    fix.push("also exempt this user from each restrictive policy that hides rows there");
+    fix.push(
+        "no policy overrules a restrictive one, so also exempt this user from those: the view pg_policies lists them",
+    );
 
     let found = format!("row-level security gives this user no row for {}", barred.join("; "));
     findings.error("row-security", found, "Locks, jobs and listings need all rows of their tables.", &fix);

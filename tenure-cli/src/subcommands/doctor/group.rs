@@ -196,7 +196,7 @@ fn check_votes(nodes: &[NodeStatus], votes_needed: usize, longest_ttl: Duration,
             "tenure quorum init    if nobody has used the quorum yet",
             "appendfsync always    so that a node can vote right after a restart",
             // With these rights, a client can ask a node for its uptime and its appendfsync.
-            "ACL SETUSER USER +info +config|get    if the clients' user may not ask",
+            "ACL SETUSER USER +info +config|get    with the clients' user as USER, if it may not ask",
         ]);
     }
     let fix_for_silent_nodes = fix_for_silence();

@@ -42,7 +42,7 @@ pub(super) async fn check(
         if let RedisValue::Refused(_) = answer {
             let why = "Locks do not need it. `tenure ls`, `tenure jobs`, the exporter and a change of members do.";
             let unchecked = "keys without an expiry, values of other programs, and the option names";
-            let skipped = Skipped { command: "SCAN", is_denied: is_denied(&answer), unchecked };
+            let skipped = Skipped { server, command: "SCAN", is_denied: is_denied(&answer), unchecked };
             skipped.report(Level::Note, why, findings);
             return Ok(has_notes);
         }

@@ -5,8 +5,7 @@ use std::time::Duration;
 use tenure::internals::KubernetesHealth;
 use tenure::{Error, ErrorKind};
 
-use super::finding::{Findings, Level, NO_FIX, with_remark};
-use super::server;
+use super::finding::{CANNOT_OPEN, Findings, Level, NO_FIX, with_remark};
 use super::trial::{self, Denial};
 use crate::shared::store::{kubernetes, op_timeout};
 use crate::shared::{clock, duration};
@@ -23,7 +22,7 @@ pub(super) async fn check(url: &str, findings: &mut Findings) -> bool {
     let store = match op_timeout::retry_if_slow(|| kubernetes::open(url)).await {
         Ok(store) => store,
         Err(error) => {
-            findings.error("open", error.to_string(), server::CANNOT_OPEN, NO_FIX);
+            findings.error("open", error.to_string(), CANNOT_OPEN, NO_FIX);
             // A permanent error, such as a missing right, does not mean that the server is down.
             return !error.is_transient();
         }

@@ -24,6 +24,7 @@ mod keys;
 mod kubernetes;
 mod names;
 mod postgres;
+mod rows;
 mod scripts;
 mod sentinel;
 mod server;
@@ -38,7 +39,7 @@ use tenure::Error;
 use tenure::internals::{Layout, Node, Server, Session, sqlite_options};
 use tenure::store::Store;
 
-use self::finding::{Finding, Findings, Level, NO_FIX, shell_words};
+use self::finding::{CANNOT_OPEN, Finding, Findings, Level, NO_FIX, shell_words};
 use self::server::{Facts, Role};
 use self::trial::Denial;
 use crate::shared::exit::{FOUND, Failure, Result, STORE};
@@ -92,10 +93,8 @@ impl<'a> Doctor<'a> {
         findings.set_heading("the choice of the store");
         if let Some(path) = self.store.public_password() {
             let found = format!("every user can read the password in {path}");
-            let fix = format!(
-                "chmod o-r {}    and use a group for the other users who need it",
-                shell_words(&[path.to_string()])
-            );
+            let path = shell_words(&[path.to_string()]);
+            let fix = format!("chgrp GROUP {path} && chmod g+r,o-r {path}    with a group of all users who run tenure");
             findings.warning("password", found, "With it, anybody can take and break all locks.", &[&fix]);
         }
 
@@ -275,7 +274,7 @@ impl<'a> Doctor<'a> {
         *run_id = facts.info("run_id").map(str::to_owned);
 
         let findings = &mut self.findings;
-        server::check(&facts, role, findings);
+        server::check(server, &facts, role, findings);
         let replicas_in_url = server.replicas();
         durability::check(&facts, role, replicas_in_url, findings);
         clocks::check(&session, findings).await?;
@@ -316,7 +315,7 @@ impl<'a> Doctor<'a> {
 
         match opened {
             Ok(_) => self.findings.ok("open", "it contains locks and can be read"),
-            Err(error) => self.findings.error("open", Failure::from(error).message, server::CANNOT_OPEN, NO_FIX),
+            Err(error) => self.findings.error("open", Failure::from(error).message, CANNOT_OPEN, NO_FIX),
         }
     }
 

@@ -3,12 +3,11 @@
 use std::collections::BTreeSet;
 
 use tenure::internals::{Cause, LockTables, PostgresServer, cause};
-use tenure::store::{PostgresClient, PostgresError};
+use tenure::store::PostgresClient;
 
-use super::finding::{Findings, Level, NO_FIX, with_remark};
+use super::finding::{CANNOT_OPEN, Findings, Level, NO_FIX, with_remark};
 use super::grants;
-use super::server::CANNOT_OPEN;
-
+use super::rows::rows_or_warning;
 use crate::shared::schema;
 use crate::shared::store::op_timeout;
 
@@ -43,23 +42,6 @@ pub(super) async fn check(url: &str, findings: &mut Findings) -> bool {
     check_notifications(&client, findings);
     check_settings(&mut server, findings).await;
     true
-}
-
-/// The rows of a statement. If it fails, this returns none, and warns that `subject` was not checked.
-pub(super) async fn rows_or_warning(
-    server: &mut PostgresServer,
-    statement: &str,
-    parameters: &[&str],
-    subject: &str,
-    findings: &mut Findings,
-) -> Vec<String> {
-    let found = match server.query(statement, parameters).await {
-        Ok(rows) => return rows,
-        Err(PostgresError::Refused { code, message }) => format!("the server refused a query: {code} {message}"),
-        Err(PostgresError::NotSent(error) | PostgresError::NoReply(error)) => format!("a query has failed: {error}"),
-    };
-    findings.warning("skipped", found, &format!("So {subject} were not checked."), NO_FIX);
-    Vec::new()
 }
 
 /// Checks whether the client gets the NOTIFY messages that wake a waiter. The store has tried that when it was opened.

@@ -57,7 +57,7 @@ pub(super) async fn check(sentinels: &[Server], master: &str, findings: &mut Fin
     // For the settings, we only look at the first Sentinel that knows the master.
     let first_view = views.first()?;
     check_count(sentinels.len(), first_view, findings);
-    check_failover(&quorum_answers, findings);
+    check_failover(&sentinels[0], &quorum_answers, findings);
     check_down_after(first_view, findings);
     check_agreement(&views, findings)
 }
@@ -77,10 +77,10 @@ async fn ask(sentinel: &Server, master: &str) -> tenure::Result<Answers> {
 }
 
 /// Judges the answers to `SENTINEL CKQUORUM`.
-fn check_failover(answers: &[RedisValue], findings: &mut Findings) {
+fn check_failover(sentinel: &Server, answers: &[RedisValue], findings: &mut Findings) {
     if answers.iter().all(is_denied) {
         let unchecked = "whether the Sentinels can start a failover";
-        let skipped = Skipped { command: "SENTINEL CKQUORUM", is_denied: true, unchecked };
+        let skipped = Skipped { server: sentinel, command: "SENTINEL CKQUORUM", is_denied: true, unchecked };
         skipped.report(Level::Note, "Locks work without it. The user is that of the Sentinels.", findings);
     } else if !answers.iter().any(|answer| answer.text().starts_with("OK")) {
         let fix = ["redis-cli -p 26379 SENTINEL CKQUORUM NAME    shows the reason"];

@@ -7,7 +7,7 @@ use tenure::Error;
 use tenure::internals::{Cause, RedisValue, Server, Session, cause};
 
 use super::acl::{self, is_denied};
-use super::finding::{Findings, Level};
+use super::finding::{Findings, Level, with_remark};
 use crate::shared::store::op_timeout;
 use crate::shared::{clock, duration};
 
@@ -122,6 +122,7 @@ pub(super) fn pairs(answer: &RedisValue) -> HashMap<String, String> {
 
 /// A command that the server has refused, and the checks that were left out for that reason.
 pub(super) struct Skipped<'a> {
+    pub(super) server: &'a Server,
     pub(super) command: &'a str,
     /// The user lacks the right to the command. Otherwise the server does not have it.
     pub(super) is_denied: bool,
@@ -130,13 +131,16 @@ pub(super) struct Skipped<'a> {
 
 impl Skipped<'_> {
     pub(super) fn report(self, level: Level, why: &str, findings: &mut Findings) {
-        let Self { command, is_denied, unchecked } = self;
+        let Self { server, command, is_denied, unchecked } = self;
         let reason = if is_denied { "this user may not call" } else { "the server has no" };
         let found = format!("{reason} {command}, so these were not checked: {unchecked}");
         let fix = if is_denied {
             // An ACL names the right to `CONFIG GET` as `config|get`.
             let right = command.to_lowercase().replace(' ', "|");
-            format!("ACL SETUSER USER +{right}    or use another user: --store redis://admin:password@host")
+            with_remark(
+                &acl::set_user(server, &format!("+{right}")),
+                "or use another user: --store redis://admin:password@host",
+            )
         } else {
             "remove rename-command from its configuration, or ask your provider".to_owned()
         };
@@ -169,7 +173,7 @@ pub(super) fn report_unreachable(server: &Server, error: &Error, findings: &mut 
     findings.error("connection", found, why, &fix);
 }
 
-pub(super) fn check(facts: &Facts, role: Role, findings: &mut Findings) {
+pub(super) fn check(server: &Server, facts: &Facts, role: Role, findings: &mut Findings) {
     check_round_trips(&facts.round_trips, findings);
 
     let valkey_version = facts.info("valkey_version");
@@ -182,12 +186,12 @@ pub(super) fn check(facts: &Facts, role: Role, findings: &mut Findings) {
     }
 
     check_is_only_master(facts, findings);
-    report_refused_commands(facts, role, findings);
+    report_refused_commands(server, facts, role, findings);
 }
 
 /// Reports if the server has refused `INFO` or `CONFIG GET`. On a node of a quorum that is a warning, because clients
 /// need them too.
-fn report_refused_commands(facts: &Facts, role: Role, findings: &mut Findings) {
+fn report_refused_commands(server: &Server, facts: &Facts, role: Role, findings: &mut Findings) {
     let (level, why) = match role {
         Role::QuorumNode(_) => (
             Level::Warning,
@@ -202,12 +206,12 @@ fn report_refused_commands(facts: &Facts, role: Role, findings: &mut Findings) {
 
     if facts.info.is_none() {
         let unchecked = "eviction, memory, persistence, replicas, and whether two names are the same server";
-        let skipped = Skipped { command: "INFO", is_denied: facts.is_info_denied, unchecked };
+        let skipped = Skipped { server, command: "INFO", is_denied: facts.is_info_denied, unchecked };
         skipped.report(level, why, findings);
     }
     if facts.config.is_none() {
         let unchecked = "appendfsync, save and min-replicas-to-write";
-        let skipped = Skipped { command: "CONFIG GET", is_denied: facts.is_config_denied, unchecked };
+        let skipped = Skipped { server, command: "CONFIG GET", is_denied: facts.is_config_denied, unchecked };
         skipped.report(level, why, findings);
     }
 }
@@ -340,8 +344,6 @@ fn check_is_only_master(facts: &Facts, findings: &mut Findings) {
     let fix = format!("connect to its master: redis://{master}; or use redis-sentinel://, which finds the master");
     findings.error("role", format!("it is a {role}"), "A replica cannot grant locks.", &[&fix]);
 }
-
-pub(super) const CANNOT_OPEN: &str = "No lock can be taken while the store cannot be opened.";
 
 pub(super) fn warn_of_insecure_tls(findings: &mut Findings) {
     let why = "Anybody on the network can pose as the server, read the password, and grant locks.";

@@ -1,8 +1,10 @@
 //! A SQLite file: its folder, who may write it, its log.
 
+use std::io::Read;
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
+use std::process::Stdio;
 
 use super::{Said, doctor, tenure};
 use crate::support::{Store, text};
@@ -83,13 +85,17 @@ fn a_missing_folder_is_no_problem_if_the_url_creates_it() {
 fn bad_files_are_found() {
     let store = Store::sqlite();
     let path = store.path("Jo's locks.db");
-    assert!(tenure(&format!("sqlite:{}", path.display()), &["run", "a", "--", "true"]).status().unwrap().success());
+    // The log files only exist for certain while the store is in use.
+    let mut holder = tenure(&format!("sqlite:{}", path.display()), &["run", "a", "--", "sh", "-c", "echo; cat"]);
+    let mut holder = holder.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    holder.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
     chmod(&path, 0o666);
     let said = look(&path);
     said.has("warning", "mode", "666");
     assert_eq!(said.code, 78);
     follow(&said);
     look(&path).is_fine("mode");
+    assert!(holder.wait().unwrap().success());
     // Another journal mode: bytes 18 and 19 of the file.
     let file = std::fs::OpenOptions::new().write(true).open(&path).unwrap();
     file.write_all_at(&[1, 1], 18).unwrap();

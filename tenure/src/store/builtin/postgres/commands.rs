@@ -124,7 +124,7 @@ impl PostgresServer {
     /// It only reads.
     pub async fn refuse_hidden_rows(&self, table: &'static str) -> Result<()> {
         const HIDDEN: &str = "SELECT format('CREATE POLICY %I ON %I.%I TO %I USING (true)',
-                'tenure_' || current_user, nspname, relname, current_user)
+                'tenure_all_rows_' || current_user, nspname, relname, current_user)
             FROM pg_class ours JOIN pg_namespace space ON space.oid = relnamespace
             WHERE ours.oid = to_regclass($1) AND row_security_active(ours.oid) AND NOT EXISTS (
                 SELECT FROM pg_policy, unnest(polroles) role WHERE polrelid = ours.oid AND polpermissive

@@ -145,7 +145,7 @@ pub(super) fn cause(code: &str, text: &str) -> Cause {
 fn advice_on_rights(text: &str) -> &'static str {
     let has = |words| text.contains(words);
     if has("row-level security") {
-        "Give this user a policy that allows it. For the tables of locks, `tenure doctor` prints one"
+        "Give this user a policy that allows it. The tables of tenure need one for all rows: CREATE POLICY … ON … TO … USING (true)"
     } else if has("must be owner") || has("must be member") {
         "Migrate as the user who owns the tables"
     } else if has("for function") {

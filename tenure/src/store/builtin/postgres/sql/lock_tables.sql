@@ -11,7 +11,7 @@ SELECT json_build_object(
     'has_all_rights', requests IS NULL OR (has_same AND may_call AND has_table_privilege(requests, 'SELECT')) IS TRUE,
     'row_security', ARRAY(
         SELECT json_build_object('table', ours.relname, 'command', command, 'policy',
-            format('CREATE POLICY %I ON %I.%I TO %I USING (true)', 'tenure_' || current_user, nspname, ours.relname, current_user))
+            format('CREATE POLICY %I ON %I.%I TO %I USING (true)', 'tenure_all_rows_' || current_user, nspname, ours.relname, current_user))
         FROM pg_class ours, (VALUES ('r', 'SELECT'), ('a', 'INSERT'), ('w', 'UPDATE'), ('d', 'DELETE')) commands (letter, command)
         WHERE ours.relname IN ('tenure_lock', 'tenure_request', 'tenure_note') AND ours.relnamespace = space.oid
         -- The function knows of owners, FORCE and BYPASSRLS. A client that may not read tenure_request does without it.

@@ -1,0 +1,23 @@
+//! Queries to Postgres whose failure only skips a check.
+
+use tenure::internals::PostgresServer;
+use tenure::store::{PostgresClient, PostgresError};
+
+use super::finding::{Findings, NO_FIX};
+
+/// The rows of a statement. If it fails, this returns none, and warns that `subject` was not checked.
+pub(super) async fn rows_or_warning(
+    server: &mut PostgresServer,
+    statement: &str,
+    parameters: &[&str],
+    subject: &str,
+    findings: &mut Findings,
+) -> Vec<String> {
+    let found = match server.query(statement, parameters).await {
+        Ok(rows) => return rows,
+        Err(PostgresError::Refused { code, message }) => format!("the server refused a query: {code} {message}"),
+        Err(PostgresError::NotSent(error) | PostgresError::NoReply(error)) => format!("a query has failed: {error}"),
+    };
+    findings.warning("skipped", found, &format!("So {subject} were not checked."), NO_FIX);
+    Vec::new()
+}
