@@ -183,10 +183,19 @@ impl Link {
     ///
     /// If one of the ports does not have five digits.
     pub fn redirect(&self, server: u16, link: &Self) {
-        assert!(server.min(link.port) >= 10_000, "a reply must keep its length");
+        self.announce_as(server, link.port);
+    }
+
+    /// The same with any port, such as a closed one.
+    ///
+    /// # Panics
+    ///
+    /// If one of the ports does not have five digits.
+    pub fn announce_as(&self, server: u16, announced: u16) {
+        assert!(server.min(announced) >= 10_000, "a reply must keep its length");
         for between in [":", "\r\n:", "\r\n$5\r\n", "\r\n$4\r\nport\r\n$5\r\n"] {
             let address = |port| format!("127.0.0.1{between}{port}");
-            self.shared.set(|state| state.redirects.push(Redirect { old: address(server), new: address(link.port) }));
+            self.shared.set(|state| state.redirects.push(Redirect { old: address(server), new: address(announced) }));
         }
     }
 

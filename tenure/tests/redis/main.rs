@@ -10,6 +10,7 @@ mod commit;
 #[path = "../common/mod.rs"]
 mod common;
 mod faults;
+mod forwarded;
 mod interop;
 mod recipes;
 mod released;
@@ -64,6 +65,12 @@ fn calls(server: &testkit::Redis, command: &str) -> u64 {
 fn info(server: &testkit::Redis, name: &str) -> u64 {
     let info = server.command(&["INFO"]);
     info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).unwrap().parse().unwrap()
+}
+
+/// The id that the server has drawn at its start.
+fn run_id(server: &testkit::Redis) -> String {
+    let info = server.command(&["INFO", "server"]);
+    info.lines().find_map(|line| line.strip_prefix("run_id:")).unwrap().to_owned()
 }
 
 /// The fence of a grant.

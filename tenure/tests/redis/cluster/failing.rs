@@ -16,7 +16,7 @@ fn spread(count: usize) -> Vec<(String, usize)> {
 }
 
 /// Waits until the replica of a master has everything.
-async fn until_replicated(cluster: &Cluster, master: usize) {
+pub(crate) async fn until_replicated(cluster: &Cluster, master: usize) {
     let field = |node: usize, name: &str| {
         let info = cluster.nodes[node].command(&["INFO", "replication"]);
         info.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<u64>().ok())

@@ -2,7 +2,7 @@
 
 mod committing;
 mod connecting;
-mod failing;
+pub(crate) mod failing;
 mod moving;
 mod notifications;
 
@@ -16,7 +16,7 @@ use crate::*;
 /// Only one cluster runs at a time. With more, nodes answer each other so late that they take it for a failure.
 static TURN: Mutex<()> = Mutex::const_new(());
 
-async fn cluster() -> (Cluster, MutexGuard<'static, ()>) {
+pub(crate) async fn cluster() -> (Cluster, MutexGuard<'static, ()>) {
     let turn = TURN.lock().await;
     let cluster = tokio::task::spawn_blocking(Cluster::start).await.unwrap();
     (cluster, turn)

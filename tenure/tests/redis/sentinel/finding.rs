@@ -18,11 +18,13 @@ struct Answers {
     epoch: u64,
     /// The port of the only replica that is fit.
     replica: Option<u16>,
+    /// The master's run id; empty if the Sentinel knows none.
+    run_id: &'static str,
 }
 
 impl Answers {
     fn new(port: u16, epoch: u64) -> Self {
-        Self { by_name: port, of_master: port, epoch, replica: None }
+        Self { by_name: port, of_master: port, epoch, replica: None, run_id: "" }
     }
 }
 
@@ -31,7 +33,7 @@ fn sentinel(answers: Answers) -> (Fake, Arc<Mutex<Answers>>) {
     let shared = Arc::new(Mutex::new(answers));
     let now = shared.clone();
     let fake = Fake::start(move |words| {
-        let Answers { by_name, of_master, epoch, replica } = *now.lock().unwrap();
+        let Answers { by_name, of_master, epoch, replica, run_id } = *now.lock().unwrap();
         let bulk = |text: &str| format!("${}\r\n{text}\r\n", text.len());
         let address = |port: u16| [bulk("127.0.0.1"), bulk(&port.to_string())];
         let words: Vec<String> = words.iter().map(|word| word.to_uppercase()).collect();
@@ -42,7 +44,8 @@ fn sentinel(answers: Answers) -> (Fake, Arc<Mutex<Answers>>) {
             [_, "MASTER", ..] => {
                 let [ip, port] = address(of_master);
                 let epoch = bulk(&epoch.to_string());
-                format!("%3\r\n{}{ip}{}{port}{}{epoch}", bulk("ip"), bulk("port"), bulk("config-epoch"))
+                let run_id = bulk("runid") + &bulk(run_id);
+                format!("%4\r\n{run_id}{}{ip}{}{port}{}{epoch}", bulk("ip"), bulk("port"), bulk("config-epoch"))
             }
             [_, "REPLICAS", ..] => replica.map_or("*0\r\n".into(), |port| {
                 let port = port.to_string();
@@ -95,6 +98,58 @@ async fn a_replica_that_sentinels_name_as_master_is_not_used() {
     let error = refusal(&url(&[&sentinel(Answers::new(old.port(), 1)).0])).await;
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     assert!(error.to_string().contains("but it is a replica"), "{error}");
+}
+
+#[tokio::test]
+async fn a_loopback_master_is_refused_if_its_run_id_is_contradicted_and_has_no_majority() {
+    let server = testkit::Redis::start();
+    let own: &str = run_id(&server).leak();
+    for (ids, is_used) in [
+        ([own, own, "stale"], true),
+        (["stale", own, own], true),
+        (["", "", ""], true),
+        (["", own, ""], true),
+        (["other", "other", "other"], false),
+        // Each Sentinel watches the Redis on its own machine.
+        ([own, "other", "other"], false),
+    ] {
+        let sentinels = ids.map(|run_id| sentinel(Answers { run_id, ..Answers::new(server.port(), 1) }).0);
+        let url = url(&sentinels.each_ref());
+        if is_used {
+            connect(&url).await;
+        } else {
+            let error = refusal(&url).await;
+            let names_both_ids = error.to_string().contains(own) && error.to_string().contains("id other");
+            assert!(error.kind() == ErrorKind::Unavailable && names_both_ids, "{error}");
+        }
+    }
+
+    server.command(&["ACL", "SETUSER", "default", "-info"]);
+    let (contradicting, _) = sentinel(Answers { run_id: "other", ..Answers::new(server.port(), 1) });
+    hold(&connect(&url(&[&contradicting])).await, "without the permission, nothing is compared", 1).await;
+}
+
+#[tokio::test]
+async fn a_run_id_that_the_sentinels_learn_late_is_compared_then() {
+    let server = testkit::Redis::start();
+    let (sentinel, answers) = sentinel(Answers::new(server.port(), 1));
+    let store = connect(&url(&[&sentinel])).await;
+    answers.lock().unwrap().run_id = "other";
+    until("the store leaves the server", async || {
+        store.ping().await.is_err_and(|error| error.to_string().contains("id other"))
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_master_that_has_passed_is_used_after_a_restart_that_the_sentinels_have_not_noticed() {
+    let mut server = testkit::Redis::start_durable();
+    let (sentinel, _) = sentinel(Answers { run_id: run_id(&server).leak(), ..Answers::new(server.port(), 1) });
+    let store = connect(&url(&[&sentinel])).await;
+    hold(&store, "a", 1).await;
+    server.restart();
+    assert!(is_held(retry(async || store.apply(&key("a"), &renew(1)).await).await.outcome));
+    assert!(refusal(&url(&[&sentinel])).await.to_string().contains("just restarted"));
 }
 
 #[tokio::test]

@@ -255,18 +255,19 @@ pub(super) fn unreachable(config: &Config, error: io::Error) -> Error {
         return tls_error;
     }
 
+    let origin = origin_of_address(config);
     if error.kind() == io::ErrorKind::TimedOut {
         let limit = config.connect_timeout;
         let hint = if config.tls.is_some() { ". If it has no TLS, use redis:// instead of rediss://" } else { "" };
-        let message = format!("Redis at {server} did not answer within {limit:?}{hint}");
+        let message = format!("Redis at {server} did not answer within {limit:?}{hint}{origin}");
         return Error::new(ErrorKind::Unavailable, message).with_cause(Cause::Silent);
     }
 
     // Our socket reports a reply that it cannot parse as `InvalidData` without an inner error. TLS uses the same kind,
     // but with an inner error.
     if error.kind() == io::ErrorKind::InvalidData && error.get_ref().is_none() {
-        let message =
-            format!("the server at {server} does not answer like Redis. Correct the host and port in the URL");
+        let advice = if origin.is_empty() { ". Correct the host and port in the URL" } else { &origin };
+        let message = format!("the server at {server} does not answer like Redis{advice}");
         return Error::new(ErrorKind::Unavailable, message);
     }
 
@@ -276,10 +277,13 @@ pub(super) fn unreachable(config: &Config, error: io::Error) -> Error {
         io::ErrorKind::PermissionDenied if system::HAS_UNIX_SOCKETS => {
             ". If it is a socket, give this user access: see unixsocketperm"
         }
-        io::ErrorKind::ConnectionRefused => ". Start it, or correct the host and port",
-        _ if system::is_unknown_host(&error) => ". Correct the host",
-        // A server that expects TLS hangs up on a client without it.
-        io::ErrorKind::ConnectionReset | io::ErrorKind::UnexpectedEof if config.tls.is_none() => {
+        io::ErrorKind::ConnectionRefused if origin.is_empty() => ". Start it, or correct the host and port",
+        _ if system::is_unknown_host(&error) && origin.is_empty() => ". Correct the host",
+        // A server that expects TLS hangs up on a client without it. An announced server is unlikely to differ in that
+        // from its announcer, but a forwarded port also hangs up if its server is down.
+        io::ErrorKind::ConnectionReset | io::ErrorKind::UnexpectedEof
+            if config.tls.is_none() && config.announced_by.is_none() =>
+        {
             ". If it has TLS, use rediss://"
         }
         // With TLS, a server that has too many clients hangs up before the handshake, and so cannot say why.
@@ -292,8 +296,25 @@ pub(super) fn unreachable(config: &Config, error: io::Error) -> Error {
         _ => "",
     };
 
-    let message = format!("Redis at {server} cannot be reached: {error}{advice}");
+    let message = format!("Redis at {server} cannot be reached: {error}{advice}{origin}");
     Error::with_source(ErrorKind::Unavailable, message, error)
+}
+
+/// Sentences on who has announced or mapped the server's address, and on what to do. Empty if nobody has.
+fn origin_of_address(config: &Config) -> String {
+    const IF_MAPPED: &str = "Start the server and the forwarding to it, or correct the map";
+    let server = &config.server;
+    match (config.announced_by, config.mapped_address()) {
+        (None, None) => String::new(),
+        (None, Some(mapped)) => format!(". The option address_map leads that address to {mapped}. {IF_MAPPED}"),
+        (Some(announcer), Some(mapped)) => {
+            format!(". That address is announced by {announcer}, and address_map leads it to {mapped}. {IF_MAPPED}")
+        }
+        (Some(announcer), None) => format!(
+            ". That address is announced by {announcer}. If the server is up behind Docker, NAT or a forwarded port, add \
+             address_map={server}=HOST:PORT to the URL's options. `tenure doctor` lists all such addresses"
+        ),
+    }
 }
 
 /// There is no session that could take a command.

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use redis::{Cmd, Value};
+use redis::{Cmd, ConnectionAddr, Value};
 
 use super::connection::dial;
 use super::connection::socket::{Socket, ignore_events};
@@ -87,7 +87,18 @@ impl Server {
     /// Another server with the same login.
     #[must_use]
     pub fn at(&self, host: &str, port: u16) -> Self {
-        Self { config: self.config.at(&Address { host: host.to_owned(), port }), ..self.clone() }
+        let address = Address { host: host.to_owned(), port };
+        Self { config: Config { login: self.config.login.clone(), ..self.store.at(&address) }, ..self.clone() }
+    }
+
+    /// The host; empty for a Unix socket.
+    pub fn host(&self) -> &str {
+        if let Ok(ConnectionAddr::Tcp(host, _)) = self.config.address() { host } else { "" }
+    }
+
+    /// Where the server is reached, if the URL's `address_map` has an entry for it.
+    pub fn mapped_address(&self) -> Option<String> {
+        self.config.mapped_address().map(|address| address.to_string())
     }
 
     /// Whether the record of a lock may have this key.

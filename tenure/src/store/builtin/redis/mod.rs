@@ -27,6 +27,7 @@ use crate::record::{Notification, Op, Reply, RequestId};
 use crate::store::shared::commit::CommitStore;
 use crate::store::shared::{Capabilities, HoldListener, Hub, NoteStore, Properties, Snapshot, Store, Watch};
 
+mod address_map;
 mod apply;
 mod builder;
 #[cfg(feature = "internals")]
@@ -87,6 +88,7 @@ use self::url::Config;
 /// | `response_timeout` | the time limit for a reply to a direct call of this store; a client uses its `op_timeout`. A connection that is silent for as long, or for 1.5 s, is replaced | `1500ms` |
 /// | `replicas` | the number of replicas that must acknowledge a grant, 0 to 32 | `0` |
 /// | `read` | `replica`: [`read`](Store::read) and [`scan`](Store::scan) ask a replica; only with Sentinels or a cluster | `master` |
+/// | `address_map` | `announced:port=host:port,announced=host,…`: where this machine reaches an address, or all ports of a host; only with Sentinels or a cluster. It may be repeated | none |
 /// | `sentinel_user`, `sentinel_password` | the login at the Sentinels; `user` and `password` are for the data | none |
 /// | `ca` | a PEM file with the certificates to trust instead of the system's; only with TLS | |
 /// | `cert`, `key` | PEM files with the client's certificate and its key; only with TLS | |

@@ -13,10 +13,12 @@
 
 use std::fmt;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use redis::ConnectionAddr;
 
+use super::address_map::AddressMap;
 use crate::base::duration::check_range;
 use crate::base::error::{Error, ErrorKind, Result, invalid};
 use crate::base::system;
@@ -42,6 +44,9 @@ pub(crate) struct Config {
     /// The server or servers, as error messages name them.
     pub(super) server: String,
     pub(super) topology: Topology,
+    pub(super) address_map: Arc<AddressMap>,
+    /// Who has announced the address of this single server, as messages say it. `None` if the URL names the address.
+    pub(super) announced_by: Option<&'static str>,
     pub(super) tls: Option<Tls>,
     /// User, password and database at the servers that store the locks.
     pub(super) login: Login,
@@ -125,6 +130,8 @@ impl Config {
             server: server.to_owned(),
             // This address is a placeholder. A configuration that is used to connect replaces it.
             topology: Topology::Server(ConnectionAddr::Tcp(String::new(), 0)),
+            address_map: Arc::default(),
+            announced_by: None,
             tls: None,
             login: Login::default(),
             prefix: DEFAULT_PREFIX.into(),
@@ -176,6 +183,7 @@ impl Config {
         let Location { topology, server, database } = location(&mut url)?;
         let mut config = Self { topology, ..Self::new(&server) };
         config.take_options(&mut url.options)?;
+        config.address_map = Arc::new(address_map(&config.topology, &mut url.options)?);
         config.login = login(&mut url, database)?;
         config.tls = tls(&mut url)?;
         if matches!(config.topology, Topology::Cluster { .. }) && config.login.database != 0 {
@@ -232,7 +240,18 @@ impl Config {
     /// The same configuration for a single server.
     pub(super) fn at(&self, address: &Address) -> Self {
         let topology = Topology::Server(ConnectionAddr::Tcp(address.host.clone(), address.port));
-        Self { server: address.to_string(), topology, ..self.clone() }
+        let announced_by = match &self.topology {
+            Topology::Sentinel { sentinels, .. } if !sentinels.contains(address) => Some("the Sentinels"),
+            Topology::Cluster { seeds } if !seeds.contains(address) => Some("the cluster"),
+            _ => None,
+        };
+        Self { server: address.to_string(), topology, announced_by, ..self.clone() }
+    }
+
+    /// Where this single server is reached, if `address_map` has an entry for it.
+    pub(super) fn mapped_address(&self) -> Option<Address> {
+        let Topology::Server(ConnectionAddr::Tcp(host, port)) = &self.topology else { return None };
+        self.address_map.get(&Address { host: host.clone(), port: *port })
     }
 
     /// The address of the server.
@@ -332,6 +351,24 @@ fn sentinel_login(options: &mut Options<'_>) -> Result<Login> {
         (None, None) => None,
     };
     Ok(Login { user: options.take("sentinel_user")?, password, database: 0 })
+}
+
+fn address_map(topology: &Topology, options: &mut Options<'_>) -> Result<AddressMap> {
+    let in_url = match topology {
+        Topology::Sentinel { sentinels, .. } => sentinels,
+        Topology::Cluster { seeds } => seeds,
+        Topology::Server(_) if options.not_taken.iter().any(|option| option.name == "address_map") => {
+            return Err(invalid(
+                "address_map is for redis-sentinel:// and redis-cluster://, because a single server announces no \
+                 addresses. Remove it, and name the address at which this machine reaches the server",
+            ));
+        }
+        Topology::Server(_) => return Ok(AddressMap::default()),
+    };
+
+    let map = AddressMap::parse(&options.take_all("address_map"))?;
+    map.check_apart(in_url)?;
+    Ok(map)
 }
 
 /// The whole path counts as the database, so that [`login`] refuses a path with several parts.

@@ -154,6 +154,11 @@ impl ServerRun {
         !self.id.is_empty() && marker.run_id == self.id
     }
 
+    /// The server's `run_id`; empty if this user may not ask for it.
+    pub(crate) fn id(&self) -> &str {
+        &self.id
+    }
+
     pub(crate) fn is_same_as(&self, other: &Self) -> bool {
         self.id == other.id
     }

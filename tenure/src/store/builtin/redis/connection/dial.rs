@@ -16,7 +16,7 @@ use crate::base::env::{Env, Executor};
 use crate::base::error::{Cause, Error, ErrorKind, Result};
 use crate::base::system;
 use crate::store::builtin::redis::errors;
-use crate::store::builtin::redis::url::Config;
+use crate::store::builtin::redis::url::{Address, Config};
 use crate::store::shared::net;
 use crate::store::shared::net::server::KnownServer;
 
@@ -250,7 +250,9 @@ fn open_stream<'a>(config: &'a Config, env: &'a Env) -> BoxFuture<'a, Result<Box
             _ => return Err(net::no_unix_sockets("redis://host:port")),
         };
 
-        let stream = net::dial::tcp(env, host, port).await.map_err(to_error)?;
+        // The map only changes where we connect. TLS still checks the name `host`.
+        let reached = config.mapped_address().unwrap_or_else(|| Address { host: host.clone(), port });
+        let stream = net::dial::tcp(env, &reached.host, reached.port).await.map_err(to_error)?;
         // The operating system then notices if the server's host is gone.
         system::keep_alive(&stream, config.response_timeout);
 

@@ -1,9 +1,9 @@
 //! The servers of a store: one, the master behind Sentinels, or a cluster.
 //!
 //! `server.rs` sends commands to one server, and `connector/` stays connected to that server, as `sessions.rs` decides.
-//! `target.rs` says which server that is: with Sentinels, `sentinel.rs` finds it. `cluster.rs` has one such connection
-//! for each node of the map in `node_map.rs`, and `belonging.rs` checks each. This file gives all three topologies the
-//! same methods. `replica.rs` finds the replica of a single server for a quorum.
+//! `target.rs` says which server that is: with Sentinels, `sentinel.rs` finds it, and `run_ids.rs` checks it.
+//! `cluster.rs` has one such connection for each node of the map in `node_map.rs`, and `belonging.rs` checks each. This
+//! file gives all three topologies the same methods. `replica.rs` finds the replica of a single server for a quorum.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -28,6 +28,7 @@ mod cluster;
 mod connector;
 mod node_map;
 pub(super) mod replica;
+mod run_ids;
 mod sentinel;
 pub(super) mod server;
 mod sessions;

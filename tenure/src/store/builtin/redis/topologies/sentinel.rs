@@ -22,6 +22,7 @@ use futures_util::stream::FuturesUnordered;
 use redis::{Cmd, Value};
 use tokio::sync::watch;
 
+use super::run_ids::{RunIdCheck, Verdict};
 use crate::base::env::Env;
 use crate::base::error::{Cause, Error, ErrorKind, Result};
 use crate::base::join::join_all;
@@ -43,6 +44,14 @@ pub(crate) struct Sentinels {
     all: Vec<Sentinel>,
     /// The new address in the last `+switch-master`.
     switched: watch::Sender<Option<Address>>,
+    run_id_check: RunIdCheck,
+}
+
+/// A server that the Sentinels name.
+pub(super) struct Named {
+    pub(super) address: Address,
+    /// For a master, the run id of each Sentinel that has voted for it and knows one.
+    run_ids: Vec<String>,
 }
 
 struct Sentinel {
@@ -52,11 +61,13 @@ struct Sentinel {
 }
 
 /// The master according to one Sentinel.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug)]
 struct Vote {
     address: Address,
     /// The epoch of the failover that made it master.
     epoch: u64,
+    /// Votes agree without this, because each Sentinel learns of a restart at another time.
+    run_id: Option<String>,
 }
 
 /// The result of asking one Sentinel for the master.
@@ -81,6 +92,7 @@ impl Sentinels {
             master_name: master.clone(),
             all: sentinels.iter().map(sentinel_at).collect(),
             switched: watch::Sender::new(None),
+            run_id_check: RunIdCheck::new(config.address_map.clone(), sentinels.len()),
         }))
     }
 
@@ -91,7 +103,7 @@ impl Sentinels {
     /// If no majority agrees: [`ErrorKind::Invalid`] if most Sentinels do not know the master's name,
     /// [`ErrorKind::Denied`] if most refuse the login, else [`ErrorKind::Unavailable`]. The message has the answer of
     /// each.
-    pub(crate) async fn master(&self) -> Result<Address> {
+    pub(super) async fn master(&self) -> Result<Named> {
         let questions = self.all.iter().map(async |sentinel| {
             let vote = self.ask_for_vote(sentinel).await;
             Answer { sentinel: &sentinel.address, vote }
@@ -102,11 +114,26 @@ impl Sentinels {
         while let Some(answer) = pending.next().await {
             answers.push(answer);
             let votes = answers.iter().map(|answer| &answer.vote);
-            if let Some(address) = majority_address(self.all.len(), votes) {
-                return Ok(address.clone());
+            if let Some(address) = majority_address(self.all.len(), votes.clone()) {
+                return Ok(Named { address: address.clone(), run_ids: run_ids_for(address, votes) });
             }
         }
         Err(self.no_majority_error(&answers))
+    }
+
+    /// Checks that the server with that run id is the master that the Sentinels mean; see `run_ids.rs`.
+    pub(super) async fn check_run_id(&self, master: &Named, run_id: &str) -> Result<()> {
+        let Named { address, run_ids } = master;
+        let Verdict::Contradicted(known_id) = self.run_id_check.compare(address, run_id, run_ids) else {
+            return Ok(());
+        };
+
+        // So far only the fastest Sentinels have answered. One of them may be cut off from the master, with a stale id.
+        let votes = self.votes_of_all().await;
+        match self.run_id_check.compare(address, run_id, &run_ids_for(address, votes.iter())) {
+            Verdict::Trusted => Ok(()),
+            _ => Err(self.run_id_check.mismatch_error(address, run_id, &known_id)),
+        }
     }
 
     /// The error if all Sentinels were asked, and no majority agrees.
@@ -139,10 +166,10 @@ impl Sentinels {
     /// # Errors
     ///
     /// As [`master`](Self::master), if no replica is fit.
-    pub(crate) async fn reader(&self) -> Result<Address> {
+    pub(super) async fn reader(&self) -> Result<Named> {
         let mut readers = self.readers().await?;
         let random_index = self.env.random_bits() as usize % readers.len();
-        Ok(readers.swap_remove(random_index))
+        Ok(Named { address: readers.swap_remove(random_index), run_ids: Vec::new() })
     }
 
     /// The replicas that are fit to read from, or else the master. One Sentinel is enough to name a replica, as reads
@@ -160,12 +187,12 @@ impl Sentinels {
                 return Ok(replicas);
             }
         }
-        Ok(vec![self.master().await?])
+        Ok(vec![self.master().await?.address])
     }
 
     /// Completes when the master is no longer `from`: one Sentinel announces a switch, or a majority names another
-    /// master in a poll.
-    pub(super) async fn until_master_moved(&self, from: &Address) {
+    /// master in a poll. A poll also checks the server's `run_id`, if the Sentinels knew none when we connected.
+    pub(super) async fn until_master_moved(&self, from: &Address, run_id: &str) {
         let mut switched = self.switched.subscribe();
         loop {
             // A Sentinel that has restarted sends us no announcements until we connect again, which happens when we ask
@@ -173,12 +200,18 @@ impl Sentinels {
             // for the answers of all Sentinels.
             let next_poll = async {
                 self.env.sleep(self.env.jitter(POLL)).await;
-                join_all(self.all.iter().map(|sentinel| self.ask_for_vote(sentinel))).await
+                self.votes_of_all().await
             };
             let master = tokio::select! {
                 biased;
                 _ = switched.changed() => switched.borrow_and_update().clone(),
-                votes = next_poll => majority_address(self.all.len(), votes.iter()).cloned(),
+                votes = next_poll => {
+                    let verdict = self.run_id_check.compare(from, run_id, &run_ids_for(from, votes.iter()));
+                    if let Verdict::Contradicted(_) = verdict {
+                        return;
+                    }
+                    majority_address(self.all.len(), votes.iter()).cloned()
+                }
             };
             if master.is_some_and(|master| master != *from) {
                 return;
@@ -201,6 +234,10 @@ impl Sentinels {
         for sentinel in &self.all {
             sentinel.forget_socket();
         }
+    }
+
+    async fn votes_of_all(&self) -> Vec<Result<Vote>> {
+        join_all(self.all.iter().map(|sentinel| self.ask_for_vote(sentinel))).await
     }
 
     async fn ask_for_vote(&self, sentinel: &Sentinel) -> Result<Vote> {
@@ -268,7 +305,7 @@ impl Answer<'_> {
     fn describe(&self) -> String {
         let sentinel = self.sentinel;
         match &self.vote {
-            Ok(Vote { address, epoch }) => format!("{sentinel}: {address} since epoch {epoch}"),
+            Ok(Vote { address, epoch, .. }) => format!("{sentinel}: {address} since epoch {epoch}"),
             Err(error) => format!("{sentinel}: {error}"),
         }
     }
@@ -294,12 +331,18 @@ fn majority_address<'a>(
 ) -> Option<&'a Address> {
     let valid_votes = votes.filter_map(|vote| vote.as_ref().ok());
     for vote in valid_votes.clone() {
-        let equal_votes = valid_votes.clone().filter(|other| *other == vote).count();
+        let agrees = |other: &&Vote| other.address == vote.address && other.epoch == vote.epoch;
+        let equal_votes = valid_votes.clone().filter(agrees).count();
         if equal_votes > sentinel_count / 2 {
             return Some(&vote.address);
         }
     }
     None
+}
+
+/// The run ids in the votes for that address.
+fn run_ids_for<'a>(address: &Address, votes: impl Iterator<Item = &'a Result<Vote>>) -> Vec<String> {
+    votes.flatten().filter(|vote| vote.address == *address).filter_map(|vote| vote.run_id.clone()).collect()
 }
 
 /// A vote from the answers to `SENTINEL GET-MASTER-ADDR-BY-NAME` and `SENTINEL MASTER`. It counts only if both name the
@@ -326,7 +369,8 @@ fn read_vote(answers: Vec<Value>) -> Result<Vote> {
     if announced_address != address_in_details {
         return Err(unavailable(format!("it leads a failover from {address_in_details} to {announced_address}")));
     }
-    Ok(Vote { address: announced_address, epoch })
+    let run_id = details.get("runid").filter(|id| !id.is_empty()).cloned();
+    Ok(Vote { address: announced_address, epoch, run_id })
 }
 
 /// The replicas in the answer to `SENTINEL REPLICAS` that are up and connected to their master.
@@ -366,7 +410,7 @@ mod tests {
     use super::*;
 
     fn at(port: u16, epoch: u64) -> Result<Vote> {
-        Ok(Vote { address: Address { host: "a".into(), port }, epoch })
+        Ok(Vote { address: Address { host: "a".into(), port }, epoch, run_id: None })
     }
 
     fn majority(all: usize, votes: &[Result<Vote>]) -> Option<u16> {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::belonging::KnownCluster;
-use super::sentinel::Sentinels;
+use super::sentinel::{Named, Sentinels};
 use crate::base::error::Result;
 use crate::store::builtin::redis::connection::role::Identity;
 use crate::store::builtin::redis::errors;
@@ -22,13 +22,18 @@ pub(crate) enum Target {
 }
 
 impl Target {
-    /// The address that the Sentinels name now. `None` if the target has no Sentinels.
-    pub(super) async fn address_from_sentinels(&self) -> Result<Option<Address>> {
+    /// The server that the Sentinels name now. `None` if the target has no Sentinels.
+    pub(super) async fn named_by_sentinels(&self) -> Result<Option<Named>> {
         match self {
             Self::Server | Self::Node(_) => Ok(None),
             Self::Master(sentinels) => sentinels.master().await.map(Some),
             Self::Replica(sentinels) => sentinels.reader().await.map(Some),
         }
+    }
+
+    /// Checks that the master's address has led to the server that the Sentinels mean.
+    pub(super) async fn check_run_id(&self, named: &Named, run_id: &str) -> Result<()> {
+        if let Self::Master(sentinels) = self { sentinels.check_run_id(named, run_id).await } else { Ok(()) }
     }
 
     /// Checks that the master which the Sentinels name considers itself a master. During a failover, the server and the
@@ -52,10 +57,10 @@ impl Target {
     }
 
     /// Completes when the Sentinels no longer name this server.
-    pub(super) async fn until_moved(&self, from: &Address) {
+    pub(super) async fn until_moved(&self, from: &Address, run_id: &str) {
         match self {
             Self::Server | Self::Node(_) => std::future::pending().await,
-            Self::Master(sentinels) => sentinels.until_master_moved(from).await,
+            Self::Master(sentinels) => sentinels.until_master_moved(from, run_id).await,
             Self::Replica(sentinels) => sentinels.until_reader_moved(from).await,
         }
     }

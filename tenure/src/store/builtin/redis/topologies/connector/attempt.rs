@@ -74,9 +74,9 @@ impl SessionAttempt {
         Box::pin(async move {
             let has_ended = Arc::new(watch::Sender::new(false));
             let on_event = self.event_reporter(has_ended.clone());
-            let address_from_sentinels = self.target.address_from_sentinels().await?;
-            let config = match &address_from_sentinels {
-                Some(address) => self.config.at(address),
+            let named_by_sentinels = self.target.named_by_sentinels().await?;
+            let config = match &named_by_sentinels {
+                Some(named) => self.config.at(&named.address),
                 None => self.config.clone(),
             };
 
@@ -100,9 +100,10 @@ impl SessionAttempt {
             }
 
             let role = Mutex::new(Role::new(&identity, read_only_setting, asked_at));
-            if let Some(address) = address_from_sentinels {
-                self.target.check_role(&self.config, &address, &identity)?;
-                self.watch_for_failover(address, &has_ended);
+            if let Some(named) = named_by_sentinels {
+                self.target.check_run_id(&named, run.id()).await?;
+                self.target.check_role(&self.config, &named.address, &identity)?;
+                self.watch_for_failover(named.address, run.id().to_owned(), &has_ended);
             }
 
             let conditional_delete = ConditionalDelete::for_server(&identity);
@@ -137,8 +138,8 @@ impl SessionAttempt {
         })
     }
 
-    /// Starts a task that ends the session when the Sentinels name another server than `address`.
-    fn watch_for_failover(&self, address: Address, has_ended: &Arc<watch::Sender<bool>>) {
+    /// Starts a task that ends the session when the Sentinels name another server than the one with that address and run id.
+    fn watch_for_failover(&self, address: Address, run_id: String, has_ended: &Arc<watch::Sender<bool>>) {
         let id = self.id;
         let target = self.target.clone();
         let mut end_of_session = has_ended.subscribe();
@@ -148,7 +149,7 @@ impl SessionAttempt {
 
         Executor::OwnThread.spawn(async move {
             tokio::select! {
-                () = target.until_moved(&address) => {}
+                () = target.until_moved(&address, &run_id) => {}
                 _ = end_of_session.wait_for(|is_over| *is_over) => return,
             }
 

@@ -1,0 +1,120 @@
+//! Checks that a loopback or mapped address leads to the master that the Sentinels mean. It may lead to another server
+//! on each machine, and each of those would grant the same locks.
+//!
+//! A server draws a new *run id* at each start. A Sentinel reads it every 10 s, and forgets it in a failover. So its id
+//! may be stale or missing, and an address that has passed is not checked again: a restart must not cost a hold.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use tracing::Level;
+
+use crate::base::env;
+use crate::base::error::{Error, ErrorKind};
+use crate::base::sync::Mutex;
+use crate::store::builtin::redis::address_map::AddressMap;
+use crate::store::builtin::redis::url::Address;
+
+pub(super) struct RunIdCheck {
+    address_map: Arc<AddressMap>,
+    sentinel_count: usize,
+    passed: Mutex<BTreeSet<Address>>,
+    has_warned: AtomicBool,
+}
+
+pub(super) enum Verdict {
+    /// The address has passed, or needs no check.
+    Trusted,
+    /// The server does not tell its id, or too few Sentinels know one.
+    Unknown,
+    /// A Sentinel knows this other id, and no majority knows the server's.
+    Contradicted(String),
+}
+
+impl RunIdCheck {
+    pub(super) fn new(address_map: Arc<AddressMap>, sentinel_count: usize) -> Self {
+        Self { address_map, sentinel_count, passed: Mutex::default(), has_warned: AtomicBool::new(false) }
+    }
+
+    /// Compares the id of the server at `address` with the ids that Sentinels know for that address.
+    pub(super) fn compare(&self, address: &Address, server_id: &str, known_ids: &[String]) -> Verdict {
+        let needs_check = is_loopback(&address.host) || self.address_map.get(address).is_some();
+        if !needs_check || self.passed.lock().contains(address) {
+            return Verdict::Trusted;
+        }
+        if server_id.is_empty() {
+            self.warn_once(address);
+            return Verdict::Unknown;
+        }
+
+        // One Sentinel is not enough, because each may watch the Redis on its own machine.
+        let confirmations = known_ids.iter().filter(|id| *id == server_id).count();
+        if confirmations > self.sentinel_count / 2 {
+            self.passed.lock().insert(address.clone());
+            return Verdict::Trusted;
+        }
+        match known_ids.iter().find(|id| *id != server_id) {
+            Some(other_id) => Verdict::Contradicted(other_id.clone()),
+            None => Verdict::Unknown,
+        }
+    }
+
+    /// The error for a contradiction. It is transient, because the master may only have restarted.
+    pub(super) fn mismatch_error(&self, address: &Address, server_id: &str, known_id: &str) -> Error {
+        let (reached, fix) = match self.address_map.get(address) {
+            Some(mapped) => (mapped, "correct address_map".to_owned()),
+            None => {
+                let fix = format!(
+                    "let them announce an address that all machines reach, or add address_map={address}=HOST:PORT to the URL"
+                );
+                (address.clone(), fix)
+            }
+        };
+        let message = format!(
+            "Redis at {reached} is not used: it has the run id {server_id}, but the Sentinels announce {address} as a master \
+             with the run id {known_id}. If the master has just restarted, they learn that within 10s. Otherwise {fix}"
+        );
+        Error::new(ErrorKind::Unavailable, message)
+    }
+
+    fn warn_once(&self, address: &Address) {
+        if self.has_warned.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let warning = format!(
+            "Redis at {address} does not tell its run id, so it may be another server than the Sentinels mean. Grant this user +info"
+        );
+        env::log(Level::WARN, move || tracing::warn!("{warning}"));
+    }
+}
+
+/// Whether the host means another machine on each machine.
+fn is_loopback(host: &str) -> bool {
+    match host.parse::<IpAddr>() {
+        // A connection to 0.0.0.0 also leads to this machine.
+        Ok(ip) => ip.to_canonical().is_loopback() || ip.is_unspecified(),
+        Err(_) => host.split('.').any(|label| label.eq_ignore_ascii_case("localhost")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_loopback_and_mapped_addresses_are_checked() {
+        let check = RunIdCheck::new(Arc::new(AddressMap::parse(&["mapped=db".into()]).unwrap()), 1);
+        let is_checked = |host: &str| {
+            let verdict = check.compare(&Address { host: host.into(), port: 1 }, "a", &["b".into()]);
+            matches!(verdict, Verdict::Contradicted(_))
+        };
+        for host in ["127.0.0.1", "127.0.1.1", "::1", "::ffff:127.0.0.1", "0.0.0.0", "LocalHost", "mapped"] {
+            assert!(is_checked(host), "{host}");
+        }
+        for host in ["192.0.2.1", "2001:db8::1", "db"] {
+            assert!(!is_checked(host), "{host}");
+        }
+    }
+}
