@@ -2,9 +2,12 @@
 //!
 //! The *seeds* are the nodes in the store's URL.
 
+use std::net::IpAddr;
+
 use tenure::internals::{RedisValue, Server, Session};
 
 use super::acl;
+use super::announced::{self, Announced, Announcer, Role};
 use super::finding::Findings;
 use crate::shared::store::op_timeout;
 
@@ -16,7 +19,10 @@ pub(super) async fn check(seeds: &[Server], findings: &mut Findings) -> Vec<Serv
     let answers = session.ask_many(&[&["CLUSTER", "INFO"], &["CLUSTER", "NODES"]]).await.unwrap_or_default();
     if let [RedisValue::Text(info), RedisValue::Text(nodes)] = answers.as_slice() {
         check_slots(&String::from_utf8_lossy(info), findings);
-        return check_nodes(seed, &String::from_utf8_lossy(nodes), findings);
+        let slots = session.ask(&["CLUSTER", "SLOTS"]).await.unwrap_or(RedisValue::Nil);
+        let nodes = check_nodes(seed, &String::from_utf8_lossy(nodes), Endpoint::of(&slots), findings);
+        announced::check(Announcer::Cluster, &nodes, findings).await;
+        return nodes.into_iter().filter(|node| node.role == Role::Master).map(|node| node.server).collect();
     }
 
     let fix = if answers.iter().any(acl::is_denied) {
@@ -69,6 +75,27 @@ fn check_slots(info: &str, findings: &mut Findings) {
     findings.error("slots", found, why, &["redis-cli --cluster check HOST:PORT    then: --cluster fix"]);
 }
 
+/// Which host the cluster announces to clients for a node: its setting `cluster-preferred-endpoint-type`.
+#[derive(Clone, Copy)]
+enum Endpoint {
+    Ip,
+    Hostname,
+    /// None, so a client keeps the host that it has asked.
+    Unknown,
+}
+
+impl Endpoint {
+    /// Recognises the setting by the first host in the answer to `CLUSTER SLOTS`, which clients follow.
+    fn of(slots: &RedisValue) -> Self {
+        let first_master = slots.items().first().and_then(|range| range.items().get(2));
+        match first_master.and_then(|master| master.items().first()) {
+            Some(RedisValue::Nil) => Self::Unknown,
+            Some(host) if !host.text().is_empty() && host.text().parse::<IpAddr>().is_err() => Self::Hostname,
+            _ => Self::Ip,
+        }
+    }
+}
+
 /// A line of the answer to `CLUSTER NODES`.
 struct Node<'a> {
     id: &'a str,
@@ -95,6 +122,20 @@ impl<'a> Node<'a> {
         self.endpoints.split(['@', ',']).next().unwrap_or_default()
     }
 
+    /// The node at the address that a client learns from the `seed`.
+    fn announced(&self, seed: &Server, endpoint: Endpoint, role: Role) -> Option<Announced> {
+        let (ip, port) = self.address().rsplit_once(':')?;
+        let hostname = self.endpoints.split(',').nth(1).filter(|name| !name.is_empty());
+        let host = match endpoint {
+            Endpoint::Ip => ip,
+            Endpoint::Hostname => hostname.unwrap_or(ip),
+            Endpoint::Unknown => "",
+        };
+        // The IP address is empty in the seed's own line, if the seed does not know it.
+        let host = if host.is_empty() { seed.host() } else { host };
+        Some(Announced { server: seed.at(host, port.parse().ok()?), role, known_ids: vec![self.id.to_owned()] })
+    }
+
     fn is_down(&self) -> bool {
         self.flags.split(',').any(|flag| flag.starts_with("fail") || flag == "noaddr")
     }
@@ -104,10 +145,11 @@ impl<'a> Node<'a> {
     }
 }
 
-/// Warns of nodes that are down, and of masters without a replica. Returns the masters that are up and have slots.
+/// Warns of nodes that are down, and of masters without a replica. Returns the masters that are up and have slots,
+/// and their replicas that are up.
 ///
 /// `answer` is the answer of the `seed` to `CLUSTER NODES`.
-fn check_nodes(seed: &Server, answer: &str, findings: &mut Findings) -> Vec<Server> {
+fn check_nodes(seed: &Server, answer: &str, endpoint: Endpoint, findings: &mut Findings) -> Vec<Announced> {
     let (down, up): (Vec<Node>, Vec<Node>) = answer.lines().filter_map(Node::parse).partition(Node::is_down);
     for node in down {
         let why =
@@ -117,18 +159,15 @@ fn check_nodes(seed: &Server, answer: &str, findings: &mut Findings) -> Vec<Serv
     }
 
     let mut masters = Vec::new();
+    let mut replicas = Vec::new();
     let mut without_replica = Vec::new();
     for master in up.iter().filter(|node| node.is_master_with_slots()) {
-        let Some((host, port)) = master.address().rsplit_once(':') else { continue };
-        let has_replica = up.iter().any(|node| node.master_id == master.id);
-        if !has_replica {
+        let its_replicas: Vec<&Node> = up.iter().filter(|node| node.master_id == master.id).collect();
+        if its_replicas.is_empty() {
             without_replica.push(master.address());
         }
-        if let Ok(port) = port.parse() {
-            // The host is empty only in the seed's own line, if the seed does not know its address.
-            let server = if host.is_empty() { seed.clone() } else { seed.at(host, port) };
-            masters.push(server);
-        }
+        masters.extend(master.announced(seed, endpoint, Role::Master));
+        replicas.extend(its_replicas.iter().filter_map(|node| node.announced(seed, endpoint, Role::Replica)));
     }
 
     if without_replica.is_empty() {
@@ -138,5 +177,6 @@ fn check_nodes(seed: &Server, answer: &str, findings: &mut Findings) -> Vec<Serv
         let why = "If this master dies, its slots and all locks in them are lost.";
         findings.warning("spares", found, why, &["redis-cli --cluster add-node NEW:PORT HOST:PORT --cluster-slave"]);
     }
+    masters.extend(replicas);
     masters
 }

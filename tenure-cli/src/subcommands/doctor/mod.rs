@@ -5,12 +5,13 @@
 //! | `server.rs`, `acl.rs`, `durability.rs`, `keys.rs`, `names.rs`, `clocks.rs`, `scripts.rs` | one Redis server |
 //! | `file.rs` | a SQLite file |
 //! | `postgres.rs` with `grants.rs`, `etcd.rs`, `kubernetes.rs` | a Postgres database, an etcd cluster, a Kubernetes namespace |
-//! | `group.rs`, `sentinel.rs`, `cluster.rs` | several servers as a whole |
+//! | `group.rs`, `sentinel.rs`, `cluster.rs`, `announced.rs` | several servers as a whole |
 //! | `trial.rs` | whether a lock can be taken, on any store |
 //!
 //! It takes no lock but its own, and changes no setting. Taking and releasing that lock is called the trial.
 
 mod acl;
+mod announced;
 mod clocks;
 mod cluster;
 mod durability;
@@ -160,7 +161,7 @@ impl<'a> Doctor<'a> {
             Layout::Sentinels { sentinels, master, data: data_server } => {
                 self.findings.set_heading(&format!("the Sentinels of {master}"));
                 let count_before = self.findings.all.len();
-                let master_address = sentinel::check(sentinels, master, &mut self.findings).await;
+                let master_address = sentinel::check(sentinels, master, data_server, &mut self.findings).await;
                 let master_server = master_address.map(|(host, port)| data_server.at(&host, port));
                 // The check opens the store, so it would blame the master's user for the refusal of a Sentinel.
                 if !sentinel::has_refused(&self.findings.all[count_before..]) {

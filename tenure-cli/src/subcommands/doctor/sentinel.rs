@@ -1,15 +1,16 @@
 //! Checks Sentinels: how many there are, whether they agree on the master, and whether they can fail over.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use tenure::internals::{RedisValue, Server};
 
 use super::acl::{self, is_denied};
+use super::announced::{self, Announced, Announcer, Role};
 use super::finding::{Finding, Findings, Level};
 use super::server::{self, Skipped};
 use crate::shared::store::op_timeout;
 
-/// The fields with which one Sentinel describes the master.
+/// The fields with which one Sentinel describes the master, or a replica.
 type View = HashMap<String, String>;
 
 const NO_MASTER: &str = "Clients cannot learn from it where the master is.";
@@ -22,14 +23,23 @@ struct Answers {
     master: RedisValue,
     /// To `SENTINEL CKQUORUM`. It begins with `OK` if enough Sentinels are up for a failover.
     quorum: RedisValue,
+    /// To `SENTINEL REPLICAS`.
+    replicas: RedisValue,
 }
 
-/// Asks each Sentinel about the master of that name, and adds the findings.
+/// Asks each Sentinel about the master of that name, and adds the findings. `data` has the login for the master
+/// and its replicas.
 ///
 /// Returns the master's host and port according to most of them, or `None` if no Sentinel knows the master.
-pub(super) async fn check(sentinels: &[Server], master: &str, findings: &mut Findings) -> Option<(String, u16)> {
+pub(super) async fn check(
+    sentinels: &[Server],
+    master: &str,
+    data: &Server,
+    findings: &mut Findings,
+) -> Option<(String, u16)> {
     let mut views = Vec::new();
     let mut quorum_answers = Vec::new();
+    let mut replica_answers = Vec::new();
     for sentinel in sentinels {
         match ask(sentinel, master).await {
             Err(error) => {
@@ -49,6 +59,7 @@ pub(super) async fn check(sentinels: &[Server], master: &str, findings: &mut Fin
             }
             Ok(answers) => {
                 quorum_answers.push(answers.quorum);
+                replica_answers.push(answers.replicas);
                 views.push(server::pairs(&answers.master));
             }
         }
@@ -59,7 +70,42 @@ pub(super) async fn check(sentinels: &[Server], master: &str, findings: &mut Fin
     check_count(sentinels.len(), first_view, findings);
     check_failover(&sentinels[0], &quorum_answers, findings);
     check_down_after(first_view, findings);
-    check_agreement(&views, findings)
+    let master_address = check_agreement(&views, findings);
+    check_addresses(data, &views, &replica_answers, findings).await;
+    master_address
+}
+
+/// Checks each address that a Sentinel announces, as the master or as a replica.
+async fn check_addresses(data: &Server, masters: &[View], replica_answers: &[RedisValue], findings: &mut Findings) {
+    if replica_answers.iter().all(is_denied) {
+        let skipped = Skipped { command: "SENTINEL REPLICAS", is_denied: true, unchecked: "the replicas' addresses" };
+        skipped.report(Level::Note, "Locks work without it. The user is that of the Sentinels.", findings);
+    }
+
+    let replicas: Vec<View> = replica_answers.iter().flat_map(RedisValue::items).map(server::pairs).collect();
+    let mut by_address = BTreeMap::new();
+    for view in masters.iter().chain(&replicas) {
+        let Some((host, port)) = address(view) else { continue };
+        let first_mention = Announced { server: data.at(&host, port), role: role(view), known_ids: Vec::new() };
+        let announced = by_address.entry((host, port)).or_insert(first_mention);
+        announced.known_ids.extend(view.get("runid").filter(|id| !id.is_empty()).cloned());
+    }
+
+    let mut all: Vec<Announced> = by_address.into_values().collect();
+    all.sort_by_key(|announced| announced.role != Role::Master);
+    announced::check(Announcer::Sentinels, &all, findings).await;
+}
+
+fn role(view: &View) -> Role {
+    let has_flag = |flag: &str| view.get("flags").is_some_and(|flags| flags.split(',').any(|one| one == flag));
+    let is_never_promoted = view.get("slave-priority").is_some_and(|priority| priority == "0");
+    if has_flag("master") {
+        Role::Master
+    } else if has_flag("s_down") || is_never_promoted {
+        Role::IdleReplica
+    } else {
+        Role::Replica
+    }
 }
 
 /// Whether these findings of [`check`] say that a Sentinel has refused to name the master.
@@ -73,6 +119,7 @@ async fn ask(sentinel: &Server, master: &str) -> tenure::Result<Answers> {
         address: session.ask(&["SENTINEL", "GET-MASTER-ADDR-BY-NAME", master]).await?,
         master: session.ask(&["SENTINEL", "MASTER", master]).await?,
         quorum: session.ask(&["SENTINEL", "CKQUORUM", master]).await?,
+        replicas: session.ask(&["SENTINEL", "REPLICAS", master]).await?,
     })
 }
 
@@ -130,7 +177,7 @@ fn check_down_after(view: &View, findings: &mut Findings) {
     findings.note("down-after", found, why, &["sentinel down-after-milliseconds NAME 5000"]);
 }
 
-fn master_address(view: &View) -> Option<(String, u16)> {
+fn address(view: &View) -> Option<(String, u16)> {
     let host = view.get("ip")?.clone();
     let port = view.get("port")?.parse().ok()?;
     Some((host, port))
@@ -138,7 +185,7 @@ fn master_address(view: &View) -> Option<(String, u16)> {
 
 /// Checks that all Sentinels name the same master. Returns the address that most of them name.
 fn check_agreement(views: &[View], findings: &mut Findings) -> Option<(String, u16)> {
-    let addresses: Vec<(String, u16)> = views.iter().filter_map(master_address).collect();
+    let addresses: Vec<(String, u16)> = views.iter().filter_map(address).collect();
     let distinct: BTreeSet<&(String, u16)> = addresses.iter().collect();
     let shown: Vec<String> = distinct.iter().map(|(host, port)| format!("{host}:{port}")).collect();
     if distinct.len() > 1 {

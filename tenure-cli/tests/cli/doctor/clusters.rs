@@ -11,7 +11,7 @@ use crate::support::eventually;
 fn sentinels_that_agree_disagree_or_do_not_know_the_master() {
     let mut group = SentinelGroup::start();
     let said = doctor(&group.url());
-    for check in ["sentinels", "agreement", "down-after"] {
+    for check in ["sentinels", "agreement", "down-after", "address"] {
         said.is_fine(check);
     }
     said.is_fine("role");
@@ -56,10 +56,51 @@ fn sentinels_that_agree_disagree_or_do_not_know_the_master() {
 }
 
 #[test]
+fn each_address_that_sentinels_announce_is_tried_and_its_id_compared() {
+    let group = SentinelGroup::start();
+    let [master, first, second] = [0, 1, 2].map(|node| format!("127.0.0.1:{}", group.nodes[node].port()));
+    let stranger = Redis::start();
+    let other = format!("127.0.0.1:{}", stranger.port());
+    let closed = format!("127.0.0.1:{}", testkit::free_port());
+
+    let said = doctor(&format!("{}?address_map={first}={closed},{second}={other}", group.url()));
+    said.has("ok", "address", &format!("the master {master} answers with the announced id"));
+    said.has("warning", "address", &format!("the replica {first}, mapped to {closed}, cannot be used"));
+    said.has("warning", "address", &format!("the replica {second}, mapped to {other}, answers with the id"));
+    doctor(&format!("{}?address_map={master}={other}", group.url())).has("error", "address", "is announced with");
+
+    group.nodes[0].command(&["ACL", "SETUSER", "blind", "on", ">pw", "~*", "&*", "+@all", "-info"]);
+    let said = doctor(&group.url().replace("//", "//blind:pw@"));
+    assert!(said.has("note", "address", "does not tell its id")["why"].as_str().unwrap().contains("+info"));
+}
+
+#[test]
+fn each_name_that_a_cluster_announces_is_tried_and_its_id_compared() {
+    let cluster = Cluster::start();
+    for node in &cluster.nodes {
+        node.command(&["CONFIG", "SET", "cluster-announce-hostname", "nodes.invalid"]);
+        node.command(&["CONFIG", "SET", "cluster-preferred-endpoint-type", "hostname"]);
+    }
+    cluster.meet();
+    cluster.until("all know the names", |node| node.command(&["CLUSTER", "NODES"]).matches(".invalid").count() == 6);
+    let announced = |node: usize| format!("nodes.invalid:{}", cluster.nodes[node].port());
+    doctor(&cluster.url()).has("error", "address", &format!("address_map={}=HOST:PORT", announced(1)));
+
+    let url = format!("{}?address_map=nodes.invalid=127.0.0.1", cluster.url());
+    let said = doctor(&url);
+    said.is_fine("address");
+    said.is_fine("lock");
+    assert_eq!(said.findings.iter().filter(|one| one["check"] == "address").count(), 6);
+
+    let said = doctor(&format!("{url},{}=127.0.0.1:{}", announced(3), cluster.nodes[4].port()));
+    said.has("warning", "address", &format!("the id {}, but is announced with {}", cluster.id(4), cluster.id(3)));
+}
+
+#[test]
 fn a_cluster_with_all_slots_then_without_a_replica_then_without_a_master() {
     let mut cluster = Cluster::start();
     let said = doctor(&cluster.url());
-    for check in ["slots", "spares", "clock", "role"] {
+    for check in ["slots", "spares", "clock", "role", "address"] {
         said.is_fine(check);
     }
     said.has("warning", "replicas", "min-replicas-to-write is 0");
