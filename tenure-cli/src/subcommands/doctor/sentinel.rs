@@ -71,17 +71,17 @@ pub(super) async fn check(
     check_failover(&sentinels[0], &quorum_answers, findings);
     check_down_after(first_view, findings);
     let master_address = check_agreement(&views, findings);
+    if replica_answers.iter().all(is_denied) {
+        let unchecked = "the replicas' addresses";
+        let skipped = Skipped { server: &sentinels[0], command: "SENTINEL REPLICAS", is_denied: true, unchecked };
+        skipped.report(Level::Note, "Locks work without it. The user is that of the Sentinels.", findings);
+    }
     check_addresses(data, &views, &replica_answers, findings).await;
     master_address
 }
 
 /// Checks each address that a Sentinel announces, as the master or as a replica.
 async fn check_addresses(data: &Server, masters: &[View], replica_answers: &[RedisValue], findings: &mut Findings) {
-    if replica_answers.iter().all(is_denied) {
-        let skipped = Skipped { command: "SENTINEL REPLICAS", is_denied: true, unchecked: "the replicas' addresses" };
-        skipped.report(Level::Note, "Locks work without it. The user is that of the Sentinels.", findings);
-    }
-
     let replicas: Vec<View> = replica_answers.iter().flat_map(RedisValue::items).map(server::pairs).collect();
     let mut by_address = BTreeMap::new();
     for view in masters.iter().chain(&replicas) {
