@@ -18,6 +18,8 @@ use crate::record::Micros;
 const HEAD_START: Duration = Duration::from_millis(500);
 /// How long another machine may need to notice that an attempt has ended.
 const HANDOVER: Duration = Duration::from_millis(500);
+/// For how many attempts the backoff leaves time. A job with far more would never back off.
+const MOST_ATTEMPTS_RESERVED: u32 = 8;
 /// How many periods of a schedule are compared with a delay.
 const PERIODS_COMPARED: usize = 100;
 
@@ -77,7 +79,7 @@ impl Delay {
 /// backoff leaves them that time.
 fn time_until_last_attempt(run: &Record) -> Duration {
     let took = Duration::from_micros(run.ended.map_or(0, |ended| ended.saturating_sub(run.started)));
-    let attempts_between = run.attempts.saturating_sub(run.attempt + 1);
+    let attempts_between = run.attempts.saturating_sub(run.attempt + 1).min(MOST_ATTEMPTS_RESERVED);
     (took + HANDOVER).saturating_mul(attempts_between)
 }
 
