@@ -116,6 +116,12 @@ async fn a_cluster_is_used_through_forwarded_ports_also_after_a_failover() {
     hold(&store, "b", 1).await;
 
     let master = cluster.master_of(cluster.slot("a"));
+    let to_sibling = Link::to(cluster.nodes[(master + 1) % 3].port());
+    let mut wrong = entries.clone();
+    wrong[master] = format!("node{master}.invalid:{}=127.0.0.1:{}", cluster.nodes[master].port(), to_sibling.port());
+    let listing = async { Redis::connect(&format!("{seed}?address_map={}", wrong.join(","))).await?.scan().await };
+    assert_outage(&listing.await.unwrap_err(), &["address_map", "another node of the cluster"]);
+
     hold_and_waiter_survive(&format!("{seed}?address_map={}", entries.join(",")), async || {
         cluster::failing::until_replicated(&cluster, master).await;
         cluster.nodes[master].kill();

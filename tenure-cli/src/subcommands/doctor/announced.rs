@@ -80,12 +80,21 @@ fn report(announcer: Announcer, announced: &Announced, id: tenure::Result<Option
         None => format!("the {noun} {name}"),
     };
 
+    let is_mapped_and_needed = server.mapped_address().is_some() && *role != Role::IdleReplica;
+    let if_unchecked = if is_mapped_and_needed { Level::Warning } else { Level::Note };
+
     let id = match id {
         Ok(Some(id)) => id,
         Ok(None) => {
             let why =
                 format!("It may be another server than the announced one. The comparison needs {}.", announcer.needs());
-            return findings.note("address", format!("{subject} answers, but does not tell its id"), &why, &[]);
+            return findings.add(
+                if_unchecked,
+                "address",
+                format!("{subject} answers, but does not tell its id"),
+                &why,
+                &[],
+            );
         }
         // The error says what to do.
         Err(error) => return findings.add(level, "address", format!("{subject} cannot be used: {error}"), why, &[]),
@@ -93,7 +102,15 @@ fn report(announcer: Announcer, announced: &Announced, id: tenure::Result<Option
 
     let other_ids: Vec<&String> = known_ids.iter().filter(|known| **known != id).collect();
     if known_ids.is_empty() {
-        findings.ok("address", format!("{subject} answers; the Sentinels do not know its id yet"));
+        let why = "It may be another server than the announced one. The Sentinels learn its id within 10s of a \
+                   failover, if their auth-user has +info.";
+        findings.add(
+            if_unchecked,
+            "address",
+            format!("{subject} answers, but the Sentinels do not know its id"),
+            why,
+            &[],
+        );
     } else if other_ids.len() * 2 < known_ids.len() {
         findings.ok("address", format!("{subject} answers with the announced id"));
     } else {

@@ -250,8 +250,13 @@ impl Config {
 
     /// Where this single server is reached, if `address_map` has an entry for it.
     pub(super) fn mapped_address(&self) -> Option<Address> {
+        self.address_map.get(&self.announced_address()?)
+    }
+
+    /// The host and port of a single server, before the map.
+    pub(super) fn announced_address(&self) -> Option<Address> {
         let Topology::Server(ConnectionAddr::Tcp(host, port)) = &self.topology else { return None };
-        self.address_map.get(&Address { host: host.clone(), port: *port })
+        Some(Address { host: host.clone(), port: *port })
     }
 
     /// The address of the server.

@@ -26,6 +26,9 @@ const SECOND: Micros = 1_000_000;
 pub(crate) struct ServerRun {
     /// The server's `run_id`; empty if this user may not ask for it.
     id: String,
+    /// The id of its replication history, and of the one that it followed before a promotion.
+    pub(crate) history: Option<String>,
+    pub(crate) former_history: Option<String>,
     /// The server's clock.
     now: Micros,
     /// When the process started, rounded up to a second; `now` if this user may not ask.
@@ -103,6 +106,8 @@ impl ServerRun {
         let has_taken_over = may_have_been_replica(replication_info) && has_marker_of_other_run;
         Ok(Self {
             id,
+            history: field(replication_info, "master_replid"),
+            former_history: field(replication_info, "master_replid2"),
             now,
             started: now.saturating_sub(certain_uptime),
             is_durable: is_durable(persistence_info, fsync_settings),

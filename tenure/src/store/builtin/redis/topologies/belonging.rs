@@ -10,6 +10,7 @@ use std::sync::OnceLock;
 
 use redis::Value;
 
+use super::node_map;
 use crate::base::env::Env;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::join::join_all;
@@ -60,6 +61,7 @@ impl KnownCluster {
             return Ok(());
         }
 
+        check_mapped_to_itself(node, socket).await?;
         let answer = ids_at(node, socket).await;
         let Some(our_ids) = self.ids.lock().clone() else {
             // The client has no map yet, so it accepts any node that has answered with one.
@@ -103,12 +105,32 @@ impl KnownCluster {
     }
 }
 
+/// Refuses a mapped address that leads to another node of the cluster, whose locks a listing would show instead of the
+/// announced node's. A node that refuses the questions passes.
+async fn check_mapped_to_itself(node: &Config, socket: &Socket) -> Result<()> {
+    let (Some(announced), Some(mapped)) = (node.announced_address(), node.mapped_address()) else { return Ok(()) };
+    let questions = ["SLOTS", "MYID"].map(|question| redis::cmd("CLUSTER").arg(question).take());
+    let answers = socket.send(&questions).await.map_err(|error| errors::unreachable(node, error))?;
+    let [slots, Value::BulkString(id)] = &answers[..] else { return Ok(()) };
+
+    let ranges = node_map::ranges(slots, &announced.host).unwrap_or_default();
+    if !node_map::has_other_node_at(&ranges, &announced, &String::from_utf8_lossy(id)) {
+        return Ok(());
+    }
+    let message = format!(
+        "address_map leads {announced} to {mapped}, which is another node of the cluster. Correct the map: `tenure doctor` lists \
+         the nodes"
+    );
+    Err(Error::new(ErrorKind::Unavailable, message))
+}
+
 /// The error for a node that has left the cluster. Waiting helps, because a replica may take over the node's slots.
 fn rejected_node_error(node: &Config, problem: &str) -> Error {
-    let message = format!(
-        "Redis at {} is not used: it {problem}, and would grant the same locks. Stop it, or add it to the cluster again",
-        node.server
-    );
+    let fix = match node.mapped_address() {
+        Some(mapped) => format!("Check address_map, which leads that address to {mapped}"),
+        None => "Stop it, or add it to the cluster again".to_owned(),
+    };
+    let message = format!("Redis at {} is not used: it {problem}, and would grant the same locks. {fix}", node.server);
     Error::new(ErrorKind::Unavailable, message)
 }
 

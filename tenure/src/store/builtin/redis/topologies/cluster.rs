@@ -224,7 +224,9 @@ impl Cluster {
         }
 
         self.refresh_map();
-        let message = format!("no node of the cluster has the slot of {key:?} now. Try again, and see CLUSTER INFO");
+        let message = format!(
+            "no node of the cluster has the slot of {key:?} now. Try again, and see CLUSTER INFO and `tenure doctor`"
+        );
         Err(Error::new(ErrorKind::Unavailable, message))
     }
 

@@ -97,6 +97,13 @@ pub(super) fn correct_addresses(newest: &mut NodeMap<'_>, maps: &[NodeMap<'_>], 
     }
 }
 
+/// Whether the ranges name only other nodes than the one with that id at the address.
+pub(super) fn has_other_node_at(ranges: &[Range], address: &Address, id: &str) -> bool {
+    let there = nodes_of(ranges).into_iter().filter(|node| node.address == *address);
+    let ids: Vec<String> = there.filter_map(|node| node.id).collect();
+    !ids.is_empty() && ids.iter().all(|other| other != id)
+}
+
 /// Refuses nodes of separate clusters, each of which would grant the same lock. Their maps have no node in common.
 pub(super) fn check_one_cluster(maps: &[NodeMap<'_>]) -> Result<()> {
     // We only compare maps that cover all slots and have ids. While a cluster is being created, each node knows only

@@ -12,15 +12,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tracing::Level;
 
 use crate::base::env;
-use crate::base::error::{Error, ErrorKind};
+use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::sync::Mutex;
 use crate::store::builtin::redis::address_map::AddressMap;
+use crate::store::builtin::redis::connection::data_loss::ServerRun;
 use crate::store::builtin::redis::url::Address;
 
 pub(super) struct RunIdCheck {
     address_map: Arc<AddressMap>,
     sentinel_count: usize,
     passed: Mutex<BTreeSet<Address>>,
+    /// The replication history of the last master that was used.
+    last_history: Mutex<Option<String>>,
     has_warned: AtomicBool,
 }
 
@@ -35,7 +38,13 @@ pub(super) enum Verdict {
 
 impl RunIdCheck {
     pub(super) fn new(address_map: Arc<AddressMap>, sentinel_count: usize) -> Self {
-        Self { address_map, sentinel_count, passed: Mutex::default(), has_warned: AtomicBool::new(false) }
+        Self {
+            address_map,
+            sentinel_count,
+            passed: Mutex::default(),
+            last_history: Mutex::default(),
+            has_warned: AtomicBool::new(false),
+        }
     }
 
     /// Compares the id of the server at `address` with the ids that Sentinels know for that address.
@@ -45,7 +54,6 @@ impl RunIdCheck {
             return Verdict::Trusted;
         }
         if server_id.is_empty() {
-            self.warn_once(address);
             return Verdict::Unknown;
         }
 
@@ -59,6 +67,24 @@ impl RunIdCheck {
             Some(other_id) => Verdict::Contradicted(other_id.clone()),
             None => Verdict::Unknown,
         }
+    }
+
+    pub(super) fn remember_as_master(&self, server: &ServerRun) {
+        self.last_history.lock().clone_from(&server.history);
+    }
+
+    /// Checks a new master whose id the Sentinels have not read yet. A wrong entry for a replica only shows now, so a
+    /// mapped one has to wait for them, unless it has replicated our last master.
+    pub(super) fn check_successor(&self, address: &Address, server: &ServerRun) -> Result<()> {
+        let Some(mapped) = self.address_map.get(address) else { return Ok(()) };
+        if server.former_history.is_some() && server.former_history == *self.last_history.lock() {
+            return Ok(());
+        }
+        let message = format!(
+            "Redis at {mapped} is not used yet: the Sentinels know no run id for their new master {address}, so address_map \
+             cannot be checked. They learn it within 10s, if their auth-user has +info"
+        );
+        Err(Error::new(ErrorKind::Unavailable, message))
     }
 
     /// The error for a contradiction. It is transient, because the master may only have restarted.
@@ -79,12 +105,13 @@ impl RunIdCheck {
         Error::new(ErrorKind::Unavailable, message)
     }
 
-    fn warn_once(&self, address: &Address) {
+    /// Says that `who` cannot read the id.
+    pub(super) fn warn_once(&self, address: &Address, who: &str) {
         if self.has_warned.swap(true, Ordering::Relaxed) {
             return;
         }
         let warning = format!(
-            "Redis at {address} does not tell its run id, so it may be another server than the Sentinels mean. Grant this user +info"
+            "the run id of Redis at {address} is unknown, so it may be another server than the Sentinels mean. Check that {who} has +info"
         );
         env::log(Level::WARN, move || tracing::warn!("{warning}"));
     }

@@ -27,6 +27,7 @@ use crate::base::env::Env;
 use crate::base::error::{Cause, Error, ErrorKind, Result};
 use crate::base::join::join_all;
 use crate::base::sync::Mutex;
+use crate::store::builtin::redis::connection::data_loss::ServerRun;
 use crate::store::builtin::redis::connection::dial;
 use crate::store::builtin::redis::connection::socket::{Event, OnEvent, Socket};
 use crate::store::builtin::redis::errors;
@@ -52,6 +53,8 @@ pub(super) struct Named {
     pub(super) address: Address,
     /// For a master, the run id of each Sentinel that has voted for it and knows one.
     run_ids: Vec<String>,
+    /// A failover has made it master, so the Sentinels can read run ids.
+    is_promoted: bool,
 }
 
 struct Sentinel {
@@ -115,25 +118,35 @@ impl Sentinels {
             answers.push(answer);
             let votes = answers.iter().map(|answer| &answer.vote);
             if let Some(address) = majority_address(self.all.len(), votes.clone()) {
-                return Ok(Named { address: address.clone(), run_ids: run_ids_for(address, votes) });
+                let is_promoted = votes.clone().flatten().any(|vote| vote.address == *address && vote.epoch > 0);
+                return Ok(Named { address: address.clone(), run_ids: run_ids_for(address, votes), is_promoted });
             }
         }
         Err(self.no_majority_error(&answers))
     }
 
-    /// Checks that the server with that run id is the master that the Sentinels mean; see `run_ids.rs`.
-    pub(super) async fn check_run_id(&self, master: &Named, run_id: &str) -> Result<()> {
-        let Named { address, run_ids } = master;
-        let Verdict::Contradicted(known_id) = self.run_id_check.compare(address, run_id, run_ids) else {
-            return Ok(());
-        };
-
-        // So far only the fastest Sentinels have answered. One of them may be cut off from the master, with a stale id.
-        let votes = self.votes_of_all().await;
-        match self.run_id_check.compare(address, run_id, &run_ids_for(address, votes.iter())) {
-            Verdict::Trusted => Ok(()),
-            _ => Err(self.run_id_check.mismatch_error(address, run_id, &known_id)),
+    /// Checks that the server is the master that the Sentinels mean; see `run_ids.rs`.
+    pub(super) async fn check_run_id(&self, master: &Named, server: &ServerRun) -> Result<()> {
+        let Named { address, run_ids, is_promoted } = master;
+        let check = &self.run_id_check;
+        match check.compare(address, server.id(), run_ids) {
+            Verdict::Trusted => {}
+            Verdict::Unknown if server.id().is_empty() => check.warn_once(address, "this user"),
+            Verdict::Unknown if !run_ids.is_empty() => {}
+            Verdict::Unknown if *is_promoted => check.check_successor(address, server)?,
+            Verdict::Unknown => check.warn_once(address, "the Sentinels' auth-user"),
+            Verdict::Contradicted(known_id) => {
+                // So far only the fastest Sentinels have answered. One of them may be cut off from the master, with a
+                // stale id.
+                let votes = self.votes_of_all().await;
+                let verdict = check.compare(address, server.id(), &run_ids_for(address, votes.iter()));
+                if !matches!(verdict, Verdict::Trusted) {
+                    return Err(check.mismatch_error(address, server.id(), &known_id));
+                }
+            }
         }
+        check.remember_as_master(server);
+        Ok(())
     }
 
     /// The error if all Sentinels were asked, and no majority agrees.
@@ -169,7 +182,7 @@ impl Sentinels {
     pub(super) async fn reader(&self) -> Result<Named> {
         let mut readers = self.readers().await?;
         let random_index = self.env.random_bits() as usize % readers.len();
-        Ok(Named { address: readers.swap_remove(random_index), run_ids: Vec::new() })
+        Ok(Named { address: readers.swap_remove(random_index), run_ids: Vec::new(), is_promoted: false })
     }
 
     /// The replicas that are fit to read from, or else the master. One Sentinel is enough to name a replica, as reads

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::belonging::KnownCluster;
 use super::sentinel::{Named, Sentinels};
 use crate::base::error::Result;
+use crate::store::builtin::redis::connection::data_loss::ServerRun;
 use crate::store::builtin::redis::connection::role::Identity;
 use crate::store::builtin::redis::errors;
 use crate::store::builtin::redis::url::{Address, Config};
@@ -32,8 +33,8 @@ impl Target {
     }
 
     /// Checks that the master's address has led to the server that the Sentinels mean.
-    pub(super) async fn check_run_id(&self, named: &Named, run_id: &str) -> Result<()> {
-        if let Self::Master(sentinels) = self { sentinels.check_run_id(named, run_id).await } else { Ok(()) }
+    pub(super) async fn check_run_id(&self, named: &Named, run: &ServerRun) -> Result<()> {
+        if let Self::Master(sentinels) = self { sentinels.check_run_id(named, run).await } else { Ok(()) }
     }
 
     /// Checks that the master which the Sentinels name considers itself a master. During a failover, the server and the

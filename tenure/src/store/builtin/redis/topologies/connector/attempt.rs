@@ -83,7 +83,8 @@ impl SessionAttempt {
             // The server tells its role when we connect. `Role::new` below needs to know how old that answer is.
             let asked_at = self.env.now();
             let (socket, identity) = dial::connect(&config, &self.env, on_event).await?;
-            identity.check_can_store_locks(&config.server)?;
+            let reached = config.mapped_address().map_or_else(|| config.server.clone(), |mapped| mapped.to_string());
+            identity.check_can_store_locks(&reached)?;
 
             let mut questions = vec![Role::read_only_question()];
             questions.extend(ServerRun::questions(self.marker_key.as_deref()));
@@ -101,7 +102,7 @@ impl SessionAttempt {
 
             let role = Mutex::new(Role::new(&identity, read_only_setting, asked_at));
             if let Some(named) = named_by_sentinels {
-                self.target.check_run_id(&named, run.id()).await?;
+                self.target.check_run_id(&named, &run).await?;
                 self.target.check_role(&self.config, &named.address, &identity)?;
                 self.watch_for_failover(named.address, run.id().to_owned(), &has_ended);
             }
