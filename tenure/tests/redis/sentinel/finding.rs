@@ -144,17 +144,20 @@ async fn a_run_id_that_the_sentinels_learn_late_is_compared_then() {
 #[tokio::test]
 async fn a_mapped_master_without_a_known_run_id_is_only_used_if_it_has_replicated_the_last_one() {
     let (old, promoted, stranger) = (testkit::Redis::start(), testkit::Redis::start(), testkit::Redis::start());
-    old.command(&["CONFIG", "SET", "repl-diskless-sync-delay", "0"]);
-    promoted.command(&["REPLICAOF", "127.0.0.1", &old.port().to_string()]);
-    until("it replicates", async || promoted.command(&["INFO", "replication"]).contains("link_status:up")).await;
-
     let (sentinel, answers) = sentinel(Answers { run_id: run_id(&old).leak(), ..Answers::new(old.port(), 0) });
     let announced = testkit::free_port();
     let mapped_to = |server: &testkit::Redis| {
         format!("{}?address_map=127.0.0.1:{announced}=127.0.0.1:{}", url(&[&sentinel]), server.port())
     };
-    let right = connect(&mapped_to(&promoted)).await;
-    let wrong = [connect(&mapped_to(&stranger)).await, connect(&mapped_to(&old)).await];
+    let early = [connect(&mapped_to(&promoted)).await, connect(&mapped_to(&stranger)).await];
+
+    old.command(&["CONFIG", "SET", "repl-diskless-sync-delay", "0"]);
+    promoted.command(&["REPLICAOF", "127.0.0.1", &old.port().to_string()]);
+    until("it replicates", async || promoted.command(&["INFO", "replication"]).contains("link_status:up")).await;
+
+    let [early_right, early_wrong] = early;
+    let right = [early_right, connect(&mapped_to(&promoted)).await];
+    let wrong = [early_wrong, connect(&mapped_to(&stranger)).await, connect(&mapped_to(&old)).await];
 
     promoted.command(&["REPLICAOF", "NO", "ONE"]);
     *answers.lock().unwrap() = Answers::new(announced, 1);
@@ -165,7 +168,9 @@ async fn a_mapped_master_without_a_known_run_id_is_only_used_if_it_has_replicate
         .await;
     }
     drop(old);
-    retry(async || right.ping().await).await;
+    for store in right {
+        retry(async || store.ping().await).await;
+    }
     assert!(refusal(&mapped_to(&promoted)).await.to_string().contains("know no run id"));
 
     answers.lock().unwrap().run_id = run_id(&promoted).leak();

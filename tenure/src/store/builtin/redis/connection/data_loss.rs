@@ -26,9 +26,10 @@ const SECOND: Micros = 1_000_000;
 pub(crate) struct ServerRun {
     /// The server's `run_id`; empty if this user may not ask for it.
     id: String,
-    /// The id of its replication history, and of the one that it followed before a promotion.
-    pub(crate) history: Option<String>,
-    pub(crate) former_history: Option<String>,
+    /// The id of its replication history. `None` before its first replica has attached, which changes the id.
+    history: Option<String>,
+    /// The id of the history that it followed before a promotion.
+    former_history: Option<String>,
     /// The server's clock.
     now: Micros,
     /// When the process started, rounded up to a second; `now` if this user may not ask.
@@ -104,10 +105,12 @@ impl ServerRun {
         // in a failover.
         let has_marker_of_other_run = marker.as_ref().is_some_and(|marker| marker.run_id != id);
         let has_taken_over = may_have_been_replica(replication_info) && has_marker_of_other_run;
+        let has_history = field(replication_info, "repl_backlog_active").is_some_and(|active| active == "1");
         Ok(Self {
             id,
-            history: field(replication_info, "master_replid"),
-            former_history: field(replication_info, "master_replid2"),
+            history: field(replication_info, "master_replid").filter(|_| has_history),
+            former_history: field(replication_info, "master_replid2")
+                .filter(|_| may_have_been_replica(replication_info)),
             now,
             started: now.saturating_sub(certain_uptime),
             is_durable: is_durable(persistence_info, fsync_settings),
@@ -162,6 +165,11 @@ impl ServerRun {
     /// The server's `run_id`; empty if this user may not ask for it.
     pub(crate) fn id(&self) -> &str {
         &self.id
+    }
+
+    /// Whether this server was a replica of `master`, or of any master if that one's history is unknown.
+    pub(crate) fn may_have_replicated(&self, master: &Self) -> bool {
+        self.former_history.is_some() && (master.history.is_none() || master.history == self.former_history)
     }
 
     pub(crate) fn is_same_as(&self, other: &Self) -> bool {

@@ -22,8 +22,7 @@ pub(super) struct RunIdCheck {
     address_map: Arc<AddressMap>,
     sentinel_count: usize,
     passed: Mutex<BTreeSet<Address>>,
-    /// The replication history of the last master that was used.
-    last_history: Mutex<Option<String>>,
+    last_master: Mutex<Option<ServerRun>>,
     has_warned: AtomicBool,
 }
 
@@ -42,7 +41,7 @@ impl RunIdCheck {
             address_map,
             sentinel_count,
             passed: Mutex::default(),
-            last_history: Mutex::default(),
+            last_master: Mutex::default(),
             has_warned: AtomicBool::new(false),
         }
     }
@@ -70,14 +69,14 @@ impl RunIdCheck {
     }
 
     pub(super) fn remember_as_master(&self, server: &ServerRun) {
-        self.last_history.lock().clone_from(&server.history);
+        *self.last_master.lock() = Some(server.clone());
     }
 
     /// Checks a new master whose id the Sentinels have not read yet. A wrong entry for a replica only shows now, so a
     /// mapped one has to wait for them, unless it has replicated our last master.
     pub(super) fn check_successor(&self, address: &Address, server: &ServerRun) -> Result<()> {
         let Some(mapped) = self.address_map.get(address) else { return Ok(()) };
-        if server.former_history.is_some() && server.former_history == *self.last_history.lock() {
+        if self.last_master.lock().as_ref().is_some_and(|last| server.may_have_replicated(last)) {
             return Ok(());
         }
         let message = format!(
