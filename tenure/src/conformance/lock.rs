@@ -16,8 +16,8 @@ use crate::base::key::Key;
 use crate::record::{Acquire, Micros, Op, Outcome, Owner, Permits, Release, Renew, Reply, RequestId, Role, micros};
 use crate::store::{Snapshot, Store};
 
-/// Longer than any check takes.
-pub(super) const LONG: Duration = Duration::from_secs(30);
+/// Longer than any check takes, also on a machine that is overloaded.
+pub(super) const LONG: Duration = Duration::from_secs(1200);
 /// A check fails if one of its waits takes this long. It is shorter than [`LONG`], so that no wait ends only because a
 /// request has expired.
 pub(super) const HANG_LIMIT: Duration = Duration::from_secs(25);

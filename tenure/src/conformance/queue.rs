@@ -253,7 +253,7 @@ where
 {
     // These times are so long that neither an expiry nor a timeout can end a scenario.
     let new_client =
-        |store| Client::builder(store).ttl(2 * LONG).op_timeout(LONG).build().expect("the options are valid");
+        |store| Client::builder(store).ttl(2 * LONG).op_timeout(2 * HANG_LIMIT).build().expect("the options are valid");
     let ours = new_client(subject.open().await);
     let theirs = new_client(subject.open().await);
 

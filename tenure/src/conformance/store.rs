@@ -10,7 +10,9 @@ use futures_util::{StreamExt, future::select, stream::FuturesUnordered};
 
 use super::Subject;
 use super::grants::odd_names;
-use super::lock::{Expiry, LONG, Lock, Requests, SHORT, With, mutex, new_id, new_key, permits_out_of, wait_until};
+use super::lock::{
+    Expiry, HANG_LIMIT, LONG, Lock, Requests, SHORT, With, mutex, new_id, new_key, permits_out_of, wait_until,
+};
 use crate::base::env::{Env, Moment, spawn};
 use crate::base::key::Key;
 use crate::record::{Acquire, Micros, Op, Outcome, Owner, Refusal, Release, Role, micros};
@@ -327,7 +329,7 @@ async fn acquire_often(lock: Lock, contest: Contest, observed: Arc<Observed>) {
             // A task may wait for long while others get the lock. The check only fails if no task gets it.
             let last_grant_at = Moment(observed.last_grant_at.load(SeqCst));
             let without_progress_since = begun.max(last_grant_at);
-            assert!(env.now() - without_progress_since < LONG, "nobody got the lock for {LONG:?}");
+            assert!(env.now() - without_progress_since < HANG_LIMIT, "nobody got the lock for {HANG_LIMIT:?}");
             env.timeout(pause, watch.next()).await;
         };
 

@@ -168,12 +168,13 @@ async fn only_locks_in_postgres_can_be_verified() {
 async fn no_update_is_lost_wherever_a_task_pauses() {
     let server = server();
     server.psql("CREATE TABLE number (value int NOT NULL); INSERT INTO number VALUES (0)");
-    let commits = Arc::new(AtomicI32::new(0));
+    let [commits, lost_before_verify, expired_before_commit] = [0; 3].map(|zero| Arc::new(AtomicI32::new(zero)));
     let mut tasks = Vec::new();
     let mut seeds =
         StdRng::seed_from_u64(std::env::var("TENURE_SEED").map_or(0, |seed| seed.parse().expect("a seed is a number")));
     for _ in 0..6 {
         let (client, mut database, commits) = (client(&server).await, database(&server).await, commits.clone());
+        let (lost_before_verify, expired_before_commit) = (lost_before_verify.clone(), expired_before_commit.clone());
         let mut random = StdRng::from_rng(&mut seeds);
         tasks.push(tokio::spawn(async move {
             let mut pause = || sleep(ms(if random.random_ratio(1, 3) { random.random_range(0..2 * TTL) } else { 0 }));
@@ -183,13 +184,17 @@ async fn no_update_is_lost_wherever_a_task_pauses() {
                 let mut transaction = database.transaction().await.unwrap();
                 match guard.verify(&mut transaction).await {
                     Ok(()) => {}
-                    Err(error) if error.is_lost() => continue,
+                    Err(error) if error.is_lost() => {
+                        lost_before_verify.fetch_add(1, Relaxed);
+                        continue;
+                    }
                     Err(error) => panic!("{error}"),
                 }
                 let value: i32 = transaction.query_one("SELECT value FROM number", &[]).await.unwrap().get(0);
                 pause().await;
                 transaction.execute("UPDATE number SET value = $1", &[&(value + 1)]).await.unwrap();
                 pause().await;
+                expired_before_commit.fetch_add(i32::from(!guard.is_held()), Relaxed);
                 transaction.commit().await.unwrap();
                 commits.fetch_add(1, Relaxed);
                 pause().await;
@@ -201,6 +206,8 @@ async fn no_update_is_lost_wherever_a_task_pauses() {
     }
     let commits = commits.load(Relaxed);
     assert_eq!(server.psql("SELECT value FROM number"), commits.to_string());
+    assert!(lost_before_verify.load(Relaxed) > 0, "no lock was lost, so the test shows nothing");
+    assert!(expired_before_commit.load(Relaxed) > 0, "no transaction has outlived its lock");
 }
 
 #[tokio::test]
