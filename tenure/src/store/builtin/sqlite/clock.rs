@@ -73,10 +73,12 @@ impl Clock {
         let seen = "?2";
         let insert = format!("INSERT OR IGNORE INTO clock SELECT {name}, {offset}, {seen} FROM clock");
 
+        // We read this first. Otherwise a pause between the readings would set the clock back.
+        let since_start = self.since_start();
         // If a restore has removed our row, this clock is running already. It may be ahead of the wall clock, and must
         // not go back. With `OFFSET_NOT_LOADED`, it is never ahead.
         let present = self.env.wall().max(self.now());
-        connection.execute(&insert, params![self.name, present as i64, self.since_start() as i64])?;
+        connection.execute(&insert, params![self.name, present as i64, since_start as i64])?;
         Ok(())
     }
 
