@@ -33,8 +33,8 @@ pub(super) struct Delay {
     first_sight: Mutex<Option<Sight>>,
 }
 
-/// What was left of a delay when this process first saw its failure. A clock that is behind that of the failure would
-/// lengthen the delay, so the rest is measured here.
+/// The remaining delay when this process first read a failed attempt. From then on, the monotonic clock measures it,
+/// because a wall clock that is behind the failed machine's would lengthen the delay.
 #[derive(Clone, Copy, Debug)]
 struct Sight {
     step: u128,
@@ -59,8 +59,8 @@ impl Delay {
         delay.saturating_add(HEAD_START.min(time_left.saturating_sub(delay) / 4))
     }
 
-    /// What is left of the delay after `run`, the latest attempt of `state`. Without an end, the attempt counts from
-    /// its start. Its slot can begin no attempt after `last_start`.
+    /// Returns the remaining delay after `run`, the latest attempt in `state`. The delay after an interrupted attempt
+    /// counts from its start. `last_start` is the latest time at which the slot can begin an attempt.
     pub(super) fn remaining(&self, state: &State, run: &Record, clock: &Clock, last_start: Micros) -> Duration {
         let now = clock.moment();
         let mut first_sight = self.first_sight.lock();

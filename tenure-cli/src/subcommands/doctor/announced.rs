@@ -44,7 +44,7 @@ impl Announcer {
         })
     }
 
-    /// What a server needs to tell its id.
+    /// The permission or mode without which a server does not report its id.
     fn needs(self) -> &'static str {
         match self {
             Self::Sentinels => "+info",

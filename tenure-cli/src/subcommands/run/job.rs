@@ -48,7 +48,7 @@ enum ChosenBy {
     Us { started: SystemTime },
 }
 
-/// What the holder of the job's lock may do.
+/// The result of trying to begin an attempt under the job's lock.
 #[expect(clippy::large_enum_variant, reason = "a run has only a few of them")]
 pub(super) enum Turn<'a> {
     Begun(Attempt<'a>),

@@ -31,7 +31,7 @@ pub(super) enum Origin<'a> {
 }
 
 impl<'a> Origin<'a> {
-    /// What the program's own participant knows from a record.
+    /// Reads the recorded search path for a participant that the program has built itself.
     pub(super) fn of(site: &'a Site) -> Self {
         match &site.schemas {
             Some(schemas) => Self::Recorded { schemas, setting: site.search_path.as_deref(), trusts_own_setting: true },

@@ -223,7 +223,7 @@ impl<'a> Slot<'a> {
         self.at + allowed.as_micros() as Micros
     }
 
-    /// What is left of the delay before the attempt `next`. `None` if no delay applies to it.
+    /// Returns the remaining delay before the attempt `next`. `None` if no delay applies to it.
     pub(super) fn delay_before(&self, next: &NextAttempt, state: &State) -> Option<Duration> {
         let follows_failure = next.attempt > 1 && next.retries == 0;
         let is_asked_for = state.retry || state.has_trigger_at(self.clock.now());

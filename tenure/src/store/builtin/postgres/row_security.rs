@@ -22,7 +22,7 @@ struct Barred {
     policy: String,
 }
 
-/// What the store is about to do.
+/// The kind of operation that row-level security must allow.
 #[derive(Clone, Copy)]
 pub(super) enum Access {
     ReadLocks,

@@ -45,7 +45,7 @@ pub(crate) struct Config {
     pub(super) server: String,
     pub(super) topology: Topology,
     pub(super) address_map: Arc<AddressMap>,
-    /// Who has announced the address of this single server, as messages say it. `None` if the URL names the address.
+    /// The source of this server's address for error messages, such as "the Sentinels". `None` if it is the URL.
     pub(super) announced_by: Option<&'static str>,
     pub(super) tls: Option<Tls>,
     /// User, password and database at the servers that store the locks.
