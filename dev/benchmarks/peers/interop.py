@@ -1,74 +1,78 @@
 """Checks that tenure and other lock libraries exclude each other on one key. See docs/migrate.md.
 
-Each library's process and one of tenure take turns on one lock, and no two holds may overlap. Then each is killed while it holds
-locks, and the other one gets them when their time has passed.
+Each library's process and one of tenure take turns on one lock, and no two holds may overlap. Then each is killed while
+it holds locks, and the other one gets them when their time has passed.
 """
 
+import itertools
 import sys
 import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 
-from libraries import build
-from workers import Redis, Worker
+import servers
+from libraries import Peer, build
+from runs import holds_of
+from workers import Order, Worker, new_keys
 
-LIBRARIES = ["redsync:5", "redislock:5", "redlock:5", "redis-py:5", "rslock:5"]
-TTL = 1_000
-
-
-def take_turns(redis, other):
-    """Returns how often each of the two processes held the lock."""
-    scenario = {"tasks": 2, "seconds": 3, "shared": 1, "hold": 2, "away": 5, "ttl": 5_000}
-    workers = [Worker(redis, peer, scenario, 0, NAMES="plain") for peer in ("tenure", other)]
-    try:
-        for worker in workers:
-            worker.read()
-        for worker in workers:
-            worker.go()
-        results = [worker.read()["holds"] for worker in workers]
-    finally:
-        for worker in workers:
-            worker.end()
-    holds = sorted((granted, releasing) for holds in results for _, granted, releasing in holds)
-    for (_, releasing), (granted, _) in zip(holds, holds[1:]):
-        assert releasing <= granted, f"tenure and {other} held the lock at the same time"
-    return [len(holds) for holds in results]
+LIBRARIES = ["redsync", "redislock", "redlock", "redis-py", "rslock"]
+TENURE = Peer("tenure", "plain")
+TURNS_TTL_MS = 5_000
+CRASH_TTL_MS = 1_000
 
 
-def crash(redis, holder, waiter):
-    """Kills a process that holds four locks. Returns the shortest and the longest time until the other one has them, in ms."""
-    workers = [Worker(redis, peer, {"tasks": 4, "ttl": TTL}, 0, MODE="crash", NAMES="plain") for peer in (holder, waiter)]
-    try:
-        for worker in workers:
-            worker.read()
-        workers[0].go()
-        held = workers[0].read()
-        workers[1].go()
+@contextmanager
+def connected(peer: Peer, port: int, ttl_ms: int) -> Iterator[Worker]:
+    with closing(Worker(peer.library)) as worker:
+        worker.send(peer, port, Order(new_keys(1)), ttl_ms)
+        worker.read()
+        yield worker
+
+
+def take_turns(port: int, other: Peer) -> None:
+    (key,) = new_keys(1)
+    order = Order([key, key], run_ms=3_000, hold_ms=2, away_ms=5)
+    with connected(TENURE, port, TURNS_TTL_MS) as our_worker, connected(other, port, TURNS_TTL_MS) as their_worker:
+        our_worker.send(TENURE, port, order, TURNS_TTL_MS)
+        their_worker.send(other, port, order, TURNS_TTL_MS)
+        reports = [our_worker.read(), their_worker.read()]
+
+    for earlier, later in itertools.pairwise(holds_of(reports)):
+        assert earlier.releasing <= later.granted, f"tenure and {other.library} held the lock at the same time"
+    ours, theirs = (len(holds_of([report])) for report in reports)
+    assert ours and theirs, f"tenure held the lock {ours} times, and {other.library} {theirs} times"
+    print(f"{other.library}: no two of {ours} + {theirs} holds overlapped", flush=True)
+
+
+def crash(port: int, holder: Peer, waiter: Peer) -> None:
+    """Kills a process that holds four locks, for which another one waits."""
+    order = Order(new_keys(4), keep=True)
+    with connected(holder, port, CRASH_TTL_MS) as holding, connected(waiter, port, CRASH_TTL_MS) as waiting:
+        holding.send(holder, port, order, CRASH_TTL_MS)
+        held = holding.read()["granted"]
+        waiting.send(waiter, port, order, CRASH_TTL_MS)
         time.sleep(0.1)
-        workers[0].process.kill()
-        times = [(after - before) / 1e6 for before, after in zip(held, workers[1].read())]
-    finally:
-        for worker in workers:
-            worker.end()
+        holding.process.kill()
+        taken = waiting.read()["granted"]
+
+    times = [(after - before) / 1e6 for before, after in zip(held, taken)]
+    span = f"{min(times):.0f} to {max(times):.0f} ms"
+    outcome = f"{holder.library} was killed: {waiter.library} had its locks {span} after their grants"
     # Redis counts in milliseconds, from a little before the holder knew of its grant.
-    assert min(times) > TTL - 100, f"{waiter} got a lock of {holder} after {min(times):.0f} ms, and its ttl is {TTL} ms"
-    return min(times), max(times)
+    assert min(times) > CRASH_TTL_MS - 100, f"{outcome}, and their ttl is {CRASH_TTL_MS} ms"
+    print(f"  {outcome}", flush=True)
 
 
-def main():
-    chosen = [library for library in LIBRARIES if library.partition(":")[0] in sys.argv[1:]] or LIBRARIES
-    build({"tenure", *(library.partition(":")[0] for library in chosen)})
-    redis = Redis()
-    try:
+def main() -> None:
+    chosen = [library for library in LIBRARIES if library in sys.argv[1:]] or LIBRARIES
+    build({"tenure", *chosen})
+    with servers.redis() as redis:
         for library in chosen:
-            name = library.partition(":")[0]
-            ours, theirs = take_turns(redis, library)
-            assert ours and theirs, f"tenure held the lock {ours} times, and {name} {theirs} times"
-            print(f"{name}: no two of {ours} + {theirs} holds overlapped", flush=True)
-            for holder, waiter in ((library, "tenure"), ("tenure", library)):
-                least, most = crash(redis, holder, waiter)
-                name_of = lambda peer: peer.partition(":")[0]
-                print(f"  {name_of(holder)} was killed: {name_of(waiter)} had its locks {least:.0f} to {most:.0f} ms after their grants", flush=True)
-    finally:
-        redis.end()
+            other = Peer(library, poll_ms=5)
+            take_turns(redis.port, other)
+            crash(redis.port, holder=other, waiter=TENURE)
+            crash(redis.port, holder=TENURE, waiter=other)
 
 
-main()
+if __name__ == "__main__":
+    main()

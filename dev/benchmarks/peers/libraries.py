@@ -10,29 +10,35 @@ from typing import NamedTuple
 
 HERE = Path(__file__).parent
 BUILD = Path(os.environ["BUILD"])
+RELAY = f"{BUILD.parent}/release/relay"
 
 
 class Language(NamedTuple):
     manifest: str  # the file that has the versions of the libraries
-    tools: dict  # the Debian package of each program that the build needs
-    build: list  # commands, which run in a copy of the language's folder, so that their output stays out of the sources
-    worker: list
+    tools: dict[str, str]  # the Debian package of each program that the build needs
+    build: list[str]  # commands, which run in a copy of the language's folder, to keep their output out of the sources
+    worker: list[str]
 
 
-# BUILD is a folder in cargo's target folder. `cargo xtask` has already installed Python's packages, which this program needs too.
+# BUILD is a folder in cargo's target folder. `cargo xtask` has already installed Python's packages.
 LANGUAGES = {
     "Rust": Language(
-        "rust/Cargo.toml", {}, [f"cargo build --release --target-dir {BUILD.parent} --manifest-path {HERE}/rust/Cargo.toml"],
+        "rust/Cargo.toml",
+        {},
+        [f"cargo build --release --target-dir {BUILD.parent} --manifest-path {HERE}/rust/Cargo.toml"],
         [f"{BUILD.parent}/release/peers"],
     ),
     "Go": Language("go/go.mod", {"go": "golang"}, ["go build -mod=mod -o worker ."], [f"{BUILD}/go/worker"]),
     "Java": Language(
-        "java/pom.xml", {"javac": "default-jdk-headless", "mvn": "maven"},
+        "java/pom.xml",
+        {"javac": "default-jdk-headless", "mvn": "maven"},
         ["mvn -q -B dependency:copy-dependencies -DoutputDirectory=lib", "javac -cp lib/* Peers.java"],
         ["java", "-cp", f"{BUILD}/java:{BUILD}/java/lib/*", "Peers"],
     ),
     "Node": Language(
-        "node/package.json", {"node": "nodejs", "npm": "npm"}, ["npm install --silent --no-audit --no-fund"],
+        "node/package.json",
+        {"node": "nodejs", "npm": "npm"},
+        ["npm install --silent --no-audit --no-fund"],
         ["node", f"{BUILD}/node/peers.js"],
     ),
     "Python": Language("requirements.txt", {}, [], [sys.executable, f"{HERE}/python/peers.py"]),
@@ -47,31 +53,49 @@ class Library(NamedTuple):
 
 LIBRARIES = {
     "tenure": Library("Rust", "", "queue and notification"),
-    "tenure-drop": Library("Rust", "", "as `tenure`, but drops the guard instead of awaiting the release"),
-    "bare": Library("Rust", "redis", "no lock library: `SET NX PX` every 1 ms, and a script that deletes the key"),
     "rslock": Library("Rust", "rslock", "polls after 0 to 200 ms"),
     "redsync": Library("Go", "redsync", "polls after 50 to 250 ms"),
-    "redislock": Library("Go", "redislock", "does not wait by default"),
-    "rueidislock": Library("Go", "rueidis", "notification of client-side caching"),
-    "redisson": Library("Java", "redisson", "notification"),
-    "redisson-fenced": Library("Java", "redisson", "as `redisson`, with `RFencedLock`"),
+    "redislock": Library("Go", "redislock", "does not wait"),
+    "rueidislock": Library("Go", "rueidis", "notification"),
+    "Redisson": Library("Java", "redisson", "notification"),
     "redlock": Library("Node", "redlock", "polls after 200 to 300 ms"),
     "redis-py": Library("Python", "redis", "polls every 100 ms"),
+    "bare": Library("Rust", "redis", "does not wait"),
 }
 
 
-def version(name):
-    language, package, _ = LIBRARIES[name]
-    if not package:
-        return re.search(r'version = "(.*)"', (HERE / "../../../Cargo.toml").read_text())[1]
-    manifest = (HERE / LANGUAGES[language].manifest).read_text()
-    return re.search(rf"\b{package}\b.*?(\d+\.\d[.\d]*)", manifest, re.DOTALL)[1]
+class Peer(NamedTuple):
+    """A library with its settings."""
+
+    library: str
+    variant: str = ""  # the page shows only the best variant
+    poll_ms: int = 0  # with 0, the library waits as it does by default
+
+    @property
+    def row(self) -> str:
+        """Its name on the page, which all variants share."""
+        return f"{self.library}, polling at {self.poll_ms} ms" if self.poll_ms else self.library
+
+    def __str__(self) -> str:
+        return f"{self.row} ({self.variant})" if self.variant else self.row
 
 
-def build(names, more_tools=None):
+def version(name: str) -> str:
+    library = LIBRARIES[name]
+    if not library.package:
+        return re.findall(r'version = "(.*)"', (HERE / "../../../Cargo.toml").read_text())[0]
+    manifest = (HERE / LANGUAGES[library.language].manifest).read_text()
+    number = re.findall(rf"\b{library.package}\b.*?(\d+\.\d[.\d]*)", manifest, re.DOTALL)[0]
+    if library.language == "Java":
+        vendor, release, *_ = subprocess.check_output(["java", "--version"], text=True).split()
+        return f"{number} on {vendor} {release}"
+    return f"redis-rs {number}" if name == "bare" else number
+
+
+def build(names: set[str]) -> None:
     """Builds the workers of these libraries. Exits if a program is missing."""
     languages = {LIBRARIES[name].language for name in names}
-    tools = {"redis-server": "redis-server"} | (more_tools or {})
+    tools = {"redis-server": "redis-server"}
     for language in languages:
         tools |= LANGUAGES[language].tools
     missing = {tool: package for tool, package in tools.items() if not shutil.which(tool)}

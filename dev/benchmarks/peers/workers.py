@@ -1,79 +1,83 @@
-"""The processes: a Redis server, and workers that each use one lock library."""
+"""The worker processes, each of which uses one lock library. README.md describes their input and output."""
 
+import itertools
 import json
-import os
 import select
-import socket
 import subprocess
-import time
+from typing import NamedTuple
 
-from libraries import BUILD, LANGUAGES, LIBRARIES
+from libraries import LANGUAGES, LIBRARIES, Peer
+
+PATIENCE_SECONDS = 30
+KEY_NUMBERS = itertools.count()
 
 
-class Redis:
-    """A Redis server on a free port of the loopback interface. `under` is a command that starts it, such as valgrind."""
+def new_keys(count: int) -> list[str]:
+    """Returns names that no run has used. FLUSHALL is no alternative, because a live client may notice the loss."""
+    return [f"lock-{next(KEY_NUMBERS):07}" for _ in range(count)]
 
-    def __init__(self, under=()):
-        with socket.socket() as free:
-            free.bind(("127.0.0.1", 0))
-            self.port = free.getsockname()[1]
-        options = ["--port", str(self.port), "--bind", "127.0.0.1", "--save", "", "--appendonly", "no", "--dir", str(BUILD)]
-        self.process = subprocess.Popen([*under, "redis-server", *options], stdout=subprocess.DEVNULL)
-        for _ in range(1200):
-            try:
-                self.connection = socket.create_connection(("127.0.0.1", self.port))
-                break
-            except ConnectionRefusedError:
-                time.sleep(0.05)
-        self.replies = self.connection.makefile("rb")
 
-    def command(self, *words):
-        self.connection.sendall(" ".join(words).encode() + b"\r\n")
-        head = self.replies.readline()
-        if head[:1] != b"$":
-            return head.decode()
-        return self.replies.read(int(head[1:]) + 2).decode()
+class Order(NamedTuple):
+    keys: list[str]
+    run_ms: int = 0
+    hold_ms: int = 0
+    away_ms: int = 0
+    keep: bool = False
 
-    def info(self, section):
-        return dict(line.split(":", 1) for line in self.command("INFO", section).split("\r\n") if ":" in line)
 
-    def end(self):
-        self.process.terminate()
-        self.process.wait()
-
-    def cpu_time(self):
-        info = self.info("cpu")
-        return float(info["used_cpu_user"]) + float(info["used_cpu_sys"])
+class WorkerFailed(Exception):
+    pass
 
 
 class Worker:
-    """A process that uses one library. It prints lines of JSON, and waits for a line before it continues."""
+    def __init__(self, library: str) -> None:
+        command = LANGUAGES[LIBRARIES[library].language].worker
+        self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        self.seconds_worked = 0.0
+        self.timeout = 0.0
 
-    def __init__(self, redis, peer, scenario, warm, **more):
-        name, _, poll = peer.partition(":")
-        env = {"PEER": name, "PORT": redis.port, "POLL": poll or 0, "WARM": warm, "TTL": scenario.get("ttl", 10_000)}
-        env |= {name.upper(): scenario.get(name, 0) for name in ("tasks", "seconds", "shared", "hold", "away")} | more
-        env = os.environ | {name: str(value) for name, value in env.items()}
-        command = LANGUAGES[LIBRARIES[name].language].worker
-        self.process = subprocess.Popen(command, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+    def send(self, peer: Peer, port: int, order: Order, ttl_ms: int = 10_000) -> None:
+        self.seconds_worked += order.run_ms / 1e3
+        self.timeout = order.run_ms / 1e3 + PATIENCE_SECONDS
+        client = peer._asdict() | {"port": port, "ttl_ms": ttl_ms}
+        try:
+            print(json.dumps(order._asdict() | {"client": client}), file=self.process.stdin, flush=True)
+        except BrokenPipeError:
+            raise WorkerFailed("its worker exited") from None
 
-    def read(self):
-        # select does not see Python's buffer. The buffer is empty, because a worker prints one line and waits.
-        if not select.select([self.process.stdout], [], [], 30)[0]:
-            raise RuntimeError("a worker printed nothing for 30 s")
+    def read(self) -> dict:
+        assert self.process.stdout
+        # select does not see Python's buffer. The buffer is empty, because a worker prints one line for each order.
+        readable, _, _ = select.select([self.process.stdout], [], [], self.timeout)
+        if not readable:
+            raise WorkerFailed(f"its worker stalled for {PATIENCE_SECONDS} s")
         line = self.process.stdout.readline()
         if not line:
-            raise RuntimeError("a worker exited early")
-        return json.loads(line)
-
-    def go(self):
-        self.process.stdin.write("\n")
-        self.process.stdin.flush()
-
-    def end(self):
+            raise WorkerFailed("its worker exited")
         try:
-            self.process.stdin.close()
-            self.process.wait(1)
-        except (subprocess.TimeoutExpired, BrokenPipeError):
-            self.process.kill()
-            self.process.wait()
+            return json.loads(line)
+        except json.JSONDecodeError:
+            raise WorkerFailed(f"its worker printed {line[:80]!r}") from None
+
+    def close(self) -> None:
+        self.process.kill()
+        self.process.wait()
+
+
+class Pool:
+    """Keeps the workers alive, so that their warm-up carries over to later scenarios."""
+
+    def __init__(self) -> None:
+        self.workers: dict[str, list[Worker]] = {}
+
+    def get(self, library: str, count: int) -> list[Worker]:
+        alive = [worker for worker in self.workers.get(library, []) if worker.process.poll() is None]
+        while len(alive) < count:
+            alive.append(Worker(library))
+        self.workers[library] = alive
+        return alive[:count]
+
+    def close(self) -> None:
+        for workers in self.workers.values():
+            for worker in workers:
+                worker.close()

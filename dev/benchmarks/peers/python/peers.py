@@ -1,93 +1,61 @@
-"""The Python worker: redis-py's asyncio Lock. See docs/benchmarks.md."""
+"""The Python worker: redis-py's asyncio Lock. ../README.md describes its input and output."""
 
 import asyncio
+import functools
 import json
-import os
 import random
 import sys
-import time
+from time import monotonic_ns as now
 
-import redis.asyncio
-
-now = time.monotonic_ns
-
-
-def number(name):
-    return int(os.environ[name])
+from redis.asyncio import Redis
+from redis.asyncio.lock import Lock
 
 
-def print_json(what):
-    print(json.dumps(what), flush=True)
-
-
-async def work(lock, deadline, hold, away):
-    times, holds = [], []
-    while (start := now()) < deadline:
-        await lock.acquire()
-        granted = now()
-        if hold:
-            await asyncio.sleep(hold / 1e3)
-        releasing = now()
-        await lock.release()
-        end = now()
-        # A long wait counts even if it ends late.
-        if hold:
-            holds.append([start, granted, releasing])
-        if end > deadline:
-            break
-        times.append(end - start)
-        if away:
-            await asyncio.sleep(random.random() * 2 * away / 1e3)
-    return times, holds
-
-
-async def crash(lock):
-    """Acquires TASKS locks, prints when each was granted, and holds them until the process is killed."""
-    async with lock(f"warm {os.getpid()}"):
-        pass
-    print_json("ready")
-    sys.stdin.readline()
-
-    async def take(n):
-        await asyncio.sleep(n * 0.023)
-        await lock(f"crash {n}").acquire()
-        return now()
-
-    print_json(await asyncio.gather(*map(take, range(number("TASKS")))))
-    sys.stdin.readline()
-
-
-async def main():
+@functools.cache
+def client(port: int) -> Redis:
     # Each task needs a connection. With the default of 100, more tasks would fail.
-    client = redis.asyncio.Redis(port=number("PORT"), max_connections=1_000)
-    poll = {"sleep": number("POLL") / 1e3} if number("POLL") else {}
+    return Redis(host="127.0.0.1", port=port, max_connections=1_000)
 
-    def lock(key):
-        return client.lock(key, timeout=number("TTL") / 1e3, **poll)
 
-    if os.environ.get("MODE") == "crash":
-        return await crash(lock)
+def new_lock(key: str, settings: dict) -> Lock:
+    options = {"sleep": settings["poll_ms"] / 1e3} if settings["poll_ms"] else {}
+    return client(settings["port"]).lock(key, timeout=settings["ttl_ms"] / 1e3, **options)
 
-    async def run(seconds, alone):
-        deadline = now() + seconds * 1_000_000_000
-        own = alone or not number("SHARED")
-        keys = [f"own {os.getpid()} {n}" if own else "shared" for n in range(number("TASKS"))]
-        pauses = (0, 0) if alone else (number("HOLD"), number("AWAY"))
-        return await asyncio.gather(*(work(lock(key), deadline, *pauses) for key in keys))
 
-    await run(number("WARM"), True)
-    await run(number("SHARED"), False)
-    print_json("ready")
-    sys.stdin.readline()
-    done = await run(number("SECONDS"), False)
-    times = sorted(time for times, _ in done for time in times)
-    print_json({
-        "pairs": [len(times) for times, _ in done],
-        "p50_us": times[len(times) // 2] / 1e3 if times else 0,
-        "p99_us": times[len(times) * 99 // 100] / 1e3 if times else 0,
-        "holds": [hold for _, holds in done for hold in holds],
-    })
-    sys.stdin.readline()
+async def cycle(lock: Lock, order: dict, deadline: int) -> dict:
+    locks = 0
+    holds = []
+    while True:
+        asked = now()
+        await lock.acquire()
+        if order["hold_ms"]:
+            granted = now()
+            await asyncio.sleep(order["hold_ms"] / 1e3)
+            holds.append({"asked": asked, "granted": granted, "releasing": now()})
+        await lock.release()
+        if now() > deadline:
+            return {"locks": locks, "holds": holds}
+        locks += 1
+        if order["away_ms"]:
+            await asyncio.sleep(random.random() * 2 * order["away_ms"] / 1e3)
+
+
+async def keep(lock: Lock) -> int:
+    await lock.acquire()
+    return now()
+
+
+async def run(order: dict) -> dict:
+    locks = [new_lock(key, order["client"]) for key in order["keys"]]
+    if order["keep"]:
+        return {"granted": await asyncio.gather(*map(keep, locks))}
+    deadline = now() + order["run_ms"] * 1_000_000
+    return {"tasks": await asyncio.gather(*(cycle(lock, order, deadline) for lock in locks))}
+
+
+async def main() -> None:
+    for line in sys.stdin:
+        print(json.dumps(await run(json.loads(line))), flush=True)
 
 
 asyncio.run(main())

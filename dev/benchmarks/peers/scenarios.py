@@ -1,0 +1,57 @@
+"""The scenarios, in the order in which they run, and the peers of each."""
+
+from typing import NamedTuple
+
+from libraries import Peer
+
+
+class Scenario(NamedTuple):
+    title: str
+    peers: list[Peer]
+    tasks: int = 1  # each has a lock of its own
+    processes: int = 1  # all want the same locks
+    is_distant: bool = False
+    hold_ms: int = 0
+    away_ms: int = 0
+    seconds: float = 1.5
+    figure: str = "rate"  # ranks the peers
+
+
+# These libraries run only if `--peers` names them.
+OPTIONAL = {"redlock", "redis-py"}
+
+FAST = [Peer("tenure"), Peer("rslock"), Peer("redislock"), Peer("rueidislock"), Peer("bare", "nodelay")]
+ALL = [*FAST, Peer("redsync"), Peer("Redisson"), Peer("redlock"), Peer("redis-py")]
+# These variants are for several requests in flight.
+VARIANTS = [Peer("rslock", "nodelay"), Peer("Redisson", "async")]
+WAITING = [
+    Peer("tenure"),
+    Peer("rslock"),
+    Peer("rslock", poll_ms=1),
+    Peer("redsync"),
+    Peer("redislock", poll_ms=1),
+    Peer("rueidislock", "retry"),
+    Peer("redlock", poll_ms=1),
+    Peer("redis-py", poll_ms=1),
+]
+
+SCENARIOS = {
+    "near-1": Scenario("loopback, 1 task", ALL),
+    "near-16": Scenario("loopback, 16 tasks", ALL + VARIANTS, tasks=16),
+    "near-128": Scenario("loopback, 128 tasks", ALL + VARIANTS, tasks=128),
+    "near-1280": Scenario("loopback, 1,280 tasks", [*FAST, Peer("rslock", "nodelay")], tasks=1_280, seconds=2),
+    "far-1": Scenario("1 ms away, 1 task", ALL, is_distant=True),
+    "far-16": Scenario("1 ms away, 16 tasks", ALL + VARIANTS, tasks=16, is_distant=True),
+    "far-128": Scenario("1 ms away, 128 tasks", ALL + VARIANTS, tasks=128, is_distant=True),
+    "hand-off": Scenario(
+        "hand-off between two processes",
+        [*WAITING, Peer("Redisson")],
+        processes=2,
+        hold_ms=10,
+        away_ms=10,
+        seconds=3,
+        figure="hand_off_ms",
+    ),
+    # Eight JVMs would take too long to warm up.
+    "contended": Scenario("8 processes always want one lock", WAITING, processes=8, hold_ms=1, seconds=2),
+}
