@@ -12,18 +12,20 @@ const FOLDER: &str = "dev/benchmarks/peers";
 /// Runs one of the programs.
 pub(crate) fn main(program: &str, args: &[&str]) -> Outcome {
     let (build, python) = environment(&["--requirement", &format!("{FOLDER}/requirements.txt")])?;
-    run(command(&python).arg(format!("{FOLDER}/{program}")).args(args).env("BUILD", &build))?;
+    // With `-B`, Python leaves no bytecode among the sources.
+    run(command(&python).arg("-B").arg(format!("{FOLDER}/{program}")).args(args).env("BUILD", &build))?;
     Ok("see docs/benchmarks.md and docs/migrate.md".to_owned())
 }
 
-/// Runs ruff and mypy on the files that were written for them.
+/// Runs ruff and mypy on all Python files.
 pub(crate) fn lint() -> Outcome {
     if !has_venv() {
         return Ok(format!("{NOT_RUN}: Python 3 with its module venv is missing"));
     }
-    let (_, python) = environment(&["ruff==0.17.8", "mypy==2.5.0"])?;
-    let mypy = "mypy --cache-dir /dev/null --disallow-untyped-defs --follow-imports silent instructions.py";
-    for check in ["ruff check --no-cache instructions.py page.py", mypy] {
+    let requirements = format!("{FOLDER}/requirements.txt");
+    let (_, python) = environment(&["ruff==0.17.8", "mypy==2.5.0", "--requirement", &requirements])?;
+    let mypy = "mypy --cache-dir /dev/null --disallow-untyped-defs .";
+    for check in ["ruff check --no-cache", "ruff format --no-cache --check", mypy] {
         run(command(&python).arg("-m").args(check.split(' ')).current_dir(FOLDER))?;
     }
     Ok(String::new())
