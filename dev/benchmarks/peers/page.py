@@ -15,7 +15,7 @@ BLOCK = re.compile(
     r"(?P<mark><!-- Written by `cargo xtask bench --peers`: (?P<name>\w+) -->).*?<!-- end -->", re.DOTALL
 )
 MISSING = "–"
-VARIANT_MARKS = {"async": "ᵃ", "nodelay": "ⁿ"}
+VARIANT_MARKS = {"async": "ᵃ", "nodelay": "ⁿ", "pipelined": "ᵖ"}
 
 
 class Column(NamedTuple):

@@ -20,10 +20,14 @@ class Scenario(NamedTuple):
 # These libraries run only if `--peers` names them.
 OPTIONAL = {"redlock", "redis-py"}
 
-FAST = [Peer("tenure"), Peer("rslock"), Peer("redislock"), Peer("rueidislock"), Peer("bare", "nodelay")]
-ALL = [*FAST, Peer("redsync"), Peer("Redisson"), Peer("redlock"), Peer("redis-py")]
+FAST = [Peer("tenure"), Peer("rslock"), Peer("rueidislock"), Peer("bare", "nodelay")]
+SLOW = [Peer("Redisson"), Peer("redlock"), Peer("redis-py")]
+# The default pool of go-redis is slower than its pipelining once the tasks keep the processors busy.
+POOLED = [Peer("redislock"), Peer("redsync")]
 # These variants are for several requests in flight.
-VARIANTS = [Peer("rslock", "nodelay"), Peer("Redisson", "async")]
+FAST_VARIANTS = [Peer("rslock", "nodelay"), Peer("redislock", "pipelined"), Peer("redsync", "pipelined")]
+ONE_TASK = FAST + POOLED + SLOW
+MANY_TASKS = [*FAST, *FAST_VARIANTS, *SLOW, Peer("Redisson", "async")]
 WAITING = [
     Peer("tenure"),
     Peer("rslock"),
@@ -36,13 +40,13 @@ WAITING = [
 ]
 
 SCENARIOS = {
-    "near-1": Scenario("loopback, 1 task", ALL),
-    "near-16": Scenario("loopback, 16 tasks", ALL + VARIANTS, tasks=16),
-    "near-128": Scenario("loopback, 128 tasks", ALL + VARIANTS, tasks=128),
-    "near-1280": Scenario("loopback, 1,280 tasks", [*FAST, Peer("rslock", "nodelay")], tasks=1_280, seconds=2),
-    "far-1": Scenario("1 ms away, 1 task", ALL, is_distant=True),
-    "far-16": Scenario("1 ms away, 16 tasks", ALL + VARIANTS, tasks=16, is_distant=True),
-    "far-128": Scenario("1 ms away, 128 tasks", ALL + VARIANTS, tasks=128, is_distant=True),
+    "near-1": Scenario("loopback, 1 task", ONE_TASK),
+    "near-16": Scenario("loopback, 16 tasks", MANY_TASKS, tasks=16),
+    "near-128": Scenario("loopback, 128 tasks", MANY_TASKS, tasks=128),
+    "near-1280": Scenario("loopback, 1,280 tasks", FAST + FAST_VARIANTS, tasks=1_280, seconds=2),
+    "far-1": Scenario("1 ms away, 1 task", ONE_TASK, is_distant=True),
+    "far-16": Scenario("1 ms away, 16 tasks", MANY_TASKS + POOLED, tasks=16, is_distant=True),
+    "far-128": Scenario("1 ms away, 128 tasks", MANY_TASKS, tasks=128, is_distant=True),
     "hand-off": Scenario(
         "hand-off between two processes",
         [*WAITING, Peer("Redisson")],

@@ -43,7 +43,7 @@ func open(settings settings) client {
 	poll := millis(settings.PollMs)
 	switch settings.Library {
 	case "redsync":
-		sync := redsync.New(goredis.NewPool(redis.NewClient(&redis.Options{Addr: address})))
+		sync := redsync.New(goredis.NewPool(goRedis(address, settings.Variant)))
 		options := []redsync.Option{redsync.WithExpiry(ttl)}
 		if poll > 0 {
 			options = append(options, redsync.WithRetryDelay(poll), redsync.WithTries(1_000_000))
@@ -62,7 +62,7 @@ func open(settings settings) client {
 			}
 		}
 	case "redislock":
-		locks := redislock.New(redis.NewClient(&redis.Options{Addr: address}))
+		locks := redislock.New(goRedis(address, settings.Variant))
 		return func(key string) acquire {
 			return func() func() {
 				var options *redislock.Options
@@ -101,6 +101,16 @@ func open(settings settings) client {
 		}
 	}
 	panic("unknown library: " + settings.Library)
+}
+
+func goRedis(address, variant string) redis.UniversalClient {
+	pooled := redis.NewClient(&redis.Options{Addr: address})
+	if variant != "pipelined" {
+		return pooled
+	}
+	pipelined, err := pooled.AutoPipeline()
+	must(err)
+	return pipelined
 }
 
 // waitBriefly gives up after 100 ms, because a waiter of rueidislock 1.0.80 can miss all notifications: if the goroutine

@@ -97,10 +97,21 @@ func keep(client client, keys []string) []int64 {
 }
 
 // now returns CLOCK_MONOTONIC. All processes of the machine share this clock.
-func now() int64 {
-	var now unix.Timespec
-	must(unix.ClockGettime(unix.CLOCK_MONOTONIC, &now))
-	return now.Nano()
+// unix.ClockGettime is a system call, which the workers in other languages do not pay for each lock.
+func now() int64 { return time.Since(clockZero).Nanoseconds() }
+
+var clockZero = findClockZero()
+
+func findClockZero() time.Time {
+	for {
+		var clock unix.Timespec
+		before := time.Now()
+		must(unix.ClockGettime(unix.CLOCK_MONOTONIC, &clock))
+		// A pause between the two readings would shift all times of this process.
+		if time.Since(before) < 10*time.Microsecond {
+			return before.Add(-time.Duration(clock.Nano()))
+		}
+	}
 }
 
 func millis(count int) time.Duration { return time.Duration(count) * time.Millisecond }
