@@ -10,7 +10,6 @@ use std::time::Duration;
 use crate::acquire::request::Request;
 use crate::base::env::Moment;
 use crate::base::error::Result;
-use crate::base::key::Key;
 use crate::base::sync::modelled::Mutex;
 use crate::hold::hold::{Hold, HoldState};
 use crate::record::{Owner, Permits, Refusal};
@@ -31,7 +30,7 @@ pub(crate) struct Sharing {
 /// The requests for one lock that may share holds: those of one owner, or those of the readers without an owner.
 #[derive(Debug, PartialEq, Eq, Hash)]
 struct Group {
-    key: Key,
+    name: Arc<str>,
     owner: Option<Owner>,
 }
 
@@ -63,7 +62,7 @@ impl Sharing {
     /// Whether the owner of this request certainly holds the lock.
     pub(crate) fn is_held(&self, request: &Request, now: Moment) -> bool {
         let Some(owner) = &request.owner else { return false };
-        let group = Group { key: request.key().clone(), owner: Some(owner.clone()) };
+        let group = Group { name: request.key().to_name(), owner: Some(owner.clone()) };
         let groups = self.groups.lock();
         let Some(entries) = groups.get(&group) else { return false };
         entries.iter().any(|entry| entry.hold.is_held(now))
@@ -86,7 +85,7 @@ impl Sharing {
         }
 
         let mut groups = self.groups.lock();
-        let group = Group { key: hold.key().clone(), owner: owner.cloned() };
+        let group = Group { name: hold.key().to_name(), owner: owner.cloned() };
         let Some(entries) = groups.get_mut(&group) else { return true };
         let Some(index) = entries.iter().position(|entry| entry.hold.is_same(hold)) else { return true };
 
@@ -108,7 +107,7 @@ fn group_of(request: &Request) -> Option<Group> {
     // A reader that does not use the local queue of its process has chosen to ask the store itself.
     let is_reader = request.terms.permits == Permits::SHARED && request.local_queue;
     if is_reader || request.owner.is_some() {
-        Some(Group { key: request.key().clone(), owner: request.owner.clone() })
+        Some(Group { name: request.key().to_name(), owner: request.owner.clone() })
     } else {
         None
     }

@@ -1,13 +1,15 @@
 //! The name of a lock.
 
+use std::collections::HashMap;
 use std::fmt;
-use std::sync::Arc;
+use std::hash::{BuildHasher, BuildHasherDefault, Hash, Hasher, RandomState};
+use std::sync::{Arc, LazyLock};
 
 use crate::base::error::{Error, ErrorKind, Result};
 
 /// The name of a lock: any text of 1 to 256 bytes. It is cheap to clone.
-#[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Key(Arc<str>);
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Key(HashedName);
 
 impl Key {
     /// The longest name, in bytes.
@@ -22,7 +24,7 @@ impl Key {
         let name = name.into();
         match name.len() {
             0 => Err(Error::new(ErrorKind::Invalid, "the lock's name is empty: give it 1 to 256 bytes")),
-            1..=Self::MAX => Ok(Self(name)),
+            1..=Self::MAX => Ok(Self(HashedName::new(name))),
             length => {
                 let start: String = name.chars().take(24).collect();
                 let message = format!("the lock's name \"{start}…\" has {length} bytes: give it at most {}", Self::MAX);
@@ -33,18 +35,97 @@ impl Key {
 
     /// The name.
     pub fn as_str(&self) -> &str {
+        &self.0.name
+    }
+
+    /// The name without its hash, which takes less memory.
+    pub(crate) fn to_name(&self) -> Arc<str> {
+        self.0.name.clone()
+    }
+
+    /// The key for a [`NameMap`].
+    pub(crate) fn hashed(&self) -> &HashedName {
         &self.0
+    }
+}
+
+// A program may choose a server by this hash, so it must depend on the name alone.
+impl Hash for Key {
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
+        self.as_str().hash(hasher);
     }
 }
 
 impl fmt::Display for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
+        f.write_str(self.as_str())
     }
 }
 
 impl fmt::Debug for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Debug::fmt(&self.0, f)
+        fmt::Debug::fmt(self.as_str(), f)
     }
+}
+
+/// A map that does not hash a name again for each look-up.
+pub(crate) type NameMap<V> = HashMap<HashedName, V, BuildHasherDefault<KnownHash>>;
+
+/// A name with its hash. Names come from users, so the hash has a secret key.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct HashedName {
+    name: Arc<str>,
+    hash: u64,
+}
+
+impl HashedName {
+    fn new(name: Arc<str>) -> Self {
+        // The child of a fork must keep it, so that inherited names are equal to new ones.
+        static SECRET: LazyLock<RandomState> = LazyLock::new(RandomState::new);
+        Self { hash: SECRET.hash_one(&name), name }
+    }
+
+    pub(crate) fn hash_value(&self) -> u64 {
+        self.hash
+    }
+}
+
+impl Hash for HashedName {
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
+        hasher.write_u64(self.hash_value());
+    }
+}
+
+impl fmt::Debug for HashedName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(&self.name, f)
+    }
+}
+
+/// Passes the hash of a [`HashedName`] on to its map.
+#[derive(Default)]
+pub(crate) struct KnownHash(u64);
+
+impl Hasher for KnownHash {
+    fn write(&mut self, _: &[u8]) {
+        unreachable!("a `HashedName` only calls `write_u64`");
+    }
+
+    fn write_u64(&mut self, hash: u64) {
+        self.0 = hash;
+    }
+
+    fn finish(&self) -> u64 {
+        self.0
+    }
+}
+
+#[cfg(test)]
+#[test]
+fn a_key_hashes_and_sorts_like_its_name() {
+    let names = ["a", "ab", "b", "c", "d", "e", "f", "g", "é"];
+    let keys = names.map(|name| Key::new(name).unwrap());
+    let hasher = RandomState::new();
+    assert_eq!(hasher.hash_one(&keys), hasher.hash_one(names));
+    assert!(keys.is_sorted());
 }

@@ -55,7 +55,7 @@ impl RequestId {
         Self::new(self.bits() & later_bytes)
     }
 
-    const fn bits(self) -> u128 {
+    pub(crate) const fn bits(self) -> u128 {
         u128::from_be_bytes(self.0)
     }
 

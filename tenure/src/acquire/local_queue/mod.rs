@@ -16,7 +16,7 @@
 mod pause;
 mod queue;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tokio::sync::oneshot;
@@ -28,7 +28,7 @@ use crate::acquire::request::Request;
 use crate::acquire::sharing::FEW_READERS;
 use crate::acquire::store_request::StoreRequest;
 use crate::base::env::Moment;
-use crate::base::key::Key;
+use crate::base::key::{Key, NameMap};
 use crate::base::sync::modelled::Mutex;
 use crate::hold::hold::{Hold, SharedHold};
 use crate::hold::holds::{Holds, OnEnd, passing};
@@ -44,8 +44,8 @@ pub(crate) struct LocalQueue {
 
 #[derive(Debug, Default)]
 struct Queues {
-    mutexes: HashMap<Key, LockQueue>,
-    others: HashMap<Key, LockQueue>,
+    mutexes: NameMap<LockQueue>,
+    others: NameMap<LockQueue>,
     /// The tasks behind the front of all queues.
     waiters: BTreeMap<Task, Waiter>,
     pauses: Pauses,
@@ -323,7 +323,7 @@ impl LocalQueue {
     /// if only the store knows whether it is held.
     pub(crate) fn is_held_if_known(&self, key: &Key, now: Moment) -> Option<bool> {
         let queues = self.queues.lock();
-        let queue = queues.mutexes.get(key)?;
+        let queue = queues.mutexes.get(key.hashed())?;
         let hold = queue.state.hold()?.current();
         if !hold.is_held(now) {
             return None;
@@ -362,7 +362,7 @@ impl OnEnd for LocalQueue {
 }
 
 impl Queues {
-    fn of_kind(&mut self, kind: Kind) -> &mut HashMap<Key, LockQueue> {
+    fn of_kind(&mut self, kind: Kind) -> &mut NameMap<LockQueue> {
         match kind {
             Kind::Mutex => &mut self.mutexes,
             Kind::Others => &mut self.others,
@@ -370,7 +370,7 @@ impl Queues {
     }
 
     fn get_mut(&mut self, key: &Key, kind: Kind) -> Option<&mut LockQueue> {
-        self.of_kind(kind).get_mut(key)
+        self.of_kind(kind).get_mut(key.hashed())
     }
 
     /// The queue of a task; `None` if the task has lost its position at the front.
@@ -387,7 +387,7 @@ impl Queues {
         let kind = self.kind_for(request);
         let pause_end = self.pause_end(key, kind);
         let earliest_attempt = now.max(pause_end);
-        let queue = self.of_kind(kind).entry(key.clone()).or_insert_with(|| LockQueue {
+        let queue = self.of_kind(kind).entry(key.hashed().clone()).or_insert_with(|| LockQueue {
             state: Queue::new(kind),
             request: request.clone(),
             was_busy: false,
@@ -418,7 +418,7 @@ impl Queues {
         if !request.may_pass_on {
             return Kind::Others;
         }
-        match self.mutexes.get(request.key()) {
+        match self.mutexes.get(request.key().hashed()) {
             Some(queue) if !queue.request.is_like(request) => Kind::Others,
             _ => Kind::Mutex,
         }
@@ -440,7 +440,7 @@ impl Queues {
         unused_request: &mut Option<Box<StoreRequest>>,
     ) {
         if effects.is_queue_empty {
-            self.of_kind(kind).remove(key);
+            self.of_kind(kind).remove(key.hashed());
         }
 
         for action in effects.actions {

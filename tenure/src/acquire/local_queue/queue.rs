@@ -31,9 +31,9 @@ use smallvec::{SmallVec, smallvec};
 use crate::base::env::Moment;
 
 /// The width of the front while the lock is busy. More waiters in the store would make each of its operations slower.
-const NARROW: u32 = 4;
+const NARROW: u16 = 4;
 /// The greatest width of an open front.
-const WIDEST: u32 = 256;
+const WIDEST: u16 = 256;
 
 /// The number of a task. A task that came later has a higher one.
 pub(super) type Task = u64;
@@ -66,8 +66,8 @@ pub(super) struct Queue<H> {
 enum Width {
     Narrow,
     /// The store's queue was empty at the last grant. So as many tasks ask as the lock has room for, and a crowd gets a
-    /// free lock in a few round trips.
-    Open(u32),
+    /// free lock in a few round trips. Each held mutex has a queue, so a wider type would cost memory.
+    Open(u16),
 }
 
 #[derive(Debug)]
@@ -152,7 +152,7 @@ impl<H: Clone> Queue<H> {
                     if let Some(width) = new_width
                         && self.is_at_front(task)
                     {
-                        self.width = Width::Open(width);
+                        self.width = Width::Open(u16::try_from(width).unwrap_or(WIDEST));
                     }
                     self.remove(task);
                 }

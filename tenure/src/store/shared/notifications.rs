@@ -53,8 +53,8 @@ struct Shared {
 }
 
 /// The slots of all watches. Several tasks may watch one request, so the key is the request and the [`address`] of the
-/// slot. All attempts at a request in a quorum count as one request.
-type Waiting = BTreeMap<(RequestId, usize), Arc<Slot>>;
+/// slot. All attempts at a request in a quorum count as one request. The id is a number here, which compares faster.
+type Waiting = BTreeMap<(u128, usize), Arc<Slot>>;
 
 /// The latest notification that a watch has not reported yet: the fence of a grant, [`CHANGED`] or [`NOTHING`].
 #[derive(Debug, Default)]
@@ -78,7 +78,7 @@ impl Hub {
         // A quorum gives each attempt at a request an id of its own. The watch is for all of them.
         let id = id.without_attempt();
         let slot = Arc::new(Slot::default());
-        self.0.waiting.lock().insert((id, address(&slot)), slot.clone());
+        self.0.waiting.lock().insert((id.bits(), address(&slot)), slot.clone());
         Watch(Source::Hub(Registration { id, hub: self.clone(), slot }))
     }
 
@@ -185,7 +185,7 @@ fn address(slot: &Arc<Slot>) -> usize {
 
 /// The slots of those who watch a request.
 fn slots(waiting: &Waiting, id: RequestId) -> impl Iterator<Item = &Slot> {
-    let id = id.without_attempt();
+    let id = id.without_attempt().bits();
     let at_any_address = (id, usize::MIN)..=(id, usize::MAX);
     waiting.range(at_any_address).map(|(_, slot)| slot.as_ref())
 }
@@ -296,7 +296,7 @@ impl Slot {
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        self.hub.0.waiting.lock().remove(&(self.id, address(&self.slot)));
+        self.hub.0.waiting.lock().remove(&(self.id.bits(), address(&self.slot)));
     }
 }
 
