@@ -21,11 +21,20 @@ const SHORTEST_QUEUED_LIMIT: Duration = Duration::from_millis(1_500);
 
 pub(super) struct Exchange {
     pub(super) progress: Started<Progress>,
-    /// When the operation was first sent; [`NEVER`] if it was cancelled before that. Sending and cancelling both try to
-    /// set it, and the first one wins.
-    sent: Arc<OnceLock<Moment>>,
+    operation: Arc<Operation>,
     /// The runtime in which the exchange began. Over a connection of the program, the exchange ends with that runtime.
     pub(super) runtime: Option<runtime::Id>,
+}
+
+/// The exchange, its task and each send share this.
+struct Operation {
+    holds: Arc<Holds>,
+    request: Arc<Request>,
+    purpose: Purpose,
+    op: Op,
+    /// When it was first sent; [`NEVER`] if it was cancelled before that. Sending and cancelling both try to set it,
+    /// and the first one wins.
+    first_sent: OnceLock<Moment>,
 }
 
 pub(super) enum Progress {
@@ -46,40 +55,37 @@ pub(super) struct Replied {
 
 impl Exchange {
     pub(super) fn begin(holds: &Arc<Holds>, request: &Arc<Request>, purpose: Purpose, op: Op) -> Self {
-        let sent = Arc::new(OnceLock::new());
-        let progress = holds.store.start(run(holds.clone(), request.clone(), purpose, op, sent.clone()));
-        Self { progress, sent, runtime: env::runtime_id() }
+        let operation =
+            Operation { holds: holds.clone(), request: request.clone(), purpose, op, first_sent: OnceLock::new() };
+        let operation = Arc::new(operation);
+        let of_task = operation.clone();
+        let progress = holds.store.executor().start(|| run(of_task));
+        Self { progress, operation, runtime: env::runtime_id() }
     }
 
     /// `None` while the operation waits for room.
     pub(super) fn sent(&self) -> Option<Moment> {
-        self.sent.get().copied()
+        self.operation.first_sent.get().copied()
     }
 
     /// Ends it. Returns whether the operation was sent: otherwise it never will be.
     pub(super) fn cancel(self) -> bool {
-        let is_cancelled_in_time = self.sent.set(NEVER).is_ok();
+        let is_cancelled_in_time = self.operation.first_sent.set(NEVER).is_ok();
         !is_cancelled_in_time
     }
 }
 
-/// Sends the operation, and waits for its reply until the time limit. `first_sent` is the `sent` of the [`Exchange`].
-async fn run(
-    holds: Arc<Holds>,
-    request: Arc<Request>,
-    purpose: Purpose,
-    op: Op,
-    first_sent: Arc<OnceLock<Moment>>,
-) -> Result<Progress> {
+/// Sends the operation, and waits for its reply until the time limit.
+async fn run(operation: Arc<Operation>) -> Result<Progress> {
+    let Operation { ref holds, ref request, purpose, .. } = *operation;
     let store = &holds.store;
-    let limit = time_limit(store, &request, purpose);
+    let limit = time_limit(store, request, purpose);
     let plan = Plan { purpose, key: Some(request.key()), operations: 1, limit };
     let send = |_batch_size| {
         let now = store.env.now();
-        let first_sent_at = *first_sent.get_or_init(|| now);
+        let first_sent_at = *operation.first_sent.get_or_init(|| now);
         let is_cancelled = first_sent_at == NEVER;
-        let sending = Sending { holds: holds.clone(), request: request.clone(), purpose, op: op.clone(), sent: now };
-        sending.send_unless_cancelled(is_cancelled)
+        send_unless_cancelled(operation.clone(), now, is_cancelled)
     };
 
     match attempt::carry_out(store, plan, send).await {
@@ -96,7 +102,7 @@ async fn run(
                 let late_result = env.timeout(rest_of_wait, pending_answer).await;
                 late_result.unwrap_or(Err(overdue_error))
             };
-            let late = store.start(wait_for_late_answer);
+            let late = store.executor().start(|| wait_for_late_answer);
             Ok(Progress::Overdue { error, late })
         }
     }
@@ -112,47 +118,28 @@ fn time_limit(store: &ClientStore, request: &Request, purpose: Purpose) -> Durat
     store.health.grown_limit(in_time_for_entry, store.env.now()).min(request.terms.op_timeout)
 }
 
-/// One operation on its way to the store.
-struct Sending {
-    holds: Arc<Holds>,
-    request: Arc<Request>,
-    purpose: Purpose,
-    op: Op,
-    sent: Moment,
-}
-
-impl Sending {
-    /// Sends the operation, and waits for its reply. A cancelled one sends nothing, and waits until it is dropped.
-    async fn send_unless_cancelled(mut self, is_cancelled: bool) -> Result<Replied> {
-        if is_cancelled {
-            return std::future::pending().await;
-        }
-
-        let store = &self.holds.store;
-        let key = self.request.key();
-        let queue_ttl = if let Op::Acquire(acquire) = &self.op { acquire.queue_ttl } else { Duration::ZERO };
-
-        // A new request can overtake this client's releases of the same lock, and find the lock still held. For a
-        // queued request that does not matter, because it has its position in the store's queue already.
-        let is_new = self.purpose == Purpose::Request;
-        let own_releases = if is_new { self.holds.releases_under_way.until_answered(key) } else { None };
-        let reply = match own_releases {
-            None => store.inner.apply(key, &self.op).await?,
-            Some(own_releases) => {
-                let is_queued_if_busy = !queue_ttl.is_zero();
-                // This may move `self.sent` to a later time.
-                apply_during_own_releases(
-                    own_releases,
-                    store,
-                    &self.request,
-                    &self.op,
-                    is_queued_if_busy,
-                    &mut self.sent,
-                )
-                .boxed()
-                .await?
-            }
-        };
-        Ok(Replied { reply, sent: self.sent, queue_ttl })
+/// Sends the operation, and waits for its reply. A cancelled one sends nothing, and waits until it is dropped.
+async fn send_unless_cancelled(operation: Arc<Operation>, mut sent: Moment, is_cancelled: bool) -> Result<Replied> {
+    if is_cancelled {
+        return std::future::pending().await;
     }
+
+    let Operation { holds, request, purpose, op, .. } = &*operation;
+    let store = &holds.store;
+    let key = request.key();
+    let queue_ttl = if let Op::Acquire(acquire) = op { acquire.queue_ttl } else { Duration::ZERO };
+
+    // A new request can overtake this client's releases of the same lock, and find the lock still held. For a
+    // queued request that does not matter, because it has its position in the store's queue already.
+    let is_new = *purpose == Purpose::Request;
+    let own_releases = if is_new { holds.releases_under_way.until_answered(key) } else { None };
+    let reply = match own_releases {
+        None => store.inner.apply(key, op).await?,
+        Some(own_releases) => {
+            let is_queued_if_busy = !queue_ttl.is_zero();
+            // This may move `sent` to a later time.
+            apply_during_own_releases(own_releases, store, request, op, is_queued_if_busy, &mut sent).boxed().await?
+        }
+    };
+    Ok(Replied { reply, sent, queue_ttl })
 }

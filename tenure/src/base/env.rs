@@ -29,9 +29,11 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 pub(crate) use self::exit::{DelaysExit, ExitLimit, keep_unless_process_exits};
+pub(crate) use self::start::Started;
 #[cfg(any(feature = "kubernetes", feature = "postgres"))]
 pub(crate) use self::start::split_into_task_and_result;
-pub(crate) use self::start::{Started, start_on};
+#[cfg(feature = "redis")]
+pub(crate) use self::thread::is_own_thread;
 pub(crate) use self::thread::{Executor, log, run_user_callback, until_logged};
 #[allow(unused_imports, reason = "only stores with files or servers use them")]
 pub(crate) use self::thread::{debug_assert_may_block, look_up, run_blocking_work};
@@ -281,8 +283,8 @@ pub(crate) fn runtime_id() -> Option<tokio::runtime::Id> {
     Handle::try_current().ok().map(|runtime| runtime.id())
 }
 
-/// Polls `future` once in the caller, and spawns it if it has not ended by then. So a request is sent before this
-/// returns, and no thread has to wake up for it.
+/// Polls `future` once in the caller, and spawns it if it has not ended by then. So no thread has to wake up in
+/// order to send a request.
 pub(crate) fn poll_once_and_spawn(future: impl Future<Output = ()> + Send + 'static) {
     poll_once_and_spawn_boxed(Box::pin(future));
 }

@@ -36,13 +36,13 @@ where
 
     let task_store = store.clone();
     let key = key.cloned();
-    let work = async move {
+    let make_work = move || async move {
         let plan = Plan { purpose, key: key.as_ref(), operations: 1, limit };
         let send_batch = |_batch_size| send(task_store.inner.clone());
         let ending = attempt::carry_out(&task_store, plan, send_batch).await;
         ending.into_timely_result(&task_store)
     };
-    store.start(work).await
+    store.executor().start(make_work).await
 }
 
 /// Carries out one attempt of an operation on a lock.

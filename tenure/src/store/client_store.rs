@@ -5,7 +5,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use crate::base::env::{self, Env, Executor, Micros, Moment, Started, Trace};
+use crate::base::env::{Env, Executor, Micros, Moment, Trace};
 use crate::base::error::{Error, Result};
 use crate::base::health::{FailureKind, Health, NodeChange};
 use crate::base::key::Key;
@@ -77,19 +77,6 @@ impl ClientStore {
         let Some(properties) = self.inner.properties() else { return Executor::Caller };
         // A simulated clock only works in the caller's runtime.
         if self.env.is_simulated() { Executor::Caller } else { properties.executor }
-    }
-
-    /// Begins an operation, which then runs on the [executor](Self::executor).
-    pub(crate) fn start<T: Send + 'static>(
-        &self,
-        work: impl Future<Output = Result<T>> + Send + 'static,
-    ) -> Started<T> {
-        let executor = self.executor();
-        let thread_runtime = match executor {
-            Executor::OwnThread => executor.runtime(),
-            Executor::Caller => None,
-        };
-        env::start_on(thread_runtime, work)
     }
 
     /// Waits until the node of that key has room for an operation, or for several.

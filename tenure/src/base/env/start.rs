@@ -76,25 +76,27 @@ const FEW_OPERATIONS: usize = 8;
 /// many waiters can take a millisecond.
 const STEPS_IN_A_ROW: usize = 32;
 
-/// Starts `work`, and returns a future for its result. The work stays in the caller's span.
+/// Starts work, and returns a future for its result. The work stays in the caller's span. `make_work` builds it inside
+/// its task, which saves copying a large future. It must do nothing else, because its panic would abort the process.
 ///
 /// The work runs in `thread_runtime`, which is the runtime of tenure's thread. With `None`, the work runs in the
 /// caller's runtime.
 ///
-/// The caller takes the first step itself, unless tenure's thread is busy. So a request is sent before this returns,
-/// and the thread only wakes up for the reply.
-pub(crate) fn start_on<T: Send + 'static>(
-    thread_runtime: Option<Handle>,
-    work: impl Future<Output = Result<T>> + Send + 'static,
-) -> Started<T> {
+/// The caller takes the first step itself, unless tenure's thread is busy. So the program's thread sends the request,
+/// and tenure's thread only wakes up for the reply.
+pub(super) fn start_on<T, F>(thread_runtime: Option<&Handle>, make_work: impl FnOnce() -> F) -> Started<T>
+where
+    T: Send + 'static,
+    F: Future<Output = Result<T>> + Send + 'static,
+{
+    let trace = Trace::of_current_span();
     let Some(runtime) = thread_runtime else {
-        let (task, result) = split_into_task_and_result(Trace::with_current_span(work).boxed());
+        let (task, result) = split_into_task_and_result(trace.for_task(make_work()).boxed());
         super::poll_once_and_spawn(task);
         return result;
     };
 
-    let queue = new_queue_sender(&runtime);
-    let work = AssertUnwindSafe(Trace::with_current_span(work)).catch_unwind();
+    let queue = new_queue_sender(runtime);
     // Each operation in flight keeps one sender, in its `queue_step`.
     let is_thread_busy = queue.strong_count() > FEW_OPERATIONS;
     let queue_step = move |step| {
@@ -102,7 +104,8 @@ pub(crate) fn start_on<T: Send + 'static>(
     };
 
     // The work is no tokio task, and must not yield because the task that polls it has used up its budget.
-    let (first_step, task) = async_task::spawn(unconstrained(work), queue_step);
+    let make_task = |_: &()| unconstrained(AssertUnwindSafe(trace.for_task(make_work())).catch_unwind());
+    let (first_step, task) = async_task::Builder::new().spawn(make_task, queue_step);
     if is_thread_busy {
         first_step.schedule();
     } else {
@@ -128,8 +131,9 @@ fn new_queue_sender(runtime: &Handle) -> UnboundedSender<Runnable> {
 /// Takes the steps in the queue, and lets the thread's other tasks run in between.
 async fn take_steps(mut queue: UnboundedReceiver<Runnable>) {
     let mut steps = Vec::new();
+    let mut left_in_row = STEPS_IN_A_ROW;
     loop {
-        let received = queue.recv_many(&mut steps, STEPS_IN_A_ROW).await;
+        let received = queue.recv_many(&mut steps, left_in_row).await;
         if received == 0 {
             return;
         }
@@ -137,9 +141,15 @@ async fn take_steps(mut queue: UnboundedReceiver<Runnable>) {
         for step in steps.drain(..) {
             step.run();
         }
-        if !queue.is_empty() {
+
+        // Steps that have arrived meanwhile belong to the same row, so that their commands can share a write.
+        left_in_row -= received;
+        if queue.is_empty() {
+            left_in_row = STEPS_IN_A_ROW;
+        } else if left_in_row == 0 {
             // The next `recv_many` would not wait, so the other tasks need this yield in order to run.
             yield_now().await;
+            left_in_row = STEPS_IN_A_ROW;
         }
     }
 }
@@ -153,9 +163,28 @@ mod tests {
     async fn work_that_ends_at_once_lets_other_tasks_run() {
         let other = tokio::spawn(async {});
         for _ in 0..1_000 {
-            start_on(Executor::OwnThread.runtime(), async { Ok(()) }).await.unwrap();
+            Executor::OwnThread.start(|| async { Ok(()) }).await.unwrap();
         }
         assert!(other.is_finished());
+    }
+
+    #[tokio::test]
+    async fn steps_that_never_end_let_other_tasks_run_after_one_row() {
+        let (queue, receiver) = unbounded_channel();
+        let (count_step, steps) = unbounded_channel();
+        let endless = std::future::poll_fn(move |context| {
+            count_step.send(()).unwrap();
+            context.waker().wake_by_ref();
+            Poll::<()>::Pending
+        });
+        let (first_step, _task) = async_task::spawn(endless, move |step| drop(queue.send(step)));
+        first_step.schedule();
+
+        let mut taking = Box::pin(take_steps(receiver));
+        for row in 1..=2 {
+            assert!(futures_util::poll!(&mut taking).is_pending());
+            assert_eq!(steps.len(), row * STEPS_IN_A_ROW);
+        }
     }
 
     #[tokio::test]
@@ -168,9 +197,9 @@ mod tests {
         }
         let value = Panics;
         let panics_when_dropped = std::future::pending().map(|()| Ok(value));
-        drop(start_on(Executor::OwnThread.runtime(), panics_when_dropped));
+        drop(Executor::OwnThread.start(|| panics_when_dropped));
 
         let needs_the_thread = yield_now().map(|()| Ok(7));
-        assert_eq!(start_on(Executor::OwnThread.runtime(), needs_the_thread).await.unwrap(), 7);
+        assert_eq!(Executor::OwnThread.start(|| needs_the_thread).await.unwrap(), 7);
     }
 }

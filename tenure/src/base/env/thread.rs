@@ -23,7 +23,7 @@ use tokio::task::JoinHandle;
 use tracing::Level;
 use tracing::level_filters::LevelFilter;
 
-use super::start::split_into_task_and_result;
+use super::start::{Started, split_into_task_and_result, start_on};
 use super::{Trace, spawn_thread};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::process::PerProcess;
@@ -45,6 +45,12 @@ thread_local! {
     static IS_OWN_THREAD: Cell<bool> = const { Cell::new(false) };
 }
 
+/// Whether the caller is on tenure's thread.
+#[cfg(feature = "redis")]
+pub(crate) fn is_own_thread() -> bool {
+    IS_OWN_THREAD.get()
+}
+
 /// Where the background work of a store and its clients runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Executor {
@@ -62,6 +68,19 @@ impl Executor {
             Self::OwnThread => own_runtime().ok().cloned(),
             Self::Caller => super::runtime(),
         }
+    }
+
+    /// Begins the work that `make_work` returns; see [`start_on`].
+    pub(crate) fn start<T, F>(self, make_work: impl FnOnce() -> F) -> Started<T>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T>> + Send + 'static,
+    {
+        let thread_runtime = match self {
+            Self::OwnThread => own_runtime().ok(),
+            Self::Caller => None,
+        };
+        start_on(thread_runtime, make_work)
     }
 
     /// Spawns a task, which logs to the caller's subscriber. `None` without a [runtime](Self::runtime).

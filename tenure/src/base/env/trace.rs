@@ -76,13 +76,12 @@ impl Trace {
 
     /// Lets a task log to the subscriber of this thread, wherever it runs.
     pub(crate) fn with_current_subscriber<F: Future>(task: F) -> impl Future<Output = F::Output> {
-        Traced { future: Some(task), trace: Self::of_current_subscriber(), kind: FutureKind::TaskOfTenure }
+        Self::of_current_subscriber().for_task(task)
     }
 
-    /// Like [`with_current_subscriber`](Self::with_current_subscriber), for work that its caller awaits. The work also
-    /// stays within the caller's span.
-    pub(crate) fn with_current_span<F: Future>(task: F) -> impl Future<Output = F::Output> {
-        Traced { future: Some(task), trace: Self::of_current_span(), kind: FutureKind::TaskOfTenure }
+    /// Lets a task of tenure stay within this span, and log to this subscriber, wherever it runs.
+    pub(crate) fn for_task<F: Future>(self, task: F) -> impl Future<Output = F::Output> {
+        Traced { future: Some(task), trace: self, kind: FutureKind::TaskOfTenure }
     }
 
     /// Begins another span of the same subscriber.

@@ -81,7 +81,7 @@ pub(crate) async fn refresh(holds: &Arc<Holds>, hold: &Arc<SharedHold>) -> Resul
     let limit = store.health.grown_limit(hold.terms.op_timeout, store.env.now());
     let attempt = begin(holds, hold, RenewalKind::Manual);
     let batch = vec![Renewal { attempt, hold: hold.clone() }];
-    store.start(renew(holds.clone(), batch, limit)).await
+    store.executor().start(|| renew(holds.clone(), batch, limit)).await
 }
 
 /// Sends a batch, and gives each of its holds the result. `limit` is the time limit for the answer.
