@@ -11,8 +11,10 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use redis::{Cmd, Value};
 
-use super::connection::join::{self, Part};
+use super::connection::join;
+use super::connection::part::{self, Call, LOCKS_PER_CALL, Part};
 use super::connection::transport::Transport;
+use super::keys::LockKeys;
 use super::locks::lock_script;
 use super::locks::take_free::{self, TakeOutcome};
 use super::scripts::{LOCK, Script, ScriptCalls};
@@ -77,17 +79,16 @@ impl Redis {
     /// long way.
     pub(super) async fn apply_one(&self, key: &Key, op: &Op, release_by: ReleaseBy) -> Result<Reply> {
         let Inner { servers, keys, inbox, replicas, .. } = &*self.0;
-        let lock = keys.encode(key);
-        let clock = keys.clock_key(&lock);
 
         // With `replicas=k`, the command `WAIT` has to follow each write, and only the long way sends it.
-        let master_for_short_way = if replicas.is_none() { servers.master_of(&lock) } else { None };
+        let master_for_short_way = if replicas.is_none() { servers.master_of(keys, key) } else { None };
         let mut is_taken_without_fence = false;
         if let Some(master) = &master_for_short_way
             && let Some(session) = master.ready_session()
         {
             if self.is_joinable(op) {
-                let result = self.renew_or_release(&session, &lock, &clock, op, release_by).await;
+                let answer = self.delete_or_call_script(&session, key, op, release_by).await;
+                let result = self.check_has_run(answer);
                 if result.is_err() {
                     servers.look_for_new_master();
                 }
@@ -96,7 +97,7 @@ impl Redis {
                     return self.process_answer(key, op, answer, &Acknowledged::ByEnough);
                 }
             } else if self.may_take_free(key, op) {
-                let result = take_free::take(&session, keys.slot(&lock), &lock, &clock, op, inbox).await;
+                let result = take_free::take(&session, keys, key, op, inbox).await;
                 if result.is_err() {
                     servers.look_for_new_master();
                     // The next request uses the script, in case a proxy only fails for `SET`.
@@ -114,7 +115,7 @@ impl Redis {
         }
 
         // The future of the long way is large. The box keeps it out of this future, which mostly ends on a short way.
-        match Box::pin(self.apply_by_script(key, op, &lock, &clock)).await {
+        match Box::pin(self.apply_by_script(key, op)).await {
             // The script has failed, but `SET NX` has taken the lock before. The caller has to learn that the request
             // may hold the lock despite the error, and only the kind `NoReply` says that.
             Err(error) if is_taken_without_fence => Err(error.with_kind(ErrorKind::NoReply)),
@@ -123,8 +124,10 @@ impl Redis {
     }
 
     /// The long way, which is possible for each operation.
-    async fn apply_by_script(&self, key: &Key, op: &Op, lock: &str, clock: &str) -> Result<Reply> {
-        let mut answers = self.run(lock, &LOCK, &[self.command(lock, clock, op)]).await?;
+    async fn apply_by_script(&self, key: &Key, op: &Op) -> Result<Reply> {
+        let keys = self.0.keys.of_lock(key);
+        let lock = &keys.lock;
+        let mut answers = self.run(lock, &LOCK, &[self.command(&keys, op)]).await?;
         // While a cluster moves the slot, it may refuse a call that has two keys, the lock and the clock. Without the
         // clock, the script can still serve the present holders and waiters.
         if errors::has_code(&answers.values[0], "TRYAGAIN") {
@@ -140,31 +143,20 @@ impl Redis {
         matches!(op, Op::Acquire(_)) && has_one_clock && !self.0.contended.contains(key)
     }
 
-    /// Whether the operation may share a call of the script with others; see `joined.lua`.
     fn is_joinable(&self, op: &Op) -> bool {
         // The script needs `GETRANGE` for joined calls.
-        if !self.0.probed.may_use_ranges {
-            return false;
-        }
-
-        match op {
-            Op::Acquire(_) => false,
-            Op::Renew(_) => true,
-            // A joined call has no arguments for a release's fence or tombstone.
-            Op::Release(release) => release.fence == 0 && release.tombstone.is_zero(),
-        }
+        self.0.probed.may_use_ranges && lock_script::is_joinable(op)
     }
 
-    /// Tries a joinable operation on the present session, and finds out whether the server has run it.
-    async fn renew_or_release(
-        &self,
-        session: &Ready<'_>,
-        lock: &str,
-        clock: &str,
-        op: &Op,
-        release_by: ReleaseBy,
-    ) -> Result<ShortWay> {
-        let answer = match self.delete_or_call_script(session, lock, clock, op, release_by).await {
+    fn joinable_call(&self, key: &Key, op: &Op) -> Call {
+        let keys = self.0.keys.of_lock(key);
+        let common_clock = self.0.common_clock_keys.as_ref().map(|common_keys| common_keys.clock_key(&keys.lock));
+        lock_script::joinable_call(keys, common_clock, op)
+    }
+
+    /// Finds out whether the server has run a joinable operation.
+    fn check_has_run(&self, answer: Result<Value>) -> Result<ShortWay> {
+        let answer = match answer {
             Ok(answer) => answer,
             // `Unavailable` means that nothing was sent.
             Err(error) if error.kind() == ErrorKind::Unavailable => return Ok(ShortWay::NotRun),
@@ -187,14 +179,13 @@ impl Redis {
     async fn delete_or_call_script(
         &self,
         session: &Ready<'_>,
-        lock: &str,
-        clock: &str,
+        key: &Key,
         op: &Op,
         release_by: ReleaseBy,
     ) -> Result<Value> {
         let may_delete = matches!(op, Op::Release(_)) && release_by == ReleaseBy::DeleteOrScript;
         if may_delete && self.is_delete_faster(session) {
-            let has_deleted = Box::pin(session.delete_if_unchanged(lock, op.id())).await?;
+            let has_deleted = Box::pin(session.delete_if_unchanged(&self.0.keys.encode(key), op.id())).await?;
             if has_deleted {
                 // The script answers 1 when a release has deleted the lock's key, so we give the same answer.
                 return Ok(Value::Int(1));
@@ -203,9 +194,7 @@ impl Redis {
 
         // The script may change the lock's value. A later conditional delete with the remembered value would then fail.
         session.forget_value_for_release(op.id());
-        let commands = [self.command(lock, clock, op)];
-        let joining = Joining::InSlot(self.0.keys.slot(lock));
-        let mut replies = session.write(joining, Part::Call(commands)).await?;
+        let mut replies = session.write(Joining::WithinSlot, Part::Call(self.joinable_call(key, op))).await?;
         Ok(replies.pop().unwrap_or_default())
     }
 
@@ -257,8 +246,7 @@ impl Redis {
     /// Carries out operations on a single server, in their order. Renewals and releases that follow each other share
     /// calls.
     async fn apply_in_one_write(&self, ops: &[(Key, Op)]) -> Vec<Result<Reply>> {
-        let calls: Vec<Call> = ops.iter().map(|(key, op)| self.call(key, op)).collect();
-        let Answers { values: answers, acknowledged } = match self.run_joined(&calls).await {
+        let Answers { values: answers, acknowledged } = match self.run_joined(ops).await {
             Ok(answers) => answers,
             Err(error) => return vec![Err(error); ops.len()],
         };
@@ -266,9 +254,9 @@ impl Redis {
         // The answer `Nil` means that the server has not run that operation of a joined call. It is sent again as a
         // call of its own.
         let mut not_run = Vec::new();
-        for (call, answer) in calls.iter().zip(&answers) {
+        for ((key, op), answer) in ops.iter().zip(&answers) {
             if *answer == Value::Nil {
-                not_run.push(call.command.clone());
+                not_run.push(self.command(&self.0.keys.of_lock(key), op));
             }
         }
         let mut second_try = if not_run.is_empty() {
@@ -293,39 +281,38 @@ impl Redis {
         replies
     }
 
-    /// Sends calls to a single server in one write, and joins neighbours where that is possible. Each call gets its own
-    /// answer, which is `Nil` if the call has to be sent again, alone.
-    async fn run_joined(&self, calls: &[Call]) -> Result<Answers> {
-        let joinable_neighbours = calls.chunk_by(Call::may_be_joined_with);
-        let groups: Vec<&[Call]> =
-            joinable_neighbours.flat_map(|neighbours| neighbours.chunks(join::LOCKS_PER_CALL)).collect();
-        let commands: Vec<Cmd> = groups.iter().map(|group| command_of_group(group)).collect();
-        let Answers { values: replies, acknowledged } = self.run(ANY_LOCK, &LOCK, &commands).await?;
+    /// Sends operations to a single server in one write, and joins neighbours where that is possible. Each operation
+    /// gets its own answer, which is `Nil` if the operation has to be sent again, alone.
+    async fn run_joined(&self, ops: &[(Key, Op)]) -> Result<Answers> {
+        let mut pipeline = Pipeline::default();
+        for (key, op) in ops {
+            if self.is_joinable(op) {
+                pipeline.join(self.joinable_call(key, op));
+            } else {
+                pipeline.add_alone(self.command(&self.0.keys.of_lock(key), op));
+            }
+        }
+        pipeline.end_group();
+        let Answers { values: replies, acknowledged } = self.run(ANY_LOCK, &LOCK, &pipeline.commands).await?;
 
-        let mut values = VecDeque::with_capacity(calls.len());
-        for (group, reply) in groups.iter().zip(replies) {
-            if group.len() == 1 {
+        let mut values = VecDeque::with_capacity(ops.len());
+        for (group_size, reply) in pipeline.group_sizes.into_iter().zip(replies) {
+            if group_size == 1 {
                 values.push_back(reply);
             } else if errors::has_code(&reply, "TRYAGAIN") {
                 // The server belongs to a cluster that is moving the slot of these locks, so it has refused the whole
                 // joined call.
-                values.extend(vec![Value::Nil; group.len()]);
+                values.extend(vec![Value::Nil; group_size]);
             } else {
-                values.extend(join::split_reply(reply, group.len()));
+                values.extend(join::split_reply(reply, group_size));
             }
         }
         Ok(Answers { values, acknowledged })
     }
 
-    fn call(&self, key: &Key, op: &Op) -> Call {
-        let keys = &self.0.keys;
-        let lock = keys.encode(key);
-        let joining = if self.is_joinable(op) { Joining::InSlot(keys.slot(&lock)) } else { Joining::Never };
-        Call { joining, command: self.command(&lock, &keys.clock_key(&lock), op) }
-    }
-
-    /// The call of the script for an operation. `clock` is the store's own clock for that lock.
-    fn command(&self, lock: &str, clock: &str, op: &Op) -> Cmd {
+    /// The call of the script for an operation.
+    fn command(&self, keys: &LockKeys, op: &Op) -> Cmd {
+        let LockKeys { lock, clock, .. } = keys;
         match &self.0.common_clock_keys {
             Some(common_keys) => self.command_with_clocks(lock, &[clock, &common_keys.clock_key(lock)], op),
             None => self.command_with_clocks(lock, &[clock], op),
@@ -417,7 +404,7 @@ impl Redis {
         let Value::ServerError(error) = value else { return Ok(value) };
 
         // In a cluster, the operator has to know which node refuses.
-        let master = self.0.servers.master_of(&self.0.keys.encode(key));
+        let master = self.0.servers.master_of(&self.0.keys, key);
         let server = match &master {
             Some(master) => master.server(),
             None => &self.0.server,
@@ -442,7 +429,7 @@ impl Redis {
 
         if may_be_notified
             && self.has_notifications()
-            && let Some(master) = self.0.servers.master_of(&self.0.keys.encode(key))
+            && let Some(master) = self.0.servers.master_of(&self.0.keys, key)
         {
             master.subscribe();
         }
@@ -460,26 +447,36 @@ fn is_not_run(answer: &Value) -> bool {
     }
 }
 
-/// The call of the script for one of several operations.
-struct Call {
-    joining: Joining,
-    command: Cmd,
+/// The commands for operations that keep their order. A *group* is the operations that share one command.
+#[derive(Default)]
+struct Pipeline {
+    commands: Vec<Cmd>,
+    /// The number of operations in each command.
+    group_sizes: Vec<usize>,
+    /// The latest calls, which have no command yet.
+    open_group: Vec<Call>,
 }
 
-impl Call {
-    fn may_be_joined_with(&self, next: &Self) -> bool {
-        match (self.joining, next.joining) {
-            (Joining::InSlot(slot), Joining::InSlot(next_slot)) => slot == next_slot,
-            _ => false,
+impl Pipeline {
+    fn join(&mut self, call: Call) {
+        let has_other_slot = self.open_group.last().is_some_and(|last| last.keys.slot != call.keys.slot);
+        if has_other_slot || self.open_group.len() == LOCKS_PER_CALL {
+            self.end_group();
+        }
+        self.open_group.push(call);
+    }
+
+    fn add_alone(&mut self, command: Cmd) {
+        self.end_group();
+        self.commands.push(command);
+        self.group_sizes.push(1);
+    }
+
+    fn end_group(&mut self) {
+        if !self.open_group.is_empty() {
+            part::write_calls(&self.open_group, &mut self.commands);
+            self.group_sizes.push(self.open_group.len());
+            self.open_group.clear();
         }
     }
-}
-
-/// One command that carries out all these calls.
-fn command_of_group(group: &[Call]) -> Cmd {
-    if let [call] = group {
-        return call.command.clone();
-    }
-    let commands: Vec<&Cmd> = group.iter().map(|call| &call.command).collect();
-    join::join_calls(&commands)
 }

@@ -16,10 +16,9 @@
 //! store is *sharded* if its keys are spread over slots, in a cluster or behind a proxy. A client's *inbox* is its
 //! channel.
 
-use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::fmt::Write;
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 use percent_encoding::percent_decode_str;
@@ -35,23 +34,39 @@ use crate::store::shared::commit::KeyForMessage;
 pub(crate) struct Keys {
     prefix: String,
     /// The key of the clock without shards.
-    clock: String,
+    clock: Arc<str>,
     /// The key of a lock is its name, as in other libraries.
     is_plain: bool,
     /// A script may only use the keys of one slot.
     pub(super) is_sharded: bool,
 }
 
+/// The keys that an operation on one lock uses.
+pub(crate) struct LockKeys {
+    pub(crate) lock: String,
+    pub(crate) clock: Arc<str>,
+    /// Locks of the same slot may share a command. It is 0 without shards.
+    pub(crate) slot: u16,
+    /// The hash of the lock's name. It can stand for `lock`, because no two names share a key.
+    pub(crate) hash: u64,
+}
+
 impl Keys {
     pub(super) fn new(prefix: impl Into<String>) -> Self {
         let prefix = prefix.into();
-        Self { clock: format!("{prefix}:clock"), prefix, is_plain: false, is_sharded: false }
+        Self { clock: format!("{prefix}:clock").into(), prefix, is_plain: false, is_sharded: false }
     }
 
     /// The keys that the options ask for.
     pub(super) fn of(config: &Config) -> Self {
         let is_sharded = matches!(config.topology, Topology::Cluster { .. });
         Self { is_plain: config.has_plain_names, is_sharded, ..Self::new(&config.prefix) }
+    }
+
+    pub(super) fn of_lock(&self, key: &Key) -> LockKeys {
+        let lock = self.encode(key);
+        let slot = self.slot(&lock);
+        LockKeys { lock, clock: self.clock_for(slot), slot, hash: key.hashed().hash_value() }
     }
 
     /// The key of a lock's record.
@@ -123,12 +138,12 @@ impl Keys {
     }
 
     /// The key of the clock for a lock's fences. A cluster has one clock in each slot.
-    pub(super) fn clock_key(&self, lock: &str) -> Cow<'_, str> {
-        if self.is_sharded {
-            Cow::Owned(self.clock_of_slot(slot_of(lock.as_bytes())))
-        } else {
-            Cow::Borrowed(&self.clock)
-        }
+    pub(super) fn clock_key(&self, lock: &str) -> Arc<str> {
+        self.clock_for(self.slot(lock))
+    }
+
+    fn clock_for(&self, slot: u16) -> Arc<str> {
+        if self.is_sharded { self.clock_of_slot(slot).into() } else { self.clock.clone() }
     }
 
     /// A number that is the same for locks which may share a command.

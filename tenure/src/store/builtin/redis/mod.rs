@@ -324,7 +324,7 @@ impl Store for Redis {
     async fn notify(&self, key: &Key, notification: Notification) {
         // The inbox is empty if its client gets no notifications.
         if !notification.inbox.is_empty()
-            && let Some(master) = self.0.servers.master_of(&self.0.keys.encode(key))
+            && let Some(master) = self.0.servers.master_of(&self.0.keys, key)
         {
             let text = notification.to_string();
             // Notifications are best effort.

@@ -68,7 +68,7 @@ pub(super) async fn probe(servers: &Servers, config: &Config, keys: &Keys, chann
         Servers::One { master, .. } => {
             // The example lock and the clock are in different slots. A server with shards refuses a script with both
             // keys, and `probe_one` recognises such a server by that refusal.
-            let script_keys = vec![example_key.clone(), keys.clock_key(&example_key).into_owned()];
+            let script_keys = vec![example_key.clone(), keys.clock_key(&example_key).to_string()];
             shards.push(Shard { master: master.clone(), script_keys });
         }
         Servers::Cluster(cluster) => {
@@ -143,7 +143,7 @@ async fn probe_one(shard: &Shard, keys: &Keys, commands: &str) -> Result<Probed>
         // The URL names a single server, but that one has shards. So the store needs a clock in each slot.
         check_serves_all_slots(server, &keys).await?;
         keys.is_sharded = true;
-        let clock_in_same_slot = keys.clock_key(key).into_owned();
+        let clock_in_same_slot = keys.clock_key(key).to_string();
         answer = ask_rights(server, &[key.clone(), clock_in_same_slot], &commands).await?;
     }
 

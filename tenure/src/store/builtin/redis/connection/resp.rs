@@ -10,46 +10,88 @@ const LINE_END: &[u8] = b"\r\n";
 
 /// The first value in `bytes` and its length; `None` if it is incomplete.
 pub(super) fn parse(bytes: &[u8]) -> io::Result<Option<(Value, usize)>> {
-    let Some(lengths) = measure(bytes) else { return Ok(None) };
+    if let Some((value, rest)) = frequent_value(bytes) {
+        return Ok(Some((value, bytes.len() - rest.len())));
+    }
 
-    // The most frequent types are read here, because the parser of the `redis` crate takes several times as long for
-    // them.
-    let type_byte = bytes[0];
-    let value = match (type_byte, number(&bytes[..lengths.first_line])) {
-        // A string. A negative length means that the string is missing, which the last arm handles.
-        (b'$', Some(length)) if length >= 0 => {
-            let end_of_string = lengths.whole - LINE_END.len();
-            Value::BulkString(bytes[lengths.first_line..end_of_string].to_vec())
+    let Some(length) = measure(bytes) else { return Ok(None) };
+    match redis::parse_redis_value(&bytes[..length]) {
+        Ok(value) => Ok(Some((value, length))),
+        Err(error) => Err(io::Error::new(io::ErrorKind::InvalidData, error)),
+    }
+}
+
+/// Reads a [scalar] or an array of them, because the parser of the `redis` crate takes many times as long. Returns the
+/// value and the bytes after it; `None` for any other value, and for an incomplete one.
+fn frequent_value(bytes: &[u8]) -> Option<(Value, &[u8])> {
+    /// An array that arrives in pieces is read again for each piece, so a long one is only measured until it is whole.
+    const LONGEST_ARRAY: usize = 64;
+
+    let [b'*', rest @ ..] = bytes else { return scalar(bytes) };
+    let (count, mut rest) = unsigned_line(rest)?;
+    let count = usize::try_from(count).ok().filter(|count| *count <= LONGEST_ARRAY)?;
+    let mut values = Vec::with_capacity(count);
+    for _ in 0..count {
+        let (value, after_value) = scalar(rest)?;
+        values.push(value);
+        rest = after_value;
+    }
+    Some((Value::Array(values), rest))
+}
+
+/// Reads `OK`, a number or a string.
+fn scalar(bytes: &[u8]) -> Option<(Value, &[u8])> {
+    match bytes {
+        [b'+', rest @ ..] => Some((Value::Okay, rest.strip_prefix(b"OK\r\n")?)),
+        [b':', b'-', rest @ ..] => unsigned_line(rest).map(|(number, rest)| (Value::Int(-number), rest)),
+        [b':', rest @ ..] => unsigned_line(rest).map(|(number, rest)| (Value::Int(number), rest)),
+        [b'$', rest @ ..] => {
+            let (length, rest) = unsigned_line(rest)?;
+            let (string, rest) = rest.split_at_checked(usize::try_from(length).ok()?)?;
+            let rest = rest.strip_prefix(LINE_END)?;
+            Some((Value::BulkString(string.to_vec()), rest))
         }
-        (b':', Some(number)) => Value::Int(number),
-        (b'+', _) if bytes.starts_with(b"+OK\r\n") => Value::Okay,
-        _ => redis::parse_redis_value(&bytes[..lengths.whole])
-            .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?,
-    };
-    Ok(Some((value, lengths.whole)))
+        _ => None,
+    }
 }
 
-/// How many bytes a value has, with the ends of its lines.
-struct Lengths {
-    first_line: usize,
-    whole: usize,
+/// Reads a line that has only digits.
+fn unsigned_line(bytes: &[u8]) -> Option<(i64, &[u8])> {
+    let (number, rest) = leading_number(bytes)?;
+    Some((i64::try_from(number).ok()?, rest.strip_prefix(LINE_END)?))
 }
 
-/// The lengths of the first value in `bytes`; `None` if it is incomplete.
-fn measure(bytes: &[u8]) -> Option<Lengths> {
-    let (mut lengths, mut values_left) = measure_head(bytes)?;
+/// The number whose digits `bytes` begins with, and the bytes after it.
+pub(crate) fn leading_number(bytes: &[u8]) -> Option<(u64, &[u8])> {
+    let mut number: u64 = 0;
+    let mut rest = bytes;
+    while let [digit @ b'0'..=b'9', after_digit @ ..] = rest {
+        number = number.checked_mul(10)?.checked_add(u64::from(digit - b'0'))?;
+        rest = after_digit;
+    }
+    if rest.len() < bytes.len() { Some((number, rest)) } else { None }
+}
 
+/// The length of the first value in `bytes`; `None` if it is incomplete.
+fn measure(bytes: &[u8]) -> Option<usize> {
+    let mut length = 0;
+    let mut values_left: usize = 1;
     // With recursion, a deeply nested reply would overflow the stack, which aborts the process.
     while values_left > 0 {
-        let (head, nested_values) = measure_head(&bytes[lengths.whole..])?;
-        lengths.whole += head.whole;
-        values_left = (values_left - 1).saturating_add(nested_values);
+        let head = measure_head(&bytes[length..])?;
+        length += head.length;
+        values_left = (values_left - 1).saturating_add(head.nested_values);
     }
-    Some(lengths)
+    Some(length)
 }
 
-/// The lengths of the first value without the values in it, and the number of those.
-fn measure_head(bytes: &[u8]) -> Option<(Lengths, usize)> {
+/// A value without the values in it.
+struct Head {
+    length: usize,
+    nested_values: usize,
+}
+
+fn measure_head(bytes: &[u8]) -> Option<Head> {
     let newline_at = bytes.iter().position(|byte| *byte == b'\n')?;
     let first_line = newline_at + 1;
     // RESP2 sends the count -1 for a missing string or array.
@@ -59,8 +101,8 @@ fn measure_head(bytes: &[u8]) -> Option<(Lengths, usize)> {
     let nested_values = match (type_byte, count) {
         // A string, an error, or a text with a format: the count is that of its bytes.
         (b'$' | b'!' | b'=', Some(count)) => {
-            let whole = first_line + count + LINE_END.len();
-            return if bytes.len() >= whole { Some((Lengths { first_line, whole }, 0)) } else { None };
+            let length = first_line + count + LINE_END.len();
+            return if bytes.len() >= length { Some(Head { length, nested_values: 0 }) } else { None };
         }
         // An array, a set, or a push.
         (b'*' | b'~' | b'>', Some(count)) => count,
@@ -71,7 +113,7 @@ fn measure_head(bytes: &[u8]) -> Option<(Lengths, usize)> {
         // All other values, also a missing string or array, consist of their first line.
         _ => 0,
     };
-    Some((Lengths { first_line, whole: first_line }, nested_values))
+    Some(Head { length: first_line, nested_values })
 }
 
 /// The number in a line such as `:42`.
@@ -92,7 +134,12 @@ mod tests {
             "$-1\r\n",
             "$0\r\n\r\n",
             "$3\r\na\r\n\r\n",
+            "+OKAY\r\n",
+            ":9223372036854775807\r\n",
             "*0\r\n",
+            "*-1\r\n",
+            "*3\r\n$4\r\nheld\r\n:10\r\n+OK\r\n",
+            "*3\r\n:1\r\n_\r\n:-2\r\n",
             "_\r\n",
             "#t\r\n",
             ",1.5\r\n",
@@ -111,6 +158,16 @@ mod tests {
             let (value, length) = parse(&more).unwrap().expect(reply);
             assert_eq!((value, length), (redis::parse_redis_value(bytes).unwrap(), bytes.len()));
         }
+    }
+
+    #[test]
+    fn damaged_replies_are_errors() {
+        for reply in
+            [":\r\n", ":1x\r\n", ":9223372036854775808\r\n", ":18446744073709551617\r\n", "$1\r\nabc", "*1\r\n:\r\n"]
+        {
+            assert!(parse(reply.as_bytes()).is_err(), "{reply:?}");
+        }
+        assert_eq!(parse(b"*9223372036854775807\r\n:1\r\n").unwrap(), None, "a count reserves no memory");
     }
 
     #[test]

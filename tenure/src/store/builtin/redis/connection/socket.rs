@@ -10,7 +10,7 @@
 //! *socket's task* runs in the background. It reads all replies, and writes what the calling tasks have not written
 //! themselves.
 //!
-//! The `redis` crate encodes the commands and decodes rare replies, but its connection is not used: for a lock and its
+//! The `redis` crate encodes and decodes rare commands and replies, but its connection is not used: for a lock and its
 //! release it takes two to three times as much processor time, measured with 128 tasks on one connection. And it
 //! confuses the replies if a server ends a subscription by itself, as a node of a cluster does.
 
@@ -27,7 +27,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, WriteHalf};
 use tokio::sync::{Notify, oneshot, watch};
 use tracing::Level;
 
-use super::join::{Batch, Part, Replies, Tasks};
+use super::join::{Batch, Replies, Tasks};
+use super::part::Part;
 use super::resp;
 use super::silence::{Silence, Standing};
 use crate::base::env;
@@ -81,7 +82,8 @@ struct State {
 
 type Writer = WriteHalf<Box<dyn Stream>>;
 
-/// With no more requests under way than this, a task writes itself. With more, one write for several of them is faster.
+/// With no more requests under way than this, a request is not joined, and the program's thread writes it itself. With
+/// more, one write for several of them is faster.
 const FEW_REQUESTS: usize = 2;
 
 /// The first size of the buffer for replies. It grows if a reply is larger.
@@ -89,6 +91,10 @@ const READ_BUFFER_BYTES: usize = 16 * 1024;
 
 /// Where a task gets its replies.
 type ReplyTo = oneshot::Sender<Replies>;
+
+/// A request for [`Socket::receive`]; `None` if the socket has refused it.
+#[must_use]
+pub(crate) struct Submitted(Option<oneshot::Receiver<Replies>>);
 
 /// Tasks that wait for their replies.
 struct Waiting {
@@ -200,59 +206,60 @@ impl Socket {
     }
 
     /// Sends the commands of one operation on a lock, which `part` holds. If they cannot be written at once, they wait
-    /// in the batch, where they are joined with the operations of the same cluster `slot` into fewer commands.
-    ///
-    /// # Errors
-    ///
-    /// As [`send`](Self::send).
-    pub(crate) fn join(&self, slot: u16, part: Part) -> impl Future<Output = io::Result<Replies>> {
-        self.request(move |state, reply_to| {
-            if state.may_write_now() {
-                // `request` will write these commands right after this closure, so they skip the batch.
-                let commands = part.commands();
-                state.enqueue(commands, Until::Count(commands.len()), reply_to);
-                return;
-            }
-
-            if !state.batch.has_room_for(&part) {
+    /// in the batch, where they are joined with the operations of the same cluster slot into fewer commands.
+    pub(crate) fn join(&self, part: Part) -> Submitted {
+        self.submit(move |state, reply_to| {
+            let stays_alone = state.may_write_now();
+            if stays_alone || !state.batch.has_room_for(&part) {
                 state.enqueue_batch();
             }
-            state.batch.add(slot, part, reply_to);
+            state.batch.add(part, reply_to);
+            if stays_alone {
+                // `write_now` only looks at `unsent`.
+                state.enqueue_batch();
+            }
         })
     }
 
-    /// Whether so little is under way that a further operation would be written alone.
+    /// Whether so little is under way that a further operation would not be joined with others.
     pub(crate) fn is_quiet(&self) -> bool {
         self.shared.state.lock().silence.under_way() < FEW_REQUESTS
     }
 
     async fn exchange(&self, commands: &[Cmd], until: Until) -> io::Result<Vec<Value>> {
-        self.request(|state, reply_to| state.enqueue(commands, until, reply_to)).await.map(Replies::into_vec)
+        let submitted = self.submit(|state, reply_to| state.enqueue(commands, until, reply_to));
+        self.receive(submitted).await.map(Replies::into_vec)
     }
 
-    /// Sends a request, and waits for its replies. `add_commands` puts the commands into the state, with the sender for
-    /// their replies.
-    async fn request(&self, add_commands: impl FnOnce(&mut State, ReplyTo)) -> io::Result<Replies> {
+    /// Sends a request. `add_commands` puts the commands into the state, with the sender for their replies.
+    fn submit(&self, add_commands: impl FnOnce(&mut State, ReplyTo)) -> Submitted {
         let (reply_to, replies) = oneshot::channel();
-        {
-            let mut state = self.shared.state.lock();
-            if state.is_closed || state.silence.standing() == Standing::Overdue {
-                return Err(io::Error::from(io::ErrorKind::NotConnected));
-            }
-
-            state.silence.record_request(|| self.shared.env.now());
-            if !state.is_silence_timer_running {
-                state.is_silence_timer_running = true;
-                self.shared.wake_silence_timer.notify_one();
-            }
-
-            add_commands(&mut state, reply_to);
-            let is_all_written = state.write_now();
-            if !is_all_written {
-                self.shared.wake_writer.notify_one();
-            }
+        let mut state = self.shared.state.lock();
+        if state.is_closed || state.silence.standing() == Standing::Overdue {
+            return Submitted(None);
         }
 
+        state.silence.record_request(|| self.shared.env.now());
+        if !state.is_silence_timer_running {
+            state.is_silence_timer_running = true;
+            self.shared.wake_silence_timer.notify_one();
+        }
+
+        add_commands(&mut state, reply_to);
+        let is_all_written = state.write_now();
+        if !is_all_written {
+            self.shared.wake_writer.notify_one();
+        }
+        Submitted(Some(replies))
+    }
+
+    /// Waits for the replies to a request.
+    ///
+    /// # Errors
+    ///
+    /// As [`send`](Self::send).
+    pub(crate) async fn receive(&self, submitted: Submitted) -> io::Result<Replies> {
+        let Submitted(Some(replies)) = submitted else { return Err(io::Error::from(io::ErrorKind::NotConnected)) };
         // If the caller limits the time of the whole operation, it decides when to give up. Otherwise we give up as
         // soon as the server is overdue.
         let replies = if caller_has_timer() {
@@ -412,7 +419,8 @@ impl State {
     /// longer. Returns whether all is written. If not, the socket's task has to write the rest, and that task also
     /// handles a failure of the stream.
     fn write_now(&mut self) -> bool {
-        if !self.may_write_now() {
+        // The socket's task runs on tenure's thread. There it wakes cheaply, and writes for all tasks that are ready.
+        if !self.may_write_now() || env::is_own_thread() {
             return false;
         }
 

@@ -3,6 +3,7 @@
 //! A clock's entry id, `milliseconds-number`, gives the fence `milliseconds * 1000 + number`. All times of the type
 //! `Micros` are on the server's clock.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,13 +14,15 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::record::{
     Entry, Inbox, Micros, Op, Outcome, Owner, Permits, Record, Refusal, Reply, RequestId, Role, Tombstone, micros,
 };
-use crate::store::builtin::redis::connection::join;
+use crate::store::builtin::redis::connection::part::{Call, Change, REQUEST_LENGTH};
+use crate::store::builtin::redis::connection::resp::leading_number;
+use crate::store::builtin::redis::keys::LockKeys;
 pub use crate::store::builtin::redis::scripts::LOCK;
 use crate::store::shared::Snapshot;
 
-/// The room that is reserved for a call that acquires, so that the command seldom has to grow.
-const MAX_WORDS_OF_ACQUIRE: usize = 19;
-const USUAL_BYTES_OF_ACQUIRE: usize = 512;
+/// The room that is reserved for a call, so that the command seldom has to grow.
+const MAX_WORDS: usize = 19;
+const USUAL_BYTES: usize = 512;
 
 /// The command that carries out an operation. Notifications to the request go to the channel `inbox`, unless that is
 /// empty. Without a clock, nobody new is granted the lock.
@@ -32,11 +35,7 @@ pub fn command(lock: &str, clock: Option<&str>, op: &Op, inbox: &str) -> Cmd {
 /// `inbox`, unless that is empty. New fences come from `clocks`, so without a clock nobody new is granted the lock.
 /// `scripts/arguments.lua` lists the arguments.
 pub(crate) fn command_with_clocks(lock: &str, clocks: &[&str], op: &Op, inbox: &str) -> Cmd {
-    let mut cmd = match op {
-        Op::Acquire(_) => Cmd::with_capacity(MAX_WORDS_OF_ACQUIRE, USUAL_BYTES_OF_ACQUIRE),
-        // These calls are small, so they can reuse the memory of an earlier command.
-        Op::Renew(_) | Op::Release(_) => join::recycled_command(),
-    };
+    let mut cmd = Cmd::with_capacity(MAX_WORDS, USUAL_BYTES);
     let key_count = 1 + clocks.len();
     cmd.arg("EVALSHA").arg(&LOCK.sha).arg(key_count).arg(lock).arg(clocks);
 
@@ -63,16 +62,38 @@ pub(crate) fn command_with_clocks(lock: &str, clocks: &[&str], op: &Op, inbox: &
 /// tombstone.
 fn add_request(cmd: &mut Cmd, operation: &str, id: RequestId, fence: u64, time: Duration) {
     cmd.arg(operation).write_arg(&request_text(id));
-    // The script takes a fence in the form of the clock, `milliseconds-number`.
     match fence {
         0 => cmd.write_arg(b"0-0"),
-        _ => cmd.write_arg_fmt(format_args!("{}-{}", fence / 1_000, fence % 1_000)),
+        _ => cmd.write_arg(fence_text(fence).as_bytes()),
     }
     cmd.arg(millis(time));
 }
 
-/// How many bytes [`request_text`] has.
-pub(super) const REQUEST_LENGTH: usize = 34;
+/// The script takes a fence in the form of the clock, `milliseconds-number`.
+fn fence_text(fence: u64) -> String {
+    [itoa::Buffer::new().format(fence / 1_000), "-", itoa::Buffer::new().format(fence % 1_000)].concat()
+}
+
+/// Whether the operation may share a call of the script with others; see `joined.lua`.
+pub(crate) fn is_joinable(op: &Op) -> bool {
+    match op {
+        Op::Acquire(_) => false,
+        Op::Renew(_) => true,
+        // A joined call has no arguments for a release's fence or tombstone.
+        Op::Release(release) => release.fence == 0 && release.tombstone.is_zero(),
+    }
+}
+
+/// The call for an operation that [`is_joinable`].
+pub(crate) fn joinable_call(keys: LockKeys, common_clock: Option<Arc<str>>, op: &Op) -> Call {
+    debug_assert!(is_joinable(op));
+    let change = match op {
+        Op::Renew(renew) => Change::Renew { fence: fence_text(renew.fence), ttl_millis: millis(renew.ttl) },
+        Op::Release(_) => Change::Release,
+        Op::Acquire(_) => unreachable!("a request for a lock is not joinable"),
+    };
+    Call { sha: &LOCK.sha, keys, common_clock, id: request_text(op.id()), change }
+}
 
 /// A request as it stands in a record: `t:` and its id in hex digits.
 pub(super) fn request_text(id: RequestId) -> [u8; REQUEST_LENGTH] {
@@ -152,9 +173,12 @@ fn number(value: &Value) -> Option<u64> {
 
 /// The fence for a time of the clock, such as `1700000000000-7`. `None` if the number does not fit into a fence.
 pub(super) fn fence_of(time: &[u8]) -> Option<u64> {
-    let (millis, number) = std::str::from_utf8(time).ok()?.split_once('-')?;
-    let number = number.parse::<u64>().ok().filter(|number| *number < 1_000)?;
-    Some(millis.parse::<u64>().ok()? * 1_000 + number)
+    let (millis, rest) = leading_number(time)?;
+    let (number, rest) = leading_number(rest.strip_prefix(b"-")?)?;
+    if number >= 1_000 || !rest.is_empty() {
+        return None;
+    }
+    millis.checked_mul(1_000)?.checked_add(number)
 }
 
 /// A notification that was published to `inbox`.

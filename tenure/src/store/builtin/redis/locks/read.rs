@@ -8,12 +8,13 @@ use std::collections::{BTreeSet, HashMap};
 use futures_util::future::try_join_all;
 use redis::{Cmd, Value};
 
-use super::lock_script::{Decode, HEAD_LENGTH, REQUEST_LENGTH, fence_of, read_commands, request_text};
+use super::lock_script::{Decode, HEAD_LENGTH, fence_of, read_commands, request_text};
 use super::{legacy, lock_script};
 use crate::base::env::Env;
 use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::record::Record;
+use crate::store::builtin::redis::connection::part::REQUEST_LENGTH;
 use crate::store::builtin::redis::connection::transport::{FIRST_CURSOR, Transport};
 use crate::store::builtin::redis::topologies::server::ServerConnection;
 use crate::store::builtin::redis::{Redis, errors};

@@ -9,24 +9,21 @@
 //! in the clock. Further requests for that lock go to the script at once, until one is granted with nobody waiting.
 //!
 //! The clock comes second. So the fence is later than those of all earlier holders, whose locks had to end before the
-//! `SET`. Several locks may share one `XADD`; see `connection/join.rs`.
+//! `SET`. Several locks may share one `XADD`; see `connection/part.rs`.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
-use std::io::Write;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-use redis::{Arg, Cmd, RedisWrite, Value};
+use redis::Value;
 
 use super::lock_script::{fence_of, millis, request_text};
 use crate::base::error::{ErrorKind, Result};
 use crate::base::key::Key;
 use crate::record::{Acquire, Micros, Op, Outcome, Permits, Reply, micros};
-use crate::store::builtin::redis::connection::join::{self, Part};
+use crate::store::builtin::redis::connection::part::{Part, Take};
 use crate::store::builtin::redis::errors;
+use crate::store::builtin::redis::keys::{Keys, LockKeys};
 use crate::store::builtin::redis::topologies::server::{Joining, Ready};
-
-/// About how many of its latest entries the clock keeps.
-pub(super) const CLOCK_ENTRIES: usize = 100;
 
 /// The result of trying to take a lock without the script.
 pub(crate) enum TakeOutcome {
@@ -38,19 +35,12 @@ pub(crate) enum TakeOutcome {
 }
 
 /// Tries to take a free lock for one exclusive holder. For any other operation it sends nothing, and returns
-/// `NotTaken`. `slot` is the cluster slot of the lock, or 0 without shards.
+/// `NotTaken`.
 ///
 /// # Errors
 ///
 /// As [`Ready::write`], and [`ErrorKind::NoReply`] if `SET` gets an error that is no known refusal.
-pub(crate) async fn take(
-    session: &Ready<'_>,
-    slot: u16,
-    lock: &str,
-    clock: &str,
-    op: &Op,
-    inbox: &str,
-) -> Result<TakeOutcome> {
+pub(crate) async fn take(session: &Ready<'_>, keys: &Keys, key: &Key, op: &Op, inbox: &str) -> Result<TakeOutcome> {
     let Op::Acquire(acquire) = op else { return Ok(TakeOutcome::NotTaken) };
     // The value that `SET` stores has no fields for permits, an owner, a retention or a proposed fence. Those need the
     // full record, which only the script writes. A `fence` of 0 means that the request proposes none.
@@ -68,17 +58,15 @@ pub(crate) async fn take(
         return Ok(TakeOutcome::NotTaken);
     }
 
-    let [set, xadd] = commands(lock, clock, inbox, acquire);
+    let take = take_of(keys.of_lock(key), inbox, acquire);
     // The release can later delete the key without the script, but only if it knows the exact value.
-    if let Some(value) = value_of(&set) {
-        session.remember_value_for_release(acquire.id, value);
-    }
+    session.remember_value_for_release(acquire.id, &take.value);
 
     // The request of a candidate in an election is never joined with others. Joined requests share one entry in the
     // clock, and an older version of tenure cannot read a fence from such an entry. If that version observed the
     // election, it would find no fence for the leader, and so see no leader at all.
-    let joining = if is_candidate(&acquire.meta) { Joining::Never } else { Joining::InSlot(slot) };
-    let replies = match session.write(joining, Part::Take([set, xadd])).await {
+    let joining = if is_candidate(&acquire.meta) { Joining::Never } else { Joining::WithinSlot };
+    let replies = match session.write(joining, Part::Take(take)).await {
         Ok(replies) => replies,
         // Nothing was sent. The call of the script will wait for the next connection.
         Err(error) if error.kind() == ErrorKind::Unavailable => return Ok(TakeOutcome::NotTaken),
@@ -87,7 +75,7 @@ pub(crate) async fn take(
 
     let [Value::Okay, reply_to_xadd] = &replies[..] else {
         session.forget_value_for_release(acquire.id);
-        errors::check_outcome_is_known(session.server(), lock, &replies[0])?;
+        errors::check_outcome_is_known(session.server(), &keys.encode(key), &replies[0])?;
         return Ok(TakeOutcome::NotTaken);
     };
     let Value::BulkString(entry_id) = reply_to_xadd else { return Ok(TakeOutcome::WithoutFence) };
@@ -97,14 +85,6 @@ pub(crate) async fn take(
     let now = server_time_in(fence);
     let outcome = Outcome::Held { fence, until: now + micros(acquire.ttl), waiting: 0 };
     Ok(TakeOutcome::Granted(Reply { outcome, now }))
-}
-
-/// The value in the command `SET key value …`.
-fn value_of(set: &Cmd) -> Option<&[u8]> {
-    match set.args_iter().nth(2)? {
-        Arg::Simple(value) => Some(value),
-        _ => None,
-    }
 }
 
 /// The server's time when it made a fence. Zero if that is unknown: then the times in the reply count from the answer.
@@ -118,7 +98,8 @@ fn server_time_in(fence: u64) -> Micros {
 
 /// Whether this is the metadata of a candidate in an election.
 fn is_candidate(meta: &[u8]) -> bool {
-    std::str::from_utf8(meta).is_ok_and(|meta| meta.contains(r#""leader":true"#))
+    const FIELD: &[u8] = br#""leader":true"#;
+    meta.windows(FIELD.len()).any(|window| window == FIELD)
 }
 
 /// The locks that were contended at their last request, so that `SET NX` would only cost a round trip. Locks may share
@@ -144,30 +125,21 @@ impl Contended {
     }
 }
 
-/// The commands that take a free lock.
-pub fn commands(lock: &str, clock: &str, inbox: &str, acquire: &Acquire) -> [Cmd; 2] {
+fn take_of(keys: LockKeys, inbox: &str, acquire: &Acquire) -> Take {
     let id = request_text(acquire.id);
-    let ttl = millis(acquire.ttl);
+    let ttl_millis = millis(acquire.ttl);
+    let mut digits = itoa::Buffer::new();
+    let value = [&id, digits.format(ttl_millis).as_bytes(), inbox.as_bytes(), &acquire.meta].join(&b' ');
+    // From the names of the clock's fields, `tenure doctor` learns whether clients disagree on the option `names`.
+    let field_name = names_option(&keys.lock, &keys.clock);
+    Take { keys, value, ttl_millis, field_name }
+}
 
-    let mut set = join::recycled_command();
-    set.arg("SET").arg(lock);
-    {
-        let mut value = set.writer_for_next_arg();
-        // Writing to memory cannot fail.
-        let _ = value.write_all(&id);
-        let _ = write!(value, " {ttl} {inbox} ");
-        let _ = value.write_all(&acquire.meta);
-    }
-    set.arg("NX").arg("PX").arg(ttl);
-
-    let mut xadd = join::recycled_command();
-    xadd.arg("XADD").arg(clock).arg("MAXLEN").arg("~").arg(CLOCK_ENTRIES).arg("*");
-    // The entry has one field, whose value is the id of the request. The field's name is our setting of the option
-    // `names`: "plain" or "prefixed". From these field names, `tenure doctor` learns whether clients disagree on that
-    // option.
-    let field_name = names_option(lock, clock);
-    xadd.arg(field_name).write_arg(&id);
-    [set, xadd]
+/// The commands that take a free lock.
+#[cfg(feature = "internals")]
+pub fn commands(lock: &str, clock: &str, inbox: &str, acquire: &Acquire) -> [redis::Cmd; 2] {
+    let keys = LockKeys { lock: lock.to_owned(), clock: clock.into(), slot: 0, hash: 0 };
+    Part::Take(take_of(keys, inbox, acquire)).commands().try_into().expect("a take has two commands")
 }
 
 /// Finds out from the keys which value the store's option `names` has: "prefixed" if the lock's key is `prefix:{name}`,

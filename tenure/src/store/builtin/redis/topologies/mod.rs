@@ -16,11 +16,13 @@ use self::sentinel::Sentinels;
 use self::server::ServerConnection;
 use self::target::Target;
 use super::connection::transport::Transport;
+use super::keys::Keys;
 use super::scripts::ScriptCalls;
 use super::url::{Config, Topology};
 use super::{errors, scripts};
 use crate::base::env::Env;
 use crate::base::error::Result;
+use crate::base::key::Key;
 use crate::record::Micros;
 
 mod belonging;
@@ -100,10 +102,10 @@ impl Servers {
     }
 
     /// The master that has a lock, if that is known.
-    pub(super) fn master_of(&self, lock: &str) -> Option<Cow<'_, ServerConnection>> {
+    pub(super) fn master_of(&self, keys: &Keys, key: &Key) -> Option<Cow<'_, ServerConnection>> {
         match self {
             Self::One { master, .. } => Some(Cow::Borrowed(master)),
-            Self::Cluster(cluster) => Some(Cow::Owned(cluster.owner(lock)?.connection.clone())),
+            Self::Cluster(cluster) => Some(Cow::Owned(cluster.owner(&keys.encode(key))?.connection.clone())),
         }
     }
 

@@ -21,8 +21,10 @@ use crate::base::sync::Mutex;
 use crate::record::{Micros, RequestId};
 use crate::store::builtin::redis::connection::data_loss::ServerRun;
 use crate::store::builtin::redis::connection::delete;
-use crate::store::builtin::redis::connection::join::{Part, Replies};
+use crate::store::builtin::redis::connection::join::Replies;
+use crate::store::builtin::redis::connection::part::Part;
 use crate::store::builtin::redis::connection::role::{self, Identity, Role};
+use crate::store::builtin::redis::connection::socket::Submitted;
 use crate::store::builtin::redis::connection::transport::Transport;
 use crate::store::builtin::redis::connection::user_connection::{self, RedisConnection};
 use crate::store::builtin::redis::errors;
@@ -350,11 +352,15 @@ pub(crate) struct Ready<'a> {
 }
 
 /// Whether an operation may share its commands with other operations; see `connection/join.rs`.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Joining {
-    /// It may share them with operations of this slot.
-    InSlot(u16),
+    WithinSlot,
     Never,
+}
+
+enum Sending {
+    Joined(Submitted),
+    Alone(Vec<Cmd>),
 }
 
 impl Ready<'_> {
@@ -383,33 +389,41 @@ impl Ready<'_> {
         self.session.conditional_delete.forget_value_of(id);
     }
 
-    /// Whether an operation would be written alone now.
+    /// Whether an operation would not be joined with others now.
     pub(crate) fn is_quiet(&self) -> bool {
         self.session.socket.is_quiet()
     }
 
-    /// Sends the commands of one operation on a lock, which `part` holds, and returns their replies.
+    /// Sends the commands of one operation on a lock, which `part` holds, and returns their replies. The call itself
+    /// may send them, so that the future need not keep `part`.
     ///
     /// # Errors
     ///
     /// As [`Transport::send`].
-    pub(crate) async fn write(&self, joining: Joining, part: Part) -> Result<Replies> {
+    pub(crate) fn write(&self, joining: Joining, part: Part) -> impl Future<Output = Result<Replies>> {
         let connection = self.connection;
         let session = &*self.session;
         // If the question for the role is due, `write_on` sends the operation alone, followed by that question.
-        let replies = if let Joining::InSlot(slot) = joining
-            && !connection.is_role_due(Route::Session(session))
-        {
-            let replies = session.socket.join(slot, part).await;
-            connection.check_replies_and_end_stale_session(session, replies)?
+        let sending = if joining == Joining::WithinSlot && !connection.is_role_due(Route::Session(session)) {
+            Sending::Joined(session.socket.join(part))
         } else {
-            let replies = Box::pin(connection.write_on(Route::Session(session), part.commands())).await?;
-            Replies::from(replies)
+            Sending::Alone(part.commands())
         };
 
-        session.remember_missing_right(&replies);
-        connection.0.write_was_answered(session);
-        Ok(replies)
+        async move {
+            let replies = match sending {
+                Sending::Joined(submitted) => {
+                    let replies = session.socket.receive(submitted).await;
+                    connection.check_replies_and_end_stale_session(session, replies)?
+                }
+                Sending::Alone(commands) => {
+                    Box::pin(connection.write_on(Route::Session(session), &commands)).await?.into()
+                }
+            };
+            session.remember_missing_right(&replies);
+            connection.0.write_was_answered(session);
+            Ok(replies)
+        }
     }
 
     /// Releases a lock without the script, by a command that deletes the key only if it still has the value that the

@@ -1,0 +1,170 @@
+//! The operations that can share their commands, and those commands. `join.rs` decides which operations share them.
+//!
+//! ```text
+//!   SET a, XADD clock     SET b, XADD clock      ──▶  SET a, SET b, XADD clock
+//!   EVALSHA renew c       EVALSHA release d      ──▶  EVALSHA joined c d
+//! ```
+//!
+//! An `XADD` to the clock is a *tick*. `scripts/joined.lua` answers a joined call.
+
+use std::slice;
+use std::sync::Arc;
+
+use redis::Cmd;
+use smallvec::SmallVec;
+
+use super::words::Words;
+use crate::store::builtin::redis::keys::LockKeys;
+
+/// How many locks share a call of the script. The server does nothing else meanwhile.
+pub(crate) const LOCKS_PER_CALL: usize = 64;
+/// How many locks share a tick. Their number is small, because the tick's entry in the clock has all their ids, and a
+/// listing reads a hundred entries.
+pub(super) const LOCKS_PER_TICK: usize = 16;
+/// About how many of its latest entries the clock keeps.
+const CLOCK_ENTRIES: &str = "100";
+/// How many bytes the id of a request has in Redis.
+pub(crate) const REQUEST_LENGTH: usize = 34;
+
+/// One operation on a lock.
+pub(crate) enum Part {
+    Take(Take),
+    Call(Call),
+}
+
+/// Takes a free lock, by a `SET` and a tick.
+pub(crate) struct Take {
+    pub(crate) keys: LockKeys,
+    /// The lock's new value, which begins with the id of the request.
+    pub(crate) value: Vec<u8>,
+    pub(crate) ttl_millis: u64,
+    /// The name of the one field in the clock's entry.
+    pub(crate) field_name: &'static str,
+}
+
+/// Calls the script for a renewal, or for a release without a fence and a tombstone.
+pub(crate) struct Call {
+    pub(crate) sha: &'static str,
+    pub(crate) keys: LockKeys,
+    pub(crate) common_clock: Option<Arc<str>>,
+    pub(crate) id: [u8; REQUEST_LENGTH],
+    pub(crate) change: Change,
+}
+
+pub(crate) enum Change {
+    /// The fence has the form of the clock, `milliseconds-number`.
+    Renew {
+        fence: String,
+        ttl_millis: u64,
+    },
+    Release,
+}
+
+impl Part {
+    pub(super) fn keys(&self) -> &LockKeys {
+        match self {
+            Self::Take(take) => &take.keys,
+            Self::Call(call) => &call.keys,
+        }
+    }
+
+    /// The commands if the operation is alone.
+    pub(crate) fn commands(&self) -> Vec<Cmd> {
+        let mut commands = Vec::new();
+        match self {
+            Self::Take(take) => write_takes(slice::from_ref(take), &mut commands),
+            Self::Call(call) => write_calls(slice::from_ref(call), &mut commands),
+        }
+        commands
+    }
+}
+
+/// Writes the `SET` of each take, and then one tick with all their ids. The takes must have the same clock.
+pub(super) fn write_takes(takes: &[Take], out: &mut impl Words) {
+    let mut ids = SmallVec::<[&[u8]; LOCKS_PER_TICK]>::new();
+    for take in takes {
+        out.command(6);
+        out.word("SET");
+        out.word(&take.keys.lock);
+        out.word(&take.value);
+        out.word("NX");
+        out.word("PX");
+        out.number(take.ttl_millis);
+        ids.push(&take.value[..REQUEST_LENGTH]);
+    }
+
+    let first = &takes[0];
+    let tick = ["XADD", &first.keys.clock, "MAXLEN", "~", CLOCK_ENTRIES, "*", first.field_name];
+    out.command(tick.len() + 1);
+    for word in tick {
+        out.word(word);
+    }
+    out.concatenated(&ids);
+}
+
+/// Writes one command for all these calls, which must have the same clocks:
+///
+/// ```text
+///   EVALSHA sha key_count lock   clocks… operation_name id fence ms        for one call
+///   EVALSHA sha key_count locks… clocks… joined lock_count heads… ttls…    for several
+/// ```
+pub(crate) fn write_calls(calls: &[Call], out: &mut impl Words) {
+    match calls {
+        [call] => write_single_call(call, out),
+        _ => write_joined_call(calls, out),
+    }
+}
+
+fn write_single_call(call: &Call, out: &mut impl Words) {
+    let (operation_name, fence, millis) = match &call.change {
+        Change::Renew { fence, ttl_millis } => ("renew", fence.as_str(), *ttl_millis),
+        Change::Release => ("release", "0-0", 0),
+    };
+    begin_call(slice::from_ref(call), 4, out);
+    out.word(operation_name);
+    out.word(call.id);
+    out.word(fence);
+    out.number(millis);
+}
+
+/// If an exclusive holder is alone, the lock's value usually begins with that holder's id and fence (see
+/// `scripts/read.lua`). The *head* of an operation is the beginning that the operation expects: `id fence ` for a
+/// renewal, and `id ` for a release. The script tells a renewal from a release by the length of the head. Only renewals
+/// have a ttl.
+fn write_joined_call(calls: &[Call], out: &mut impl Words) {
+    let ttls = calls.iter().filter_map(|call| match call.change {
+        Change::Renew { ttl_millis, .. } => Some(ttl_millis),
+        Change::Release => None,
+    });
+    begin_call(calls, 2 + calls.len() + ttls.clone().count(), out);
+    out.word("joined");
+    out.number(calls.len());
+    for call in calls {
+        match &call.change {
+            Change::Renew { fence, .. } => out.concatenated(&[&call.id, b" ", fence.as_bytes(), b" "]),
+            Change::Release => out.concatenated(&[&call.id, b" "]),
+        }
+    }
+    for ttl in ttls {
+        out.number(ttl);
+    }
+}
+
+/// Writes a call up to its last key. The caller adds `argument_count` further words.
+fn begin_call(calls: &[Call], argument_count: usize, out: &mut impl Words) {
+    let first = &calls[0];
+    let clock_count = if first.common_clock.is_some() { 2 } else { 1 };
+    let key_count = calls.len() + clock_count;
+
+    out.command(3 + key_count + argument_count);
+    out.word("EVALSHA");
+    out.word(first.sha);
+    out.number(key_count);
+    for call in calls {
+        out.word(&call.keys.lock);
+    }
+    out.word(&*first.keys.clock);
+    if let Some(common_clock) = &first.common_clock {
+        out.word(&**common_clock);
+    }
+}
