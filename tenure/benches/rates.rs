@@ -171,7 +171,10 @@ async fn etcd_mutex(url: &str) -> Locker {
 
 async fn bare_redis(url: &str) -> Locker {
     let config = redis::AsyncConnectionConfig::new().set_response_timeout(None);
-    let client = redis::Client::open(url).expect("it is a URL");
+    let server: redis::ConnectionInfo = url.parse().expect("it is a URL");
+    // With Nagle's algorithm, commands to a distant server would wait for the acknowledgement of earlier ones.
+    let tcp = redis::io::tcp::TcpSettings::default().set_nodelay(true);
+    let client = redis::Client::open(server.set_tcp_settings(tcp)).expect("it is a server");
     let mut connection = client.get_multiplexed_async_connection_with_config(&config).await.expect("it is up");
     let release = "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end";
     let script: String =

@@ -103,9 +103,9 @@ cargo xtask: tests, checks and benchmarks of tenure
       rslock. It needs Go, Node and Python, as the comparison below does.
   cargo xtask bench [NAME…]
       Runs the benchmarks and prints their results as one table.
-  cargo xtask bench --peers [NAME,NAME…] [--scenarios ABC…] [--rounds N] [--seconds S]
-      Compares tenure with other lock libraries, N times (9), and writes the results to docs/benchmarks.md. This takes about
-      an hour; names, scenarios, rounds and shorter runs limit it. With --rounds 0 it only writes the page again.
+  cargo xtask bench --peers [NAME,NAME…] [--scenarios NAME,NAME…] [--rounds N] [--seconds S]
+      Compares tenure with other lock libraries, N times (5), and writes the results to docs/benchmarks.md. This takes about
+      20 minutes; names, scenarios, rounds and shorter runs limit it. With --rounds 0 it only writes the page again.
 
 Examples:
   cargo xtask test -- fence                                      the tests with `fence` in their name
