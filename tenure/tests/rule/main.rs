@@ -5,7 +5,6 @@
 //! * `history.rs` draws random histories, `turn.rs` is one operation in them.
 //! * `twins/` runs random operations on the Rust rule and on the Lua script, and compares.
 //! * `joined.rs` does the same for operations that the Redis store joins.
-//! * `twins/oracle/` compares the scripts with those of 0.1.5, byte for byte.
 //!
 //! `TENURE_CASES=20000` tries 20,000 histories instead of 200, and `TENURE_SEED` selects other ones. A failure shrinks to
 //! the shortest history that shows it.

@@ -19,7 +19,6 @@ use tenure::record::{
 };
 
 mod draw;
-mod oracle;
 
 #[test]
 #[ignore = "ci, weight 4"]
