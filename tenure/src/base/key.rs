@@ -80,7 +80,7 @@ pub(crate) struct HashedName {
 
 impl HashedName {
     fn new(name: Arc<str>) -> Self {
-        // The child of a fork must keep it, so that inherited names are equal to new ones.
+        // The child of a fork must keep this secret, so that inherited names are equal to new ones.
         static SECRET: LazyLock<RandomState> = LazyLock::new(RandomState::new);
         Self { hash: SECRET.hash_one(&name), name }
     }

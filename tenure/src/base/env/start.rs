@@ -77,7 +77,7 @@ const FEW_OPERATIONS: usize = 8;
 const STEPS_IN_A_ROW: usize = 32;
 
 /// Starts work, and returns a future for its result. The work stays in the caller's span. `make_work` builds it inside
-/// its task, which saves copying a large future. It must do nothing else, because its panic would abort the process.
+/// its task, which saves copying a large future. A panic in `make_work` can abort the process.
 ///
 /// The work runs in `thread_runtime`, which is the runtime of tenure's thread. With `None`, the work runs in the
 /// caller's runtime.
