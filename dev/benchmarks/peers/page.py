@@ -127,7 +127,7 @@ def conditions(results: Results) -> Iterator[str]:
 
     runs = [figures for series in all_series(results) for figures in series["rounds"]]
     if disturbed := runs.count({}):
-        yield f"* Of {len(runs)} runs, {disturbed} stayed disturbed, and do not count."
+        yield f"* Of {len(runs)} runs, {disturbed} stayed disturbed. Such runs do not count."
 
     for name, measurement in results.items():
         for series in measurement["peers"]:
@@ -169,7 +169,7 @@ def show(value: float) -> str:
 
 
 def listed(items: set) -> str:
-    return " or ".join(str(item) for item in sorted(items))
+    return " and ".join(str(item) for item in sorted(items))
 
 
 def line(*cells: str) -> str:
