@@ -97,8 +97,8 @@ impl Request {
             may_be_kept: _,
         } = self;
         // The callers of `is_like` compare the key and the permits themselves.
-        let Terms { key: _, permits: _, ttl, max_hold, renewal, op_timeout, keep_for } = terms.as_ref();
-        (ttl, max_hold, renewal, op_timeout, keep_for, meta)
+        let Terms { key: _, permits: _, ttl, max_hold, renewal, op_timeout, keep_for_micros } = terms.as_ref();
+        (ttl, max_hold, renewal, op_timeout, keep_for_micros, meta)
     }
 
     /// Whether one task may inherit the request that the other has sent to the store.

@@ -263,7 +263,7 @@ impl Lease {
             max_hold: None,
             renewal: Renewal::Adaptive,
             op_timeout,
-            keep_for: Duration::ZERO,
+            keep_for_micros: 0,
         };
 
         let now = client.store.env.now();

@@ -30,7 +30,7 @@ use crate::client::lease::Lease;
 use crate::client::lock::options::{Options, option_setters};
 use crate::client::wait::Wait;
 use crate::hold::terms::{Renewal, TTL, Terms};
-use crate::record::{Owner, Permits, RequestId};
+use crate::record::{Owner, Permits, RequestId, micros};
 
 /// How many requests an owner may have at once by default.
 const REENTRY_LIMIT: u32 = 16;
@@ -223,7 +223,7 @@ impl Lock {
             ttl: term,
             max_hold: None,
             renewal: Renewal::Off,
-            keep_for: Duration::ZERO,
+            keep_for_micros: 0,
             ..Terms::clone(&self.request.terms)
         };
 
@@ -423,7 +423,7 @@ impl LockBuilder {
             max_hold: options.max_hold,
             renewal: options.renewal,
             op_timeout: options.op_timeout,
-            keep_for: if may_keep { options.keep_for } else { Duration::ZERO },
+            keep_for_micros: if may_keep { micros(options.keep_for) } else { 0 },
         };
 
         let meta = match &options.meta {

@@ -464,12 +464,12 @@ impl State {
         // If this process dies, others must not wait for longer than `keep_for`. So the hold is not kept if it has more
         // time left than that, or if an open renewal may still extend it to a whole ttl.
         let time_left = self.deadline - now;
-        if time_left > terms.keep_for || self.open_renewals > 0 {
+        if time_left > terms.keep_for() || self.open_renewals > 0 {
             return None;
         }
 
         // The next task needs some time to renew the hold before the deadline.
-        let reserve_for_renewal = terms.keep_for / 3;
+        let reserve_for_renewal = terms.keep_for() / 3;
         if time_left < reserve_for_renewal {
             return None;
         }

@@ -27,7 +27,7 @@ pub(crate) fn try_offer(holds: &Arc<Holds>, hold: &Hold, accept_within: Duration
 
 /// Keeps a hold for a later task, if the lock has the option `keep_for`. False if the hold has to be released.
 pub(crate) fn try_keep(holds: &Arc<Holds>, hold: &Hold) -> bool {
-    if hold.shared.terms.keep_for.is_zero() {
+    if hold.shared.terms.keep_for().is_zero() {
         return false;
     }
     pass_on(holds, hold, Event::Kept)
@@ -53,7 +53,7 @@ fn pass_on(holds: &Arc<Holds>, hold: &Hold, event: Event<'_>) -> bool {
 /// Renews a hold that was passed on, so that the next guard starts with nearly its whole ttl. If that fails, the hold
 /// is declined, which releases it.
 pub(crate) async fn restore_ttl(holds: &Arc<Holds>, hold: &Hold) {
-    let Terms { ttl, max_hold, keep_for, .. } = *hold.shared.terms;
+    let Terms { ttl, max_hold, .. } = *hold.shared.terms;
     let whole_time = certain_for(ttl).min(max_hold.unwrap_or(ttl));
     let enough_time = whole_time - whole_time / 20;
 
@@ -62,7 +62,7 @@ pub(crate) async fn restore_ttl(holds: &Arc<Holds>, hold: &Hold) {
     // A hold without any time left is over, and cannot be renewed.
     let needs_renewal = Duration::ZERO < time_left && time_left < enough_time;
     // With `keep_for`, the user has chosen that a guard may start with less than its ttl.
-    let may_start_short = !keep_for.is_zero();
+    let may_start_short = !hold.shared.terms.keep_for().is_zero();
     if !needs_renewal || may_start_short {
         return;
     }

@@ -44,7 +44,7 @@ fn terms() -> Terms {
         max_hold: None,
         renewal: Renewal::Adaptive,
         op_timeout: seconds(2),
-        keep_for: Duration::ZERO,
+        keep_for_micros: 0,
     }
 }
 
@@ -245,7 +245,7 @@ fn the_store_decides_who_is_next_if_the_hold_is_suspect_wanted_or_has_a_commit()
 
 #[test]
 fn a_hold_is_kept_until_another_process_wants_it() {
-    let terms = Terms { keep_for: seconds(9), ..terms() };
+    let terms = Terms { keep_for_micros: 9_000_000, ..terms() };
     play(
         &terms,
         [
