@@ -97,7 +97,8 @@ async fn the_stores_pass_the_conformance_tests() {
         let subject = Subject::new(move || {
             let url = url.clone();
             async move { tenure::store::open(&url).await.unwrap() }
-        });
+        })
+        .long_ttls();
         stream::iter(PROMISES).for_each_concurrent(2, async |promise| _ = promise.check(subject.clone()).await).await;
     })
     .await;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::Subject;
-use super::lock::{LONG, Lock, Requests, With, mutex, new_key, permits_out_of, reader};
+use super::lock::{Lock, Requests, With, long_ttl, mutex, new_key, permits_out_of, reader};
 use crate::base::key::Key;
 use crate::record::{Outcome, Permits, Refusal, Role};
 
@@ -50,7 +50,7 @@ pub(super) async fn another_limit_is_refused_while_the_lock_is_in_use(subject: S
     let holder = mutex();
     lock.must_get(&holder).await;
 
-    let refused = lock.acquire(&permits_out_of(1, 3).waiting(LONG)).await.outcome;
+    let refused = lock.acquire(&permits_out_of(1, 3).waiting(long_ttl())).await.outcome;
     assert_eq!(refused, Outcome::Refused(Refusal::LimitMismatch { limit: Permits::ALL }));
 
     lock.release(holder.id).await;
@@ -65,7 +65,7 @@ pub(super) async fn another_limit_is_refused_while_the_lock_is_in_use(subject: S
 pub(super) async fn a_request_that_does_not_wait_leaves_nothing(subject: Subject) {
     let lock = Lock::new(&subject).await;
     let holder = mutex();
-    let waiter = mutex().waiting(LONG);
+    let waiter = mutex().waiting(long_ttl());
     lock.must_get(&holder).await;
 
     // One request that does not wait comes before the waiter, and one after it. Neither may stay in the queue.

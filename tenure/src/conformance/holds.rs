@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use super::Subject;
-use super::lock::{Held, LONG, Lock, Requests, SHORT, With, array_of, eventually, mutex, new_id, reader, wait_until};
+use super::lock::{
+    Held, Lock, Requests, SHORT, With, array_of, eventually, long_ttl, mutex, new_id, reader, wait_until,
+};
 use crate::record::{Acquire, Micros, Op, Outcome, Refusal, Release, Role, micros};
 
 /// For a renewal that names no fence.
@@ -71,19 +73,19 @@ pub(super) async fn a_fence_that_the_client_gave_out_is_adopted(subject: Subject
     let first = lock.must_get(&request).await;
     // Some stores learn the fence of a grant only from its first renewal. So we renew once with the granted fence,
     // before we try others.
-    lock.renew(request.id, first.fence, LONG).await;
+    lock.renew(request.id, first.fence, long_ttl()).await;
 
     // Fences follow the store's clock in microseconds, so this one is far ahead of the clock. The store has to ignore
     // it.
     let far_ahead = first.fence + YEAR;
-    let reply = lock.renew(request.id, far_ahead, LONG).await;
+    let reply = lock.renew(request.id, far_ahead, long_ttl()).await;
     assert_eq!(Held::from_reply(reply).expect("it is held").fence, first.fence);
 
     // We pretend that the process has passed the lock on ten times. That fence may still be slightly ahead of the
     // store's clock, so we repeat the renewal until the store adopts the fence.
     let given_out = first.fence + 10;
     let renew_until_adopted = eventually("the clock passes the fence", async || {
-        let reply = lock.renew(request.id, given_out, LONG).await;
+        let reply = lock.renew(request.id, given_out, long_ttl()).await;
         Held::from_reply(reply).filter(|held| held.fence > first.fence)
     });
     assert_eq!(renew_until_adopted.await.fence, given_out);
@@ -124,8 +126,8 @@ pub(super) async fn a_renewal_extends_and_never_shortens(subject: Subject) {
     let lock = Lock::new(&subject).await;
     let request = mutex();
     let before = lock.must_get(&request).await;
-    let longer = Held::from_reply(lock.renew(request.id, before.fence, LONG * 2).await).expect("it is held");
-    assert_eq!(longer.until, longer.now + micros(LONG * 2));
+    let longer = Held::from_reply(lock.renew(request.id, before.fence, long_ttl() * 2).await).expect("it is held");
+    assert_eq!(longer.until, longer.now + micros(long_ttl() * 2));
     assert!(longer.fence == before.fence, "{longer:?} {before:?}");
 
     // A store whose holds expire with a delay may round down the time that is left. etcd counts in whole seconds.
@@ -159,10 +161,10 @@ pub(super) async fn a_renewal_never_brings_back_a_hold(subject: Subject) {
 
     // A request that is unknown, and then one that was released.
     let request = mutex();
-    assert_eq!(lock.renew(request.id, NO_FENCE, LONG).await.outcome, not_held);
+    assert_eq!(lock.renew(request.id, NO_FENCE, long_ttl()).await.outcome, not_held);
     lock.must_get(&request).await;
     lock.release(request.id).await;
-    assert_eq!(lock.renew(request.id, NO_FENCE, LONG).await.outcome, not_held);
+    assert_eq!(lock.renew(request.id, NO_FENCE, long_ttl()).await.outcome, not_held);
 
     // A request that has expired.
     let short_lived = mutex().ttl(SHORT);
@@ -173,16 +175,16 @@ pub(super) async fn a_renewal_never_brings_back_a_hold(subject: Subject) {
         must_have_expired && snapshot.record.holders.is_empty()
     })
     .await;
-    assert_eq!(lock.renew(short_lived.id, NO_FENCE, LONG).await.outcome, not_held);
+    assert_eq!(lock.renew(short_lived.id, NO_FENCE, long_ttl()).await.outcome, not_held);
     assert_eq!(lock.requests().await, Requests { holders: vec![], waiters: vec![] });
 
     // A request that waits.
     let holder = mutex();
-    let waiter = mutex().waiting(LONG);
+    let waiter = mutex().waiting(long_ttl());
     lock.must_get(&holder).await;
     if lock.has_queue() {
         lock.must_not_get(&waiter).await;
-        assert_eq!(lock.renew(waiter.id, NO_FENCE, LONG).await.outcome, Outcome::NotHeld { was: Role::Waiter });
+        assert_eq!(lock.renew(waiter.id, NO_FENCE, long_ttl()).await.outcome, Outcome::NotHeld { was: Role::Waiter });
         assert_eq!(lock.requests().await, Requests { holders: vec![holder.id], waiters: vec![waiter.id] });
     }
 }
@@ -194,7 +196,7 @@ pub(super) async fn a_renewal_never_brings_back_a_hold(subject: Subject) {
 pub(super) async fn a_release_ends_only_its_own_request(subject: Subject) {
     let lock = Lock::new(&subject).await;
     let [reader1, reader2, reader3] = array_of::<3>(reader);
-    let [writer1, writer2, writer3] = array_of::<3>(|| mutex().waiting(LONG));
+    let [writer1, writer2, writer3] = array_of::<3>(|| mutex().waiting(long_ttl()));
     for reader in [&reader1, &reader2, &reader3] {
         lock.must_get(reader).await;
     }
@@ -234,7 +236,7 @@ pub(super) async fn a_tombstone_refuses_its_request(subject: Subject) {
     let briefly_refused = mutex();
 
     // The release arrives before its request.
-    assert_eq!(here.release_with_tombstone(long_refused.id, LONG).await, Role::None);
+    assert_eq!(here.release_with_tombstone(long_refused.id, long_ttl()).await, Role::None);
     assert_eq!(there.acquire(&long_refused).await.outcome, refused);
 
     // When a tombstone has expired, its request is granted.
@@ -243,7 +245,7 @@ pub(super) async fn a_tombstone_refuses_its_request(subject: Subject) {
     there.assert_expires_within(expiry, is_granted).await;
 
     // The release of a holder leaves a tombstone too. Requests with other ids are still granted.
-    assert_eq!(here.release_with_tombstone(briefly_refused.id, LONG).await, Role::Holder);
+    assert_eq!(here.release_with_tombstone(briefly_refused.id, long_ttl()).await, Role::Holder);
     assert_eq!(there.acquire(&briefly_refused).await.outcome, refused);
     there.must_get(&mutex()).await;
 }

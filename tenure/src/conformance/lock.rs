@@ -16,10 +16,8 @@ use crate::base::key::Key;
 use crate::record::{Acquire, Micros, Op, Outcome, Owner, Permits, Release, Renew, Reply, RequestId, Role, micros};
 use crate::store::{Snapshot, Store};
 
-/// Longer than any check takes, also on a machine that is overloaded.
-pub(super) const LONG: Duration = Duration::from_secs(1200);
-/// A check fails if one of its waits takes this long. It is shorter than [`LONG`], so that no wait ends only because a
-/// request has expired.
+/// A check fails if one of its waits takes this long. It is shorter than [`long_ttl`], so that no wait ends only
+/// because a request has expired.
 pub(super) const HANG_LIMIT: Duration = Duration::from_secs(25);
 /// A ttl that is long enough for a check to observe it, and short enough to wait for its end.
 pub(super) const SHORT: Duration = Duration::from_millis(50);
@@ -30,6 +28,16 @@ const LEAST_TOLERANCE: Micros = 20_000;
 const LONGEST_COUNTED_GAP: Micros = 20_000;
 /// After a call that took this long, the store counts as held up.
 const HELD_UP: Duration = SHORT.saturating_mul(10);
+
+tokio::task_local! {
+    /// The subject's value for [`long_ttl`]. A check must pass it on to the tasks that it spawns.
+    pub(super) static LONG_TTL: Duration;
+}
+
+/// A ttl that is longer than the check takes. No check may ask for more than twice as much.
+pub(super) fn long_ttl() -> Duration {
+    LONG_TTL.get()
+}
 
 /// One lock, through one handle of the store.
 #[derive(Clone, Debug)]
@@ -287,12 +295,12 @@ pub(super) fn new_id() -> RequestId {
     RequestId::new(Env::system().random_bits())
 }
 
-/// A new request for `count` of a lock's `limit` permits. Its ttl is [`LONG`], and it does not queue.
+/// A new request for `count` of a lock's `limit` permits. Its ttl is [`long_ttl`], and it does not queue.
 pub(super) fn permits_out_of(count: u32, limit: u32) -> Acquire {
     Acquire {
         id: new_id(),
         permits: Permits::new(count, limit).expect("it can be granted"),
-        ttl: LONG,
+        ttl: long_ttl(),
         queue_ttl: Duration::ZERO,
         owner: None,
         owner_limit: 1,

@@ -11,7 +11,8 @@
 //! let subject = Subject::new(move || {
 //!     let handle: Arc<dyn Store> = Arc::new(memory.clone());
 //!     async { handle }
-//! });
+//! })
+//! .long_ttls();
 //! for promise in PROMISES {
 //!     // It panics with the reason if the store breaks the promise.
 //!     let was_checked = promise.check(subject.clone()).await;
@@ -29,11 +30,13 @@
 use std::fmt;
 use std::future::Future;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 
 use self::grants::*;
 use self::holds::*;
+use self::lock::LONG_TTL;
 use self::notes::*;
 use self::owners::*;
 use self::queue::*;
@@ -50,7 +53,10 @@ mod store;
 
 /// Opens the store that is checked.
 #[derive(Clone)]
-pub struct Subject(Arc<dyn Fn() -> BoxFuture<'static, Arc<dyn Store>> + Send + Sync>);
+pub struct Subject {
+    open: Arc<dyn Fn() -> BoxFuture<'static, Arc<dyn Store>> + Send + Sync>,
+    long_ttl: Duration,
+}
 
 impl Subject {
     /// `open` returns a new handle of the store, with the same records each time, as another process would have it.
@@ -59,12 +65,18 @@ impl Subject {
         F: Future<Output = Arc<dyn Store>> + Send + 'static,
         O: Fn() -> F + Send + Sync + 'static,
     {
-        Self(Arc::new(move || Box::pin(open())))
+        Self { open: Arc::new(move || Box::pin(open())), long_ttl: Duration::from_secs(30) }
+    }
+
+    /// Lets the checks ask for ttls of up to 40 minutes, instead of one minute. Use it if the store allows those.
+    /// Without it, a hold can expire during its check on an overloaded machine, and the check fails.
+    #[must_use]
+    pub fn long_ttls(self) -> Self {
+        Self { long_ttl: Duration::from_secs(20 * 60), ..self }
     }
 
     async fn open(&self) -> Arc<dyn Store> {
-        let Self(open) = self;
-        open().await
+        (self.open)().await
     }
 }
 
@@ -106,7 +118,7 @@ impl Promise {
             (self.is_made_by)(&*store)
         };
         if store_makes_promise {
-            (self.check)(subject).await;
+            LONG_TTL.scope(subject.long_ttl, (self.check)(subject)).await;
         }
         store_makes_promise
     }

@@ -3,7 +3,7 @@
 //! In an *upgrade*, an owner that holds the lock as a reader asks for it exclusively.
 
 use super::Subject;
-use super::lock::{LONG, Lock, With, array_of, mutex, new_key, reader};
+use super::lock::{Lock, With, array_of, long_ttl, mutex, new_key, reader};
 use crate::record::{Outcome, Owner, Refusal};
 
 /// How many requests an owner may have at once, in the checks that are not about this limit.
@@ -68,7 +68,7 @@ pub(super) async fn an_owner_has_no_more_requests_than_its_limit(subject: Subjec
         // Now somebody else holds the lock, so the same three requests have to wait. The limit applies to them as
         // waiters.
         lock.must_get(&mutex()).await;
-        let waiters = requests.map(|request| request.waiting(LONG));
+        let waiters = requests.map(|request| request.waiting(long_ttl()));
         lock.must_not_get(&waiters[0]).await;
         lock.must_not_get(&waiters[1]).await;
         // A repeated request does not count again.
@@ -85,8 +85,8 @@ pub(super) async fn an_owner_that_holds_the_lock_does_not_queue(subject: Subject
     let lock = Lock::new(&subject).await;
     let owner = new_owner();
     let first = reader().owned_by(&owner, OWNER_LIMIT);
-    let again = reader().owned_by(&owner, OWNER_LIMIT).waiting(LONG);
-    let writer = mutex().waiting(LONG);
+    let again = reader().owned_by(&owner, OWNER_LIMIT).waiting(long_ttl());
+    let writer = mutex().waiting(long_ttl());
 
     lock.must_get(&first).await;
     lock.must_not_get(&writer).await;
@@ -105,9 +105,9 @@ pub(super) async fn an_upgrade_waits_for_the_other_readers_only(subject: Subject
     let lock = Lock::new(&subject).await;
     let owner = new_owner();
     let read = reader().owned_by(&owner, OWNER_LIMIT);
-    let upgrade = mutex().owned_by(&owner, OWNER_LIMIT).waiting(LONG);
+    let upgrade = mutex().owned_by(&owner, OWNER_LIMIT).waiting(long_ttl());
     let other_reader = reader();
-    let writer = mutex().waiting(LONG);
+    let writer = mutex().waiting(long_ttl());
 
     lock.must_get(&read).await;
     let last_readers_fence = lock.must_get(&other_reader).await.fence;
@@ -139,8 +139,10 @@ pub(super) async fn two_upgrades_are_a_deadlock(subject: Subject) {
     let one = new_owner();
     let other = new_owner();
     let reads = [reader().owned_by(&one, OWNER_LIMIT), reader().owned_by(&other, OWNER_LIMIT)];
-    let upgrades =
-        [mutex().owned_by(&one, OWNER_LIMIT).waiting(LONG), mutex().owned_by(&other, OWNER_LIMIT).waiting(LONG)];
+    let upgrades = [
+        mutex().owned_by(&one, OWNER_LIMIT).waiting(long_ttl()),
+        mutex().owned_by(&other, OWNER_LIMIT).waiting(long_ttl()),
+    ];
 
     here.must_get(&reads[0]).await;
     there.must_get(&reads[1]).await;

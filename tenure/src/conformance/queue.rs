@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream::FuturesUnordered};
 
 use super::Subject;
-use super::lock::{HANG_LIMIT, Held, LONG, Lock, Requests, SHORT, With, array_of, mutex, new_key, reader};
+use super::lock::{HANG_LIMIT, Held, Lock, Requests, SHORT, With, array_of, long_ttl, mutex, new_key, reader};
 use crate::base::env::Env;
 use crate::base::error::Result;
 use crate::base::loss::Loss;
@@ -22,7 +22,7 @@ pub(super) async fn the_queue_is_served_in_order(subject: Subject) {
     let first = mutex();
     here.must_get(&first).await;
 
-    let waiters = array_of::<4>(|| mutex().waiting(LONG));
+    let waiters = array_of::<4>(|| mutex().waiting(long_ttl()));
     for (i, waiter) in waiters.iter().enumerate() {
         let lock = if i % 2 == 0 { &there } else { &here };
         assert_eq!(lock.must_not_get(waiter).await.ahead, i as u32, "waiters ahead");
@@ -48,8 +48,8 @@ pub(super) async fn the_queue_is_served_in_order(subject: Subject) {
 pub(super) async fn a_new_request_does_not_overtake_waiters(subject: Subject) {
     let lock = Lock::new(&subject).await;
     let first = reader();
-    let writer = mutex().waiting(LONG);
-    let late = reader().waiting(LONG);
+    let writer = mutex().waiting(long_ttl());
+    let late = reader().waiting(long_ttl());
 
     lock.must_get(&first).await;
     lock.must_not_get(&writer).await;
@@ -71,8 +71,8 @@ pub(super) async fn a_new_request_does_not_overtake_waiters(subject: Subject) {
 /// shortens it.
 pub(super) async fn asking_again_keeps_the_position(subject: Subject) {
     let lock = Lock::new(&subject).await;
-    let next = mutex().waiting(LONG);
-    let last = mutex().waiting(LONG);
+    let next = mutex().waiting(long_ttl());
+    let last = mutex().waiting(long_ttl());
     lock.must_get(&mutex()).await;
     lock.must_not_get(&next).await;
     lock.must_not_get(&last).await;
@@ -84,10 +84,10 @@ pub(super) async fn asking_again_keeps_the_position(subject: Subject) {
 
     let until_before = before.record.queue[0].until;
     let until_after = queue[0].until;
-    // Asking again has to extend the entry to a whole `queue_ttl`, which is `LONG` here. But if a store has no
+    // Asking again has to extend the entry to a whole `queue_ttl`, which is `long_ttl` here. But if a store has no
     // notifications, its waiters ask often. Such a store may leave the entry as it is while at least half of that time
     // is left.
-    let least_ttl = if lock.store.capabilities().notifications { LONG } else { LONG / 2 };
+    let least_ttl = if lock.store.capabilities().notifications { long_ttl() } else { long_ttl() / 2 };
     assert!(until_after >= before.now + micros(least_ttl));
     assert!(until_after >= until_before);
 
@@ -101,7 +101,7 @@ pub(super) async fn waiters_expire_anywhere_in_the_queue(subject: Subject) {
     let lock = Lock::new(&subject).await;
     let holder = mutex();
     lock.must_get(&holder).await;
-    let waiters = [SHORT, LONG, SHORT, LONG, SHORT].map(|queue_ttl| mutex().waiting(queue_ttl));
+    let waiters = [SHORT, long_ttl(), SHORT, long_ttl(), SHORT].map(|queue_ttl| mutex().waiting(queue_ttl));
     let [earlier_waiters @ .., last_waiter] = &waiters;
     for waiter in earlier_waiters {
         lock.acquire(waiter).await;
@@ -126,8 +126,8 @@ pub(super) async fn waiters_expire_anywhere_in_the_queue(subject: Subject) {
 pub(super) async fn a_release_grants_the_lock_to_the_next_waiters(subject: Subject) {
     let (here, there) = Lock::two_handles(&subject).await;
     let first = mutex();
-    let second = reader().waiting(LONG);
-    let third = reader().waiting(LONG);
+    let second = reader().waiting(long_ttl());
+    let third = reader().waiting(long_ttl());
 
     let first_grant = here.must_get(&first).await;
     there.must_not_get(&second).await;
@@ -157,8 +157,8 @@ pub(super) async fn a_waiter_is_notified_of_its_grant(subject: Subject) {
         // The waiters use another handle than the holder in even rounds, and the same one in odd rounds.
         let handle = if round % 2 == 0 { &there } else { &here };
         let holder = mutex();
-        let next = mutex().waiting(LONG);
-        let last = mutex().waiting(LONG);
+        let next = mutex().waiting(long_ttl());
+        let last = mutex().waiting(long_ttl());
         here.must_get(&holder).await;
 
         let mut watch_of_next = handle.store.watch(&handle.key, next.id);
@@ -228,9 +228,8 @@ pub(super) async fn a_holder_is_notified_that_its_lock_was_broken(subject: Subje
 pub(super) async fn a_kept_lock_is_released_when_another_client_asks(subject: Subject) {
     until_a_holder_is_notified(subject, |ours, theirs, name| async move {
         // Without a notification, the client releases a kept lock after two thirds of `keep_for`. That is longer than
-        // `LONG` here, and the check gives up before `LONG` has passed. So only a notification can release the lock in
-        // time.
-        let lock_and_keep = |client: &Client| client.lock(&*name).keep_for(2 * LONG);
+        // `long_ttl` here, and the check gives up sooner. So only a notification can release the lock in time.
+        let lock_and_keep = |client: &Client| client.lock(&*name).keep_for(2 * long_ttl());
         let our_guard = lock_and_keep(&ours).await?;
         // Our client keeps the lock, until a notification says that the other client wants it.
         drop(our_guard);
@@ -252,8 +251,9 @@ where
     F: Future<Output = Result<()>>,
 {
     // These times are so long that neither an expiry nor a timeout can end a scenario.
-    let new_client =
-        |store| Client::builder(store).ttl(2 * LONG).op_timeout(2 * HANG_LIMIT).build().expect("the options are valid");
+    let new_client = |store| {
+        Client::builder(store).ttl(2 * long_ttl()).op_timeout(2 * HANG_LIMIT).build().expect("the options are valid")
+    };
     let ours = new_client(subject.open().await);
     let theirs = new_client(subject.open().await);
 
@@ -296,7 +296,7 @@ pub(super) async fn a_grant_lasts_as_long_as_the_waiter_would_have_waited(subjec
     let lock = Lock::new(&subject).await;
     let first = mutex();
     // The `queue_ttl` and the ttl are far apart, so that the check can tell which one the grant has.
-    let second = mutex().waiting(LONG / 2).ttl(LONG * 2);
+    let second = mutex().waiting(long_ttl() / 2).ttl(long_ttl() * 2);
 
     lock.must_get(&first).await;
     lock.must_not_get(&second).await;
@@ -321,7 +321,7 @@ pub(super) async fn an_unconfirmed_grant_expires(subject: Subject) {
     // This waiter asks only once. Its `queue_ttl` leaves time for the release below, and is short enough to wait for
     // its end.
     let dead = mutex().waiting(SHORT * 4);
-    let alive = mutex().waiting(LONG);
+    let alive = mutex().waiting(long_ttl());
 
     here.must_get(&first).await;
     let (_, expiry) = here.with_expiry_bounds(dead.queue_ttl, here.acquire(&dead)).await;

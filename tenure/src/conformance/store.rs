@@ -11,7 +11,7 @@ use futures_util::{StreamExt, future::select, stream::FuturesUnordered};
 use super::Subject;
 use super::grants::odd_names;
 use super::lock::{
-    Expiry, HANG_LIMIT, LONG, Lock, Requests, SHORT, With, mutex, new_id, new_key, permits_out_of, wait_until,
+    Expiry, LONG_TTL, Lock, Requests, SHORT, With, long_ttl, mutex, new_id, new_key, permits_out_of, wait_until,
 };
 use crate::base::env::{Env, Moment, spawn};
 use crate::base::key::Key;
@@ -45,7 +45,7 @@ pub(super) async fn a_dropped_call_does_no_harm(subject: Subject) {
             drop(result_with_unfinished);
         }
 
-        here.release_with_tombstone(request.id, LONG).await;
+        here.release_with_tombstone(request.id, long_ttl()).await;
         assert_eq!(here.acquire(&request).await.outcome, Outcome::Refused(Refusal::AlreadyReleased));
 
         // The lock is free again, and still works for another handle.
@@ -139,7 +139,7 @@ pub(super) async fn reading_shows_holders_and_waiters(subject: Subject) {
     let second = Acquire { meta: Bytes::from_static(b"second"), ..permits_out_of(1, 3) };
     let third = Acquire {
         meta: every_byte.clone(),
-        ..permits_out_of(3, 3).waiting(LONG).owned_by(&Owner::new("third"), third_owner_limit)
+        ..permits_out_of(3, 3).waiting(long_ttl()).owned_by(&Owner::new("third"), third_owner_limit)
     };
 
     let first_grant = here.must_get(&first).await;
@@ -178,7 +178,7 @@ pub(super) async fn reading_shows_holders_and_waiters(subject: Subject) {
     assert_eq!(waiter.owner.as_ref().map(Owner::as_str), Some("third"));
     assert_eq!(waiter.permits, 3);
     assert_eq!(waiter.since, queued_at);
-    assert_eq!(waiter.until, queued_at + micros(LONG));
+    assert_eq!(waiter.until, queued_at + micros(long_ttl()));
     // A waiter has no fence yet.
     assert_eq!(waiter.fence, 0);
     assert_eq!(waiter.meta, every_byte);
@@ -215,7 +215,7 @@ pub(super) async fn an_unused_lock_is_forgotten(subject: Subject) {
     // In the first round the hold is released. In the second round it expires, and the retention counts from the end of
     // its ttl.
     for is_released in [true, false] {
-        let ttl = if is_released { LONG } else { SHORT };
+        let ttl = if is_released { long_ttl() } else { SHORT };
         let request = Acquire { retention, ..mutex().ttl(ttl) };
         let (held, mut expiry) = here.with_expiry_bounds(ttl + retention, here.must_get(&request)).await;
         if is_released {
@@ -290,7 +290,7 @@ async fn run_many_tasks(subject: &Subject, contest: Contest) {
     for _ in 0..HANDLES {
         let handle = lock.other_handle(subject).await;
         for _ in 0..TASKS_PER_HANDLE {
-            let task = spawn(acquire_often(handle.clone(), contest, observed.clone()));
+            let task = spawn(LONG_TTL.scope(long_ttl(), acquire_often(handle.clone(), contest, observed.clone())));
             tasks.push(task.expect("a tokio runtime"));
         }
     }
@@ -305,11 +305,12 @@ async fn run_many_tasks(subject: &Subject, contest: Contest) {
 
 /// Acquires and releases the lock four times, and checks the number of holders and the fence each time.
 async fn acquire_often(lock: Lock, contest: Contest, observed: Arc<Observed>) {
+    const LONGEST_STALL: Duration = Duration::from_secs(30);
     let Contest { new_request, limit } = contest;
     let env = Env::system();
     let has_notifications = lock.store.capabilities().notifications;
     for _ in 0..4 {
-        let request = new_request().waiting(LONG);
+        let request = new_request().waiting(long_ttl());
         let mut watch = lock.store.watch(&lock.key, request.id);
         let begun = env.now();
 
@@ -329,7 +330,7 @@ async fn acquire_often(lock: Lock, contest: Contest, observed: Arc<Observed>) {
             // A task may wait for long while others get the lock. The check only fails if no task gets it.
             let last_grant_at = Moment(observed.last_grant_at.load(SeqCst));
             let without_progress_since = begun.max(last_grant_at);
-            assert!(env.now() - without_progress_since < HANG_LIMIT, "nobody got the lock for {HANG_LIMIT:?}");
+            assert!(env.now() - without_progress_since < LONGEST_STALL, "nobody got the lock for {LONGEST_STALL:?}");
             env.timeout(pause, watch.next()).await;
         };
 

@@ -26,9 +26,14 @@ struct Flaws {
     reply: fn(&mut Reply),
     /// How many milliseconds a hold lasts longer than its grant says.
     longer: i64,
+    /// It panics if an operation asks for a longer time.
+    longest_ttl: Duration,
+    /// How long it takes to pass each point.
+    latency: Duration,
 }
 
-const EXACT: Flaws = Flaws { stall: None, reply: |_| (), longer: 0 };
+const EXACT: Flaws =
+    Flaws { stall: None, reply: |_| (), longer: 0, longest_ttl: Duration::MAX, latency: Duration::ZERO };
 
 /// Points in the check of expiry, which reads the clock twice around the grant, and once more before its next request.
 const BEFORE_GRANT: Option<u64> = Some(2);
@@ -49,6 +54,9 @@ impl Flawed {
         if stalls {
             tokio::time::sleep(STALL).await;
         }
+        if !self.flaws.latency.is_zero() {
+            tokio::time::sleep(self.flaws.latency).await;
+        }
         stalls
     }
 }
@@ -56,6 +64,13 @@ impl Flawed {
 #[async_trait]
 impl Store for Flawed {
     async fn apply(&self, key: &Key, op: &Op) -> Result<Reply> {
+        let ttl = match op {
+            Op::Acquire(request) => request.ttl.max(request.queue_ttl),
+            Op::Renew(renewal) => renewal.ttl,
+            _ => Duration::ZERO,
+        };
+        assert!(ttl <= self.flaws.longest_ttl, "a ttl of {ttl:?} is too long");
+
         let (was_held_up, mut op) = (self.point().await, op.clone());
         if let Op::Acquire(request) = &mut op {
             request.ttl = ms((request.ttl.as_millis() as u64).saturating_add_signed(self.flaws.longer));
@@ -90,10 +105,15 @@ impl Store for Flawed {
 
 /// Checks a promise on a simulated clock, and returns how many points the store has passed.
 async fn check(name: &str, flaws: Flaws) -> u64 {
+    check_with(name, flaws, |subject| subject).await
+}
+
+async fn check_with(name: &str, flaws: Flaws, configure: fn(Subject) -> Subject) -> u64 {
     let store = Arc::new(Flawed { memory: Memory::with_env(Env::simulated(1)), points: 0.into(), flaws });
     let handle: Arc<dyn Store> = store.clone();
     let promise = PROMISES.iter().find(|promise| promise.name() == name).unwrap();
-    assert!(promise.check(Subject::new(move || std::future::ready(handle.clone()))).await);
+    let subject = Subject::new(move || std::future::ready(handle.clone()));
+    assert!(promise.check(configure(subject)).await);
     store.points.load(Relaxed)
 }
 
@@ -107,6 +127,21 @@ fn set_retry(reply: &mut Reply, to: Duration) {
 fn move_end(reply: &mut Reply, to: impl Fn(u64) -> u64) {
     if let Outcome::Held { until, .. } = &mut reply.outcome {
         *until = to(*until);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_store_may_limit_its_ttls_to_a_minute() {
+    for name in PROMISES.iter().map(|promise| promise.name()).filter(|name| !name.contains("note")) {
+        check(name, Flaws { longest_ttl: Duration::from_secs(60), ..EXACT }).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn with_long_ttls_a_check_may_take_minutes() {
+    let slow = Flaws { latency: ms(1_000), longest_ttl: Duration::from_secs(40 * 60), ..EXACT };
+    for name in ["two_names_are_two_locks", "scanning_lists_every_name", "a_renewal_extends_and_never_shortens"] {
+        check_with(name, slow, Subject::long_ttls).await;
     }
 }
 

@@ -381,6 +381,7 @@ where
         let opened = open(place.clone());
         async { Arc::new(opened.await) as Arc<dyn Store> }
     })
+    .long_ttls()
 }
 
 fn folder() -> TempDir {
