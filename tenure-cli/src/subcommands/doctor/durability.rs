@@ -21,7 +21,8 @@ pub(super) fn check(facts: &Facts, role: Role, wanted_replicas: u32, findings: &
 /// Checks a server that has the state of jobs.
 pub(super) fn check_for_jobs(facts: &Facts, findings: &mut Findings) {
     if facts.info("aof_enabled") == Some("0") {
-        let why = "A restart loses which slots have run, so a job may run again for its latest slot.";
+        let why = "A restart loses which slots have run, so a job may repeat or miss its latest slot. \
+                   Paused jobs may resume.";
         findings.warning(
             "jobs",
             "it has the state of jobs, but appendonly no",
@@ -110,7 +111,7 @@ fn check_persistence(facts: &Facts, role: Role, findings: &mut Findings) {
     } else {
         let why = "A restart loses all locks, or those since the last snapshot. Others get them at once, and the former \
                    holders only notice at their next renewal. A master that restarts empty also empties its replicas. \
-                   A job may run again for its latest slot.";
+                   A job may repeat or miss its latest slot.";
         findings.warning("persistence", found, why, &fix);
     }
 }

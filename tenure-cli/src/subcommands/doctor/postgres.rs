@@ -53,6 +53,7 @@ fn check_notifications(client: &tenure::Client, findings: &mut Findings) {
                    The server may also be slow: a client gives up if it cannot start to listen within 10s.";
         let fix = [
             "behind a pooler, add ?listen_url=URL to the store's URL, with a direct connection and percent-encoded",
+            "if you have a listen_url, check its user and password: it does not take those of the store's URL",
             "otherwise, look for what delays the server or the network",
         ];
         findings.note("notifications", "they do not arrive", why, &fix);
