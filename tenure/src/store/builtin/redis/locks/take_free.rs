@@ -139,7 +139,9 @@ fn take_of(keys: LockKeys, inbox: &str, acquire: &Acquire) -> Take {
 #[cfg(feature = "internals")]
 pub fn commands(lock: &str, clock: &str, inbox: &str, acquire: &Acquire) -> [redis::Cmd; 2] {
     let keys = LockKeys { lock: lock.to_owned(), clock: clock.into(), slot: 0, hash: 0 };
-    Part::Take(take_of(keys, inbox, acquire)).commands().try_into().expect("a take has two commands")
+    let commands = Part::Take(take_of(keys, inbox, acquire)).commands();
+    // `expect` needs `Debug`, which the `Cmd` of redis 1.0.3 lacks.
+    commands.try_into().unwrap_or_else(|_| unreachable!("a take has two commands"))
 }
 
 /// Finds out from the keys which value the store's option `names` has: "prefixed" if the lock's key is `prefix:{name}`,
