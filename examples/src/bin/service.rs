@@ -3,7 +3,7 @@ use std::time::Duration;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::{Router, routing::post};
-use tenure::{Client, Fence, WorkError};
+use tenure::{Client, WorkError};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::task::TaskTracker;
 
@@ -14,21 +14,35 @@ struct Shop {
 }
 
 async fn pay(State(Shop { client, tasks }): State<Shop>, Path(order): Path<u64>) -> Result<String, StatusCode> {
-    // Without the local queue, each request releases its lock in the store, and so learns of a loss.
-    let lock = client.lock(format!("order-{order}")).local_queue(false);
-    let guard = lock.timeout(Duration::from_secs(2)).await.map_err(not_begun)?;
+    println!("a request for order {order}");
+    let guard = client.lock(format!("order-{order}")).timeout(Duration::from_secs(2)).await.map_err(not_begun)?;
 
     // axum drops this handler if the caller hangs up. The task keeps the lock until the work ends.
-    let payment = tasks.spawn(guard.run(move |guard| charge(order, guard.fence())));
+    let payment = tasks.spawn(guard.run(async move |guard| {
+        let paid = pay_unless_paid(order).await;
+        // The lock may pass to the next request without the store, so ask the store whether it was lost.
+        // `run` reports a loss, and an outage must not fail a paid order.
+        let _ = guard.refresh().await;
+        paid
+    }));
     payment.await.map_err(failed)?.map_err(failed)
 }
 
-/// Your work. The file stands for the call to a payment provider.
-async fn charge(order: u64, fence: Fence) -> Result<String, WorkError> {
+/// Your work. The file stands for a row in your database.
+async fn pay_unless_paid(order: u64) -> Result<String, WorkError> {
+    let receipt = format!("receipt-{order}.txt");
+    if !tokio::fs::try_exists(&receipt).await? {
+        // Each retry must send the same key, so it contains no fence and nothing random.
+        charge(order, &format!("pay-order-{order}")).await?;
+        tokio::fs::write(&receipt, "paid").await?;
+    }
+    Ok(format!("order {order} is paid"))
+}
+
+/// The file stands for the call to a payment provider.
+async fn charge(order: u64, idempotency_key: &str) -> std::io::Result<()> {
     println!("charging order {order}");
-    let receipt = format!("order {order} is paid with fence {fence}");
-    tokio::fs::write(format!("receipt-{order}.txt"), &receipt).await?;
-    Ok(receipt)
+    tokio::fs::write(format!("charge-{order}.txt"), format!("Idempotency-Key: {idempotency_key}\n")).await
 }
 
 /// The handler did not get its lock, so the work has not begun, and the caller may try again.
