@@ -21,13 +21,13 @@ async fn locks(redis: ConnectionManager) -> tenure::Result<Client> {
     Client::builder(Arc::new(Redis::over(redis).open().await?))
         .ttl(Duration::from_secs(10)) // the lock of a dead holder is free after 10 s
         .watchdog(true) // the default: a live holder renews its lock
-        .retry_every(20, Duration::from_millis(100)) // then a busy lock is an error
         .metrics("shop") // `client.metrics()` has shop_acquired_total and others
         .build()
 }
 
 async fn withdraw(client: &Client, redis: &mut ConnectionManager) -> Result<bool, WorkError> {
-    let guard = client.lock("account-42").await?; // dropping the guard releases the lock
+    // After 20 retries, a busy lock is an error.
+    let guard = client.lock("account-42").retry_every(20, Duration::from_millis(100)).await?;
     let mut tx = guard.begin_transaction()?;
     tx.incr("demo:balance", -70).rpush("demo:ledger", "70 withdrawn");
 

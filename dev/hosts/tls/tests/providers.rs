@@ -21,8 +21,8 @@ fn run_on_each_store(args: &[&str]) -> [Output; 2] {
 }
 
 #[test]
-fn with_the_line_of_the_readme_both_sides_connect() {
-    assert!(include_str!("../../../../README.md").contains(INSTALL));
+fn with_the_line_of_the_manual_both_sides_connect() {
+    assert!(include_str!("../../../../docs/troubleshooting.md").contains(INSTALL));
     assert!(include_str!("../src/main.rs").contains(INSTALL));
 
     for output in run_on_each_store(&["--install-default"]) {

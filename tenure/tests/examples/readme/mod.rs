@@ -5,8 +5,12 @@
 
 #[test]
 fn each_example_of_the_readme_is_in_a_program_that_runs() {
-    let programs =
-        [include_str!("lock.rs"), include_str!("job_and_leader.rs"), include_str!("../../../examples/transaction.rs")];
+    let programs = [
+        include_str!("lock.rs"),
+        include_str!("guard.rs"),
+        include_str!("job_and_leader.rs"),
+        include_str!("../../../examples/transaction.rs"),
+    ];
     let blocks = include_str!("../../../../README.md").split("```").filter(|block| block.starts_with("rust"));
     let examples: Vec<&str> = blocks.map(|block| block.split_once('\n').unwrap().1).collect();
 
@@ -38,6 +42,18 @@ mod lock {
         URL.set(redis.url()).unwrap();
         main().unwrap();
         assert_eq!(redis.command(&["XLEN", "tenure:clock"]), ":1\r\n", "one lock was granted");
+    }
+}
+
+mod guard {
+    include!("guard.rs");
+
+    #[tokio::test]
+    async fn the_plain_lock_is_taken_and_released() {
+        let redis = testkit::Redis::start();
+        let client = tenure::open(&redis.url()).await.unwrap();
+        import(&client).await.unwrap();
+        assert!(!client.info("import").await.unwrap().is_locked());
     }
 }
 

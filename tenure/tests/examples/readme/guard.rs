@@ -1,0 +1,15 @@
+use std::time::Duration;
+
+async fn import(client: &tenure::Client) -> tenure::Result<()> {
+    let guard = client.lock("import").timeout(Duration::from_secs(5)).await?;
+    assert!(client.try_lock("import").await?.is_none()); // does not wait
+    assert!(client.lock("import").is_locked().await?);
+    guard.refresh().await?; // renews now; the client also does that in the background
+
+    let info = client.info("import").await?;
+    for holder in info.holders {
+        let hold_time = holder.since.and_then(|since| info.read_at.duration_since(since).ok());
+        println!("held by {:?} for {hold_time:?}, expires at {:?}", holder.host, holder.until);
+    }
+    guard.release().await // dropping the guard also releases the lock
+}
