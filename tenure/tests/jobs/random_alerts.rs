@@ -1,5 +1,5 @@
 //! An operator who causes one kind of trouble after another, and an oracle that follows the five sentences of "Get alerts" in
-//! `docs/jobs.md`. It knows what it has done, so it needs nothing of the library to say which alerts are true.
+//! `docs/job-commands.md`. It knows what it has done, so it needs nothing of the library to say which alerts are true.
 //!
 //! `TENURE_CASES` is the number of seeds, and `TENURE_SEED` the first of them.
 

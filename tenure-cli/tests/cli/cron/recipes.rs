@@ -91,7 +91,7 @@ fn serve_pings(status: &'static str) -> (String, Receiver<String>) {
 #[test]
 fn only_a_success_sends_the_ping_and_a_failed_ping_does_not_fail_the_job() {
     const SERVICE: &str = "https://ping.example.com";
-    let command = command_of(include_str!("../../../../docs/jobs.md"), SERVICE);
+    let command = command_of(include_str!("../../../../docs/job-commands.md"), SERVICE);
     for (work, status, pings, end) in [
         ("true", "200 OK", 1, "x succeeded"),
         ("exit 3", "200 OK", 0, "exit code 3"),
