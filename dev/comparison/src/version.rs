@@ -20,10 +20,10 @@ pub const SERVICE: &str = "service";
 pub(crate) struct Version(&'static str);
 
 impl Version {
-    const LATEST: Self = Self("a119f81");
+    const LATEST: Self = Self("334ef02");
     pub(crate) const TODAY: Self = Self("today");
     /// The oldest comes first.
-    pub(crate) const ALL: [Self; 3] = [Self("775277f"), Self::LATEST, Self::TODAY];
+    pub(crate) const ALL: [Self; 3] = [Self("a119f81"), Self::LATEST, Self::TODAY];
 
     pub(crate) fn name(self) -> &'static str {
         self.0

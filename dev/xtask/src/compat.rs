@@ -14,10 +14,11 @@ const FIFTH: &str = "a8ea089";
 const SIXTH: &str = "42902af";
 const SEVENTH: &str = "76db978";
 const EIGHTH: &str = "775277f";
-const LATEST: &str = "a119f81";
-const RELEASES: [&str; 9] = ["2261b23", "b513435", THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, LATEST];
+const NINTH: &str = "a119f81";
+const LATEST: &str = "334ef02";
+const RELEASES: [&str; 10] = ["2261b23", "b513435", THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, LATEST];
 /// The releases that the part `network` and the step `semver` compare this tree with.
-const COMPARED: [&str; 2] = [EIGHTH, LATEST];
+const COMPARED: [&str; 2] = [NINTH, LATEST];
 const PARTS: [&str; 4] = ["api", "fixtures", "fleet", "network"];
 const FOLDER: &str = "target/compat";
 /// Calls in the releases' tests that need the feature `internals`, which any version may change: the file, the call, and its form today.
@@ -108,7 +109,7 @@ fn build(release: &str) -> Result<(), String> {
     let (folder, target) = (sources(release)?, Path::new(FOLDER).join("target"));
     copy_tree(Path::new("dev/compat"), &folder.join("tenure-cli/src/bin")).map_err(failed)?;
     let mut programs = vec!["tenure", "worker"];
-    if [SEVENTH, EIGHTH, LATEST].contains(&release) {
+    if [SEVENTH, EIGHTH, NINTH, LATEST].contains(&release) {
         programs.push("payer");
     }
     if COMPARED.contains(&release) {
@@ -140,7 +141,7 @@ fn api() -> Outcome {
             return Err(format!("{library} has lost the feature `{gone}` of {release}"));
         }
     }
-    let releases = [THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, LATEST];
+    let releases = [THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, LATEST];
     let count = releases.into_iter().map(old_programs).sum::<Result<usize, _>>()?;
     Ok(format!("{count} examples and test programs of {} compile", releases.join(", ")))
 }

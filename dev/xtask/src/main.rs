@@ -65,7 +65,7 @@ cargo xtask: tests, checks and benchmarks of tenure
       Checks that an upgrade breaks nothing, or some parts of that: programs of the latest release compile; the data, flags,
       JSON and exit codes of all releases still work; old and new processes share locks on each store. It builds the releases
       from the git history. With --record the latest release writes its folder in dev/compat/fixtures.
-  cargo xtask compat network [--cases drawn|chosen] [--store S,S…] [--faults F[,F]] [--op-timeout SECONDS] [--seed N] [--judge a119f81]
+  cargo xtask compat network [--cases drawn|chosen] [--store S,S…] [--faults F[,F]] [--op-timeout SECONDS] [--seed N] [--judge 334ef02]
       Puts this tree and the last two releases through the same bad network, and fails if this tree is clearly worse. It takes
       half an hour, also as a part of a plain `compat`, and nothing else should run meanwhile. The stores are redis, quorum,
       postgres, pgbouncer and etcd. --faults takes one fault, or two that come in a row: slow answers, a stall of all answers,

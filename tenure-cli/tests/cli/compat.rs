@@ -19,9 +19,9 @@ use serde_json::Value;
 
 use crate::support::{Running, Store, code, eventually, text};
 
-const LATEST: &str = "a119f81";
-const RELEASES: [&str; 9] =
-    ["2261b23", "b513435", "5b34e3f", "982d7cc", "a8ea089", "42902af", "76db978", "775277f", LATEST];
+const LATEST: &str = "334ef02";
+const RELEASES: [&str; 10] =
+    ["2261b23", "b513435", "5b34e3f", "982d7cc", "a8ea089", "42902af", "76db978", "775277f", "a119f81", LATEST];
 
 /// They run in this order, while one process holds `held` and another waits for it. The last one ends both.
 const CALLS: &[&str] = &[
@@ -88,7 +88,7 @@ fn the_command_does_what_scripts_for_each_release_expect() {
 #[cfg(feature = "etcd")]
 fn no_public_handle_or_future_has_lost_an_auto_trait() {
     let today = auto_traits::facts();
-    for release in ["76db978", "775277f", LATEST] {
+    for release in ["76db978", "775277f", "a119f81", LATEST] {
         let fixture = std::fs::read_to_string(auto_traits_of(release)).unwrap();
         assert!(fixture.lines().count() > 300, "the fixture is incomplete");
         let mut lost: Vec<_> = fixture.lines().filter(|fact| !today.iter().any(|ours| ours == fact)).collect();

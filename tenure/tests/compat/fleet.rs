@@ -9,7 +9,9 @@ use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use testkit::eventually;
 
-use crate::version::{EIGHTH, FIFTH, FIRST, FOURTH, LATEST, SECOND, SEVENTH, SIXTH, THIRD, TODAY, Worker, tenure};
+use crate::version::{
+    EIGHTH, FIFTH, FIRST, FOURTH, LATEST, NINTH, SECOND, SEVENTH, SIXTH, THIRD, TODAY, Worker, tenure,
+};
 
 /// Starts a store as a user of that release would, and passes its URL on.
 type Start = fn(&'static str, &dyn Fn(&str));
@@ -57,6 +59,9 @@ macro_rules! tests {
 tests!(LATEST, shares_with_the_latest_release:
     redis REDIS, plain_names PLAIN, sentinel SENTINEL, cluster CLUSTER, quorum QUORUM, ring RING, etcd ETCD, sqlite SQLITE,
     api_server KUBERNETES);
+tests!(NINTH, shares_with_the_ninth_release:
+    redis REDIS, plain_names PLAIN, sentinel SENTINEL, cluster CLUSTER, quorum QUORUM, ring RING, etcd ETCD, sqlite SQLITE,
+    api_server KUBERNETES);
 tests!(EIGHTH, shares_with_the_eighth_release:
     redis REDIS, plain_names PLAIN, sentinel SENTINEL, cluster CLUSTER, quorum QUORUM, ring RING, etcd ETCD, sqlite SQLITE,
     api_server KUBERNETES);
@@ -84,6 +89,10 @@ fn fleet(release: &'static str, url: &str) -> [Worker; 6] {
 
 fn shares_with_the_latest_release(url: &str) {
     share(&mut fleet(LATEST, url));
+}
+
+fn shares_with_the_ninth_release(url: &str) {
+    share(&mut fleet(NINTH, url));
 }
 
 fn shares_with_the_eighth_release(url: &str) {
@@ -117,7 +126,7 @@ fn shares_with_the_second_release(url: &str) {
 #[test]
 #[ignore = "compat: it needs the built releases"]
 fn postgres_is_shared_before_and_after_a_migration() {
-    [THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, LATEST].into_iter().for_each(share_through_migrations);
+    [THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, LATEST].into_iter().for_each(share_through_migrations);
 }
 
 fn share_through_migrations(release: &'static str) {

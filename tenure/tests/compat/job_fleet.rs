@@ -11,7 +11,7 @@ use tenure::job::internals::{Plan, Schedule};
 use tenure::job::{Outcome, Skip};
 use testkit::eventually;
 
-use crate::version::{Daemon, EIGHTH, FIFTH, FOURTH, LATEST, SEVENTH, SIXTH, THIRD, program, tenure};
+use crate::version::{Daemon, EIGHTH, FIFTH, FOURTH, LATEST, NINTH, SEVENTH, SIXTH, THIRD, program, tenure};
 
 #[test]
 #[ignore = "compat: it needs the built releases"]
@@ -49,6 +49,12 @@ fn the_third_release_starts_no_slot_too_often_and_sees_no_false_trouble() {
 #[ignore = "compat: it needs the built releases"]
 fn a_scheduler_of_the_latest_release_runs_beside_ours_and_no_slot_starts_twice() {
     runs_beside_ours(LATEST);
+}
+
+#[test]
+#[ignore = "compat: it needs the built releases"]
+fn a_scheduler_of_the_ninth_release_runs_beside_ours_and_no_slot_starts_twice() {
+    runs_beside_ours(NINTH);
 }
 
 #[test]
@@ -117,11 +123,12 @@ fn runs_beside_ours(release: &str) {
 
 #[test]
 #[ignore = "compat: it needs the built releases"]
-fn a_missed_slot_that_one_of_the_last_five_releases_has_recorded_raises_our_alert() {
+fn a_missed_slot_that_one_of_the_last_six_releases_has_recorded_raises_our_alert() {
     missed_slot_raises_our_alert(FIFTH);
     missed_slot_raises_our_alert(SIXTH);
     missed_slot_raises_our_alert(SEVENTH);
     missed_slot_raises_our_alert(EIGHTH);
+    missed_slot_raises_our_alert(NINTH);
     missed_slot_raises_our_alert(LATEST);
 }
 

@@ -17,7 +17,9 @@ use testkit::{Clock, Etcd, Gateway, Kubernetes, Postgres, Redis};
 
 use crate::fleet::resume;
 use crate::stored_jobs;
-use crate::version::{EIGHTH, FIFTH, FIRST, FOURTH, LATEST, SECOND, SEVENTH, SIXTH, THIRD, TODAY, Worker, tenure};
+use crate::version::{
+    EIGHTH, FIFTH, FIRST, FOURTH, LATEST, NINTH, SECOND, SEVENTH, SIXTH, THIRD, TODAY, Worker, tenure,
+};
 
 /// In microseconds.
 const CENTURY: i64 = 100 * 365 * 24 * 3600 * 1_000_000;
@@ -131,7 +133,7 @@ fn the_redis_keys_of_each_release_open() {
     let restore = "return redis.call('RESTORE', KEYS[1], ARGV[1], \
                    (ARGV[2]:gsub('..', function(byte) return string.char(tonumber(byte, 16)) end)), 'ABSTTL')";
     let mut clock = Clock::new();
-    for release in [FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, LATEST] {
+    for release in [FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, LATEST] {
         let fixture = Fixture::read(release, "redis");
         let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_micros() as i64;
         // A fence is the time of its grant.
@@ -160,7 +162,7 @@ fn record_redis(release: &'static str) {
 
 #[test]
 fn the_sqlite_file_of_each_release_opens() {
-    for release in [FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, LATEST] {
+    for release in [FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, LATEST] {
         let (fixture, folder, mut bytes) = (Fixture::read(release, "sqlite"), tempfile::tempdir().unwrap(), Vec::new());
         for (offset, row) in fixture.pairs() {
             bytes.resize(offset.parse().unwrap(), 0);
@@ -194,7 +196,7 @@ fn sqlite(folder: &Path) -> (PathBuf, String) {
 #[test]
 fn the_postgres_tables_of_each_release_open_with_and_without_a_migration() {
     let server = Postgres::start_fast();
-    for (release, migrates) in [SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, LATEST]
+    for (release, migrates) in [SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, LATEST]
         .into_iter()
         .flat_map(|one| [(one, false), (one, true)])
     {
@@ -227,7 +229,7 @@ fn record_postgres(release: &'static str) {
 
 #[test]
 fn the_etcd_keys_of_each_release_open() {
-    for release in [SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, LATEST] {
+    for release in [SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, LATEST] {
         let (fixture, server) = (Fixture::read(release, "etcd"), Etcd::start());
         let mut client = etcd(&server);
         for (key, value) in fixture.pairs() {
@@ -258,7 +260,7 @@ fn etcd(server: &Etcd) -> etcd_client::Client {
 #[ignore = "kubernetes"]
 fn the_kubernetes_leases_of_each_release_open() {
     let server = Kubernetes::shared();
-    for release in [FIFTH, SIXTH, SEVENTH, EIGHTH, LATEST] {
+    for release in [FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, LATEST] {
         let fixture = Fixture::read(release, "kubernetes");
         let account = server.account(&format!("restored-{release}"));
         server.apply(&account.namespace, &fixture.rows.join("\n"));

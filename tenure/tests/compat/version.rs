@@ -19,7 +19,8 @@ pub(crate) const FIFTH: &str = "a8ea089";
 pub(crate) const SIXTH: &str = "42902af";
 pub(crate) const SEVENTH: &str = "76db978";
 pub(crate) const EIGHTH: &str = "775277f";
-pub(crate) const LATEST: &str = "a119f81";
+pub(crate) const NINTH: &str = "a119f81";
+pub(crate) const LATEST: &str = "334ef02";
 pub(crate) const TODAY: &str = "today";
 
 pub(crate) fn program(release: &str, name: &str) -> Command {

@@ -19,7 +19,7 @@ use self::table::{DIRECT, IN_THE_WORK, POOLED, SCHEMAS, SetUp};
 use crate::support::text;
 
 const TODAY: &str = "today";
-const RELEASES: [&str; 3] = ["76db978", "775277f", "a119f81"];
+const RELEASES: [&str; 4] = ["76db978", "775277f", "a119f81", "334ef02"];
 const NAMES_ITS_STATEMENTS: &str = "76db978";
 
 /// While the table `outage` has a row, no participant can commit, and each keeps trying.
