@@ -21,6 +21,8 @@ mod figures;
 mod listed;
 mod load;
 mod options;
+#[path = "../../xtask/src/releases.rs"]
+mod releases;
 mod replicated;
 mod run;
 mod servers;

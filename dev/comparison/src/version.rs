@@ -10,20 +10,21 @@ use std::thread::JoinHandle;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::case::Case;
+use crate::releases;
 use crate::witness::{Role, Witness};
 
 /// With this as its first argument, the program of the comparison has to run `dev/compat/service.rs`.
 pub const SERVICE: &str = "service";
 
-/// The commit of a release, or this tree.
+/// A release, or this tree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Version(&'static str);
 
 impl Version {
-    const LATEST: Self = Self("334ef02");
-    pub(crate) const TODAY: Self = Self("today");
+    const LATEST: Self = Self(releases::LATEST);
+    pub(crate) const TODAY: Self = Self(releases::TODAY);
     /// The oldest comes first.
-    pub(crate) const ALL: [Self; 3] = [Self("a119f81"), Self::LATEST, Self::TODAY];
+    pub(crate) const ALL: [Self; 3] = [Self(releases::BEFORE_LATEST), Self::LATEST, Self::TODAY];
 
     pub(crate) fn name(self) -> &'static str {
         self.0
@@ -59,7 +60,7 @@ impl Version {
     }
 
     fn program(self, name: &str) -> Command {
-        Command::new(releases().join(self.0).join("bin").join(name))
+        Command::new(built_releases().join(releases::commit(self.0)).join("bin").join(name))
     }
 
     /// A new file for the errors of a process.
@@ -72,10 +73,10 @@ impl Version {
 
 /// The folder with the errors of all processes.
 pub(crate) fn logs() -> PathBuf {
-    releases().join("network")
+    built_releases().join("network")
 }
 
-fn releases() -> PathBuf {
+fn built_releases() -> PathBuf {
     std::env::var_os("TENURE_RELEASES").expect("`cargo xtask compat network` builds the releases").into()
 }
 

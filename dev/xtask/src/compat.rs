@@ -4,21 +4,13 @@ use std::fs;
 use std::path::{Path, PathBuf, absolute};
 
 use crate::bugs::copy_tree;
+use crate::releases::{self, BEFORE_LATEST, LATEST, commit};
 use crate::run::{cargo, command, output, read, run, run_some_tests};
 use crate::workspace::{LIBRARIES, cargo_test, features_in};
 use crate::{Outcome, kubernetes, servers};
 
-const THIRD: &str = "5b34e3f";
-const FOURTH: &str = "982d7cc";
-const FIFTH: &str = "a8ea089";
-const SIXTH: &str = "42902af";
-const SEVENTH: &str = "76db978";
-const EIGHTH: &str = "775277f";
-const NINTH: &str = "a119f81";
-const LATEST: &str = "334ef02";
-const RELEASES: [&str; 10] = ["2261b23", "b513435", THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, LATEST];
 /// The releases that the part `network` and the step `semver` compare this tree with.
-const COMPARED: [&str; 2] = [NINTH, LATEST];
+const COMPARED: [&str; 2] = [BEFORE_LATEST, LATEST];
 const PARTS: [&str; 4] = ["api", "fixtures", "fleet", "network"];
 const FOLDER: &str = "target/compat";
 /// Calls in the releases' tests that need the feature `internals`, which any version may change: the file, the call, and its form today.
@@ -51,7 +43,7 @@ pub(crate) fn main(args: &[&str]) -> Outcome {
             test("--test cli -- compat::").map(|()| "the fixtures of all releases pass".to_owned())
         }
         "fleet" => {
-            RELEASES.into_iter().try_for_each(build)?;
+            releases::all().try_for_each(build)?;
             test("--test cli -- --ignored finish_each_others_payments")?;
             test("--test compat -- --ignored fleet::").map(|()| "old and new clients share their locks".to_owned())
         }
@@ -59,7 +51,7 @@ pub(crate) fn main(args: &[&str]) -> Outcome {
         _ => {
             build(LATEST)?;
             test("--test compat --test cli -- --ignored record_fixtures")
-                .map(|()| format!("wrote dev/compat/fixtures/{LATEST}"))
+                .map(|()| format!("wrote dev/compat/fixtures/{}", commit(LATEST)))
         }
     };
     let outcomes: Vec<Outcome> = parts.iter().map(run_part).collect();
@@ -82,14 +74,14 @@ fn network(options: &[&str]) -> Outcome {
 
 /// The folder with the sources of a release.
 fn sources(release: &str) -> Result<PathBuf, String> {
-    let folder = Path::new(FOLDER).join(release);
+    let folder = Path::new(FOLDER).join(commit(release));
     if !folder.exists() {
         let (archive, unpacked) = (folder.with_extension("tar"), folder.with_extension("new"));
         fs::create_dir_all(&unpacked).map_err(failed)?;
-        run(command("git").args(["archive", release, "--output"]).arg(&archive))
+        run(command("git").args(["archive", commit(release), "--output"]).arg(&archive))
             .map_err(|error| format!("{error}. This needs the whole history: `git fetch --unshallow`"))?;
         run(command("tar").arg("-xf").arg(&archive).arg("-C").arg(&unpacked))?;
-        mark_version(&unpacked, release)?;
+        mark_version(&unpacked, commit(release))?;
         fs::rename(unpacked, &folder).map_err(failed)?;
     }
     Ok(folder)
@@ -109,7 +101,7 @@ fn build(release: &str) -> Result<(), String> {
     let (folder, target) = (sources(release)?, Path::new(FOLDER).join("target"));
     copy_tree(Path::new("dev/compat"), &folder.join("tenure-cli/src/bin")).map_err(failed)?;
     let mut programs = vec!["tenure", "worker"];
-    if [SEVENTH, EIGHTH, NINTH, LATEST].contains(&release) {
+    if releases::since("0.1.5").any(|version| version == release) {
         programs.push("payer");
     }
     if COMPARED.contains(&release) {
@@ -133,17 +125,17 @@ fn build(release: &str) -> Result<(), String> {
 }
 
 fn api() -> Outcome {
-    for (release, library) in RELEASES.into_iter().flat_map(|release| LIBRARIES.map(|library| (release, library))) {
-        // The first release has only one library.
+    for (release, library) in releases::all().flat_map(|release| LIBRARIES.map(|library| (release, library))) {
+        // Version 0.0.1 has only one library.
         let Ok(old) = fs::read_to_string(sources(release)?.join(library).join("Cargo.toml")) else { continue };
         let new = read(&format!("{library}/Cargo.toml"))?;
         if let Some(gone) = features_in(&old).find(|old| features_in(&new).all(|new| new != *old)) {
             return Err(format!("{library} has lost the feature `{gone}` of {release}"));
         }
     }
-    let releases = [THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, LATEST];
-    let count = releases.into_iter().map(old_programs).sum::<Result<usize, _>>()?;
-    Ok(format!("{count} examples and test programs of {} compile", releases.join(", ")))
+    let compiled: Vec<_> = releases::since("0.1.1").collect();
+    let count = compiled.iter().copied().map(old_programs).sum::<Result<usize, _>>()?;
+    Ok(format!("{count} examples and test programs of {} compile", compiled.join(", ")))
 }
 
 /// Lets cargo-semver-checks compare the public API with that of the last two releases.
@@ -156,7 +148,7 @@ pub(crate) fn semver() -> Outcome {
         let old = fs::read_to_string(sources(release)?.join(library).join("Cargo.toml")).map_err(failed)?;
         let public = features_in(&old).filter(|name| *name != "internals").flat_map(|name| ["--features", name]);
         let mut check = cargo("semver-checks --release-type minor --only-explicit-features");
-        run(check.args(["--package", library, "--baseline-rev", release]).args(public))?;
+        run(check.args(["--package", library, "--baseline-rev", commit(release)]).args(public))?;
     }
     Ok(String::new())
 }
@@ -167,12 +159,12 @@ fn old_programs(release: &str) -> Result<usize, String> {
     let _ = fs::remove_dir_all(&copy);
     copy_tree(Path::new("."), &copy).map_err(failed)?;
     mark_version(&copy, "api")?;
-    // The tests of the third release include files from these folders, which have moved since.
-    for moved in ["compat", "tenure/src/store/redis"].into_iter().filter(|_| release == THIRD) {
+    // The tests of 0.1.1 include files from these folders, which have moved since.
+    for moved in ["compat", "tenure/src/store/redis"].into_iter().filter(|_| release == "0.1.1") {
         copy_tree(&old.join(moved), &copy.join(moved)).map_err(failed)?;
     }
     // The testkit is not published and may change, so the tests of a release get the testkit of that release.
-    let old_testkit = if release == THIRD { "testkit/src" } else { "dev/testkit/src" };
+    let old_testkit = if release == "0.1.1" { "testkit/src" } else { "dev/testkit/src" };
     let testkit = copy.join("dev/testkit/src");
     fs::remove_dir_all(&testkit).map_err(failed)?;
     copy_tree(&old.join(old_testkit), &testkit).map_err(failed)?;

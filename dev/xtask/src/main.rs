@@ -11,7 +11,7 @@
 //! | `versions.rs` | `servers` |
 //! | `package.rs`, `publish.rs` | `package`, `publish`; `notices.rs` gathers the licenses |
 //!
-//! `run.rs` runs other programs, `workspace.rs` knows the crates, and `toolchain.rs` finds other compilers.
+//! `run.rs` runs other programs, `workspace.rs` knows the crates, `releases.rs` lists the releases, and `toolchain.rs` finds other compilers.
 
 #![allow(clippy::disallowed_methods, reason = "this program runs in real time")]
 
@@ -31,6 +31,7 @@ mod package;
 mod passed;
 mod peers;
 mod publish;
+mod releases;
 mod run;
 mod servers;
 mod simulate;
@@ -65,7 +66,7 @@ cargo xtask: tests, checks and benchmarks of tenure
       Checks that an upgrade breaks nothing, or some parts of that: programs of the latest release compile; the data, flags,
       JSON and exit codes of all releases still work; old and new processes share locks on each store. It builds the releases
       from the git history. With --record the latest release writes its folder in dev/compat/fixtures.
-  cargo xtask compat network [--cases drawn|chosen] [--store S,S…] [--faults F[,F]] [--op-timeout SECONDS] [--seed N] [--judge 334ef02]
+  cargo xtask compat network [--cases drawn|chosen] [--store S,S…] [--faults F[,F]] [--op-timeout SECONDS] [--seed N] [--judge VERSION]
       Puts this tree and the last two releases through the same bad network, and fails if this tree is clearly worse. It takes
       half an hour, also as a part of a plain `compat`, and nothing else should run meanwhile. The stores are redis, quorum,
       postgres, pgbouncer and etcd. --faults takes one fault, or two that come in a row: slow answers, a stall of all answers,
@@ -74,7 +75,7 @@ cargo xtask: tests, checks and benchmarks of tenure
       the endings. The chosen cases add a long op_timeout, failovers and a proxy. The stores sentinel, cluster, address and
       two-hosts have the faults kill, depose and switch. The store proxy has error-before and error-after. The store
       breaker is Redis behind a circuit breaker with a fallback, and has the fault stall.
-      With --judge, the latest release is judged against the one before it.
+      With --judge and its version, the latest release is judged against the one before it.
   cargo xtask layers [CRATE…]
       Finds imports against the layers of `tenure`, and circles of imports. In other crates, only circles.
   cargo xtask simulate [--seeds N] [--seed S] [--bugs [NAME…]]

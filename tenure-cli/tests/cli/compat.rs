@@ -1,6 +1,6 @@
 //! The command still has the flags, exit codes, JSON fields, variables and metrics of each release.
 //!
-//! `dev/compat/fixtures/RELEASE/command.txt` has one fact in each line. `cargo xtask compat --record` asks the latest release for them.
+//! `dev/compat/fixtures/COMMIT/command.txt` has one fact in each line. `cargo xtask compat --record` asks the latest release for them.
 //!
 //! Tier: ci.
 
@@ -17,11 +17,8 @@ use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
+use crate::releases::{self, LATEST, commit};
 use crate::support::{Running, Store, code, eventually, text};
-
-const LATEST: &str = "334ef02";
-const RELEASES: [&str; 10] =
-    ["2261b23", "b513435", "5b34e3f", "982d7cc", "a8ea089", "42902af", "76db978", "775277f", "a119f81", LATEST];
 
 /// They run in this order, while one process holds `held` and another waits for it. The last one ends both.
 const CALLS: &[&str] = &[
@@ -65,7 +62,7 @@ const REPLACED: &[&str] = &[
 ];
 
 fn fixture(release: &str) -> String {
-    format!("{}/../dev/compat/fixtures/{release}/command.txt", env!("CARGO_MANIFEST_DIR"))
+    format!("{}/../dev/compat/fixtures/{}/command.txt", env!("CARGO_MANIFEST_DIR"), commit(release))
 }
 
 #[test]
@@ -77,7 +74,7 @@ fn the_command_does_what_scripts_for_each_release_expect() {
         error.contains("'--no-such-flag'") || error.contains("a value is required")
     };
     assert!(!is_accepted("run --another-flag") && !is_accepted("another-subcommand"));
-    let fixtures = RELEASES.map(|release| std::fs::read_to_string(fixture(release)).unwrap());
+    let fixtures: Vec<_> = releases::all().map(|release| std::fs::read_to_string(fixture(release)).unwrap()).collect();
     let mut facts: BTreeSet<&str> = fixtures.iter().flat_map(|fixture| fixture.lines()).collect();
     assert!(facts.len() > 200, "the fixtures are incomplete");
     facts.retain(|fact| !fact.strip_prefix("flag: ").map_or_else(|| today.contains(*fact), is_accepted));
@@ -88,7 +85,7 @@ fn the_command_does_what_scripts_for_each_release_expect() {
 #[cfg(feature = "etcd")]
 fn no_public_handle_or_future_has_lost_an_auto_trait() {
     let today = auto_traits::facts();
-    for release in ["76db978", "775277f", "a119f81", LATEST] {
+    for release in releases::since("0.1.5") {
         let fixture = std::fs::read_to_string(auto_traits_of(release)).unwrap();
         assert!(fixture.lines().count() > 300, "the fixture is incomplete");
         let mut lost: Vec<_> = fixture.lines().filter(|fact| !today.iter().any(|ours| ours == fact)).collect();
@@ -108,7 +105,7 @@ fn auto_traits_of(release: &str) -> PathBuf {
 #[ignore = "record: `cargo xtask compat --record` runs it"]
 fn record_fixtures() {
     let folder = std::env::var_os("TENURE_RELEASES").expect("`cargo xtask compat` builds the releases");
-    let program = Path::new(&folder).join(LATEST).join("bin/tenure");
+    let program = Path::new(&folder).join(commit(LATEST)).join("bin/tenure");
     let mut facts = behaviour(&program);
     flags(&program, "", &mut facts);
     std::fs::write(fixture(LATEST), facts.into_iter().map(|fact| fact + "\n").collect::<String>()).unwrap();

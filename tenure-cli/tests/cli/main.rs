@@ -11,6 +11,8 @@ mod jobs;
 mod lead;
 mod leases;
 mod monitoring;
+#[path = "../../../dev/xtask/src/releases.rs"]
+mod releases;
 mod run;
 mod stores;
 mod support;

@@ -9,9 +9,8 @@ use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use testkit::eventually;
 
-use crate::version::{
-    EIGHTH, FIFTH, FIRST, FOURTH, LATEST, NINTH, SECOND, SEVENTH, SIXTH, THIRD, TODAY, Worker, tenure,
-};
+use crate::releases::{self, TODAY, commit};
+use crate::version::{Worker, tenure};
 
 /// Starts a store as a user of that release would, and passes its URL on.
 type Start = fn(&'static str, &dyn Fn(&str));
@@ -24,109 +23,80 @@ const QUORUM: Start = |release, test| group("redlock", release, test);
 const RING: Start = |release, test| group("ring", release, test);
 const ETCD: Start = |_, test| test(&testkit::Etcd::start().url());
 const KUBERNETES: Start =
-    |release, test| test(&testkit::Kubernetes::shared().account(&format!("fleet-{release}")).url());
+    |release, test| test(&testkit::Kubernetes::shared().account(&format!("fleet-{}", commit(release))).url());
 const SQLITE: Start = |_, test| {
     let folder = tempfile::tempdir().unwrap();
     test(&format!("sqlite:{}/locks.db", folder.path().display()));
 };
 
 fn group(scheme: &str, release: &str, test: &dyn Fn(&str)) {
-    // The first release has no `init`. Its durable nodes vote at once.
-    let start = if release == FIRST { testkit::Redis::start_durable } else { testkit::Redis::start };
+    // Version 0.0.1 has no `init`. Its durable nodes vote at once.
+    let start = if release == "0.0.1" { testkit::Redis::start_durable } else { testkit::Redis::start };
     let nodes = [start(), start(), start()];
     let hosts = nodes.each_ref().map(|node| format!("127.0.0.1:{}", node.port()));
     let url = format!("{scheme}://{}?node_timeout=1s&longest_ttl=20s", hosts.join(","));
-    if release != FIRST {
+    if release != "0.0.1" {
         tenure(release, &url, &["quorum", "init"]);
     }
     test(&url);
 }
 
+/// One test for each store, which goes through the releases that follow the store's name.
 macro_rules! tests {
-    ($release:ident, $test:ident: $($name:ident $start:ident),*) => {
+    ($test:ident: $($name:ident $start:ident $releases:expr,)*) => {
         mod $test {
+            use super::*;
             $(
                 #[test]
                 #[ignore = "compat: it needs the built releases"]
                 fn $name() {
-                    super::$start(super::$release, &super::$test);
+                    for release in $releases {
+                        println!("beside {release}");
+                        $start(release, &|url| $test(release, url));
+                    }
                 }
             )*
         }
     };
 }
 
-tests!(LATEST, shares_with_the_latest_release:
-    redis REDIS, plain_names PLAIN, sentinel SENTINEL, cluster CLUSTER, quorum QUORUM, ring RING, etcd ETCD, sqlite SQLITE,
-    api_server KUBERNETES);
-tests!(NINTH, shares_with_the_ninth_release:
-    redis REDIS, plain_names PLAIN, sentinel SENTINEL, cluster CLUSTER, quorum QUORUM, ring RING, etcd ETCD, sqlite SQLITE,
-    api_server KUBERNETES);
-tests!(EIGHTH, shares_with_the_eighth_release:
-    redis REDIS, plain_names PLAIN, sentinel SENTINEL, cluster CLUSTER, quorum QUORUM, ring RING, etcd ETCD, sqlite SQLITE,
-    api_server KUBERNETES);
-tests!(SEVENTH, shares_with_the_seventh_release:
-    redis REDIS, plain_names PLAIN, sentinel SENTINEL, cluster CLUSTER, quorum QUORUM, ring RING, etcd ETCD, sqlite SQLITE,
-    api_server KUBERNETES);
-tests!(SIXTH, shares_with_the_sixth_release:
-    redis REDIS, plain_names PLAIN, sentinel SENTINEL, cluster CLUSTER, quorum QUORUM, ring RING, etcd ETCD, sqlite SQLITE,
-    api_server KUBERNETES);
-tests!(FIFTH, shares_with_the_fifth_release:
-    redis REDIS, plain_names PLAIN, sentinel SENTINEL, cluster CLUSTER, quorum QUORUM, ring RING, etcd ETCD, sqlite SQLITE,
-    api_server KUBERNETES);
-tests!(FOURTH, shares_with_the_fourth_release:
-    redis REDIS, plain_names PLAIN, sentinel SENTINEL, cluster CLUSTER, quorum QUORUM, ring RING, etcd ETCD, sqlite SQLITE);
-tests!(THIRD, shares_with_the_third_release:
-    redis REDIS, plain_names PLAIN, sentinel SENTINEL, cluster CLUSTER, quorum QUORUM, ring RING, etcd ETCD, sqlite SQLITE);
-tests!(SECOND, shares_with_the_second_release:
-    redis REDIS, plain_names PLAIN, sentinel SENTINEL, cluster CLUSTER, quorum QUORUM, ring RING, etcd ETCD, sqlite SQLITE);
-tests!(FIRST, takes_over_from_the_first_release: redis REDIS, sentinel SENTINEL, cluster CLUSTER, sqlite SQLITE);
-tests!(FIRST, replaces_the_first_release: quorum QUORUM, ring RING);
+tests!(shares_with_a_release:
+    redis REDIS releases::since("0.1.0"),
+    plain_names PLAIN releases::since("0.1.0"),
+    sentinel SENTINEL releases::since("0.1.0"),
+    cluster CLUSTER releases::since("0.1.0"),
+    quorum QUORUM releases::since("0.1.0"),
+    ring RING releases::since("0.1.0"),
+    etcd ETCD releases::since("0.1.0"),
+    sqlite SQLITE releases::since("0.1.0"),
+    api_server KUBERNETES releases::since("0.1.3"),
+);
+tests!(takes_over_from_a_release:
+    redis REDIS ["0.0.1"],
+    sentinel SENTINEL ["0.0.1"],
+    cluster CLUSTER ["0.0.1"],
+    sqlite SQLITE ["0.0.1"],
+);
+tests!(replaces_a_release:
+    quorum QUORUM ["0.0.1"],
+    ring RING ["0.0.1"],
+);
 
 fn fleet(release: &'static str, url: &str) -> [Worker; 6] {
     [release, TODAY, release, TODAY, release, TODAY].map(|version| Worker::start(version, url))
 }
 
-fn shares_with_the_latest_release(url: &str) {
-    share(&mut fleet(LATEST, url));
-}
-
-fn shares_with_the_ninth_release(url: &str) {
-    share(&mut fleet(NINTH, url));
-}
-
-fn shares_with_the_eighth_release(url: &str) {
-    share(&mut fleet(EIGHTH, url));
-}
-
-fn shares_with_the_seventh_release(url: &str) {
-    share(&mut fleet(SEVENTH, url));
-}
-
-fn shares_with_the_sixth_release(url: &str) {
-    share(&mut fleet(SIXTH, url));
-}
-
-fn shares_with_the_fifth_release(url: &str) {
-    share(&mut fleet(FIFTH, url));
-}
-
-fn shares_with_the_fourth_release(url: &str) {
-    share(&mut fleet(FOURTH, url));
-}
-
-fn shares_with_the_third_release(url: &str) {
-    share(&mut fleet(THIRD, url));
-}
-
-fn shares_with_the_second_release(url: &str) {
-    share(&mut fleet(SECOND, url));
+fn shares_with_a_release(release: &'static str, url: &str) {
+    share(&mut fleet(release, url));
 }
 
 #[test]
 #[ignore = "compat: it needs the built releases"]
 fn postgres_is_shared_before_and_after_a_migration() {
-    [THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, LATEST].into_iter().for_each(share_through_migrations);
+    for release in releases::since("0.1.1") {
+        println!("beside {release}");
+        share_through_migrations(release);
+    }
 }
 
 fn share_through_migrations(release: &'static str) {
@@ -160,20 +130,20 @@ fn share_through_migrations(release: &'static str) {
     }
 }
 
-/// Clients of the second release apply the rule themselves, which a migration ends.
+/// Clients of 0.1.0 apply the rule themselves, which a migration ends.
 #[test]
 #[ignore = "compat: it needs the built releases"]
-fn postgres_refuses_the_second_release_after_a_migration() {
-    for migrators in [&[SECOND][..], &[SECOND, THIRD]] {
+fn postgres_refuses_0_1_0_after_a_migration() {
+    for migrators in [&["0.1.0"][..], &["0.1.0", "0.1.1"]] {
         let server = testkit::Postgres::start_fast();
         let url = &server.url();
         migrators.iter().for_each(|release| drop(tenure(release, url, &["migrate"])));
-        let mut workers = [SECOND, TODAY, THIRD, TODAY, SECOND, TODAY].map(|version| Worker::start(version, url));
+        let mut workers = ["0.1.0", TODAY, "0.1.1", TODAY, "0.1.0", TODAY].map(|version| Worker::start(version, url));
         share(&mut workers);
-        let [old, new, third, waiter, idle, other] = &workers;
+        let [old, new, middle, waiter, idle, other] = &workers;
         let leased = idle.take("wait lease leased 600");
         let ticket = idle.ask("ticket");
-        let fence = third.take("wait read lock 60").max(new.take("wait read lock 60"));
+        let fence = middle.take("wait read lock 60").max(new.take("wait read lock 60"));
         let fence = fence.max(old.take("wait read lock 10"));
         waiter.send("wait write lock 60");
         eventually("the writer waits", || new.ask("count lock") == "3 1");
@@ -183,7 +153,7 @@ fn postgres_refuses_the_second_release_after_a_migration() {
         for answer in lines.map(|line| idle.ask(line)).into_iter().chain([old.ask("refresh")]) {
             assert!(answer.starts_with("error") && answer.contains("Update tenure"), "{answer}");
         }
-        for reader in [third, new] {
+        for reader in [middle, new] {
             reader.expect("refresh", "ok");
             reader.expect("release", "ok");
         }
@@ -191,12 +161,12 @@ fn postgres_refuses_the_second_release_after_a_migration() {
         assert!(old.ask("refresh").contains("kind: Lost"), "two holders");
         waiter.expect("release", "ok");
         resume(other, &ticket, leased);
-        take_turns(third, new);
+        take_turns(middle, new);
 
         // Its own `migrate` brings its functions back, but it cannot read a lock with several holders.
         new.take("wait permit semaphore 60");
         other.take("wait permit semaphore 60");
-        tenure(SECOND, url, &["migrate"]);
+        tenure("0.1.0", url, &["migrate"]);
         assert!(idle.ask("try permit semaphore 20").contains("of another version"));
         new.expect("refresh", "ok");
         new.expect("release", "ok");
@@ -280,9 +250,9 @@ fn contend(workers: &mut [Worker], name: &str, kinds: &[&str]) {
     });
 }
 
-/// The first release cannot read later records. So it may fail where a later one would wait.
-fn takes_over_from_the_first_release(url: &str) {
-    let (old, lessee) = (Worker::start(FIRST, url), Worker::start(FIRST, url));
+/// Version 0.0.1 cannot read later records. So it may fail where a later one would wait.
+fn takes_over_from_a_release(release: &'static str, url: &str) {
+    let (old, lessee) = (Worker::start(release, url), Worker::start(release, url));
     let (fence, leased) = (old.take("wait write lock 20"), lessee.take("wait lease leased 20"));
     let new = Worker::start(TODAY, url);
     let ticket = lessee.ask("ticket");
@@ -302,10 +272,10 @@ fn takes_over_from_the_first_release(url: &str) {
     assert!(new.take("wait write leased 20") > leased);
 }
 
-/// The first release cannot read the members that later ones write, so its clients have to stop first. One that still runs loses its
+/// Version 0.0.1 cannot read the members that later ones write, so its clients have to stop first. One that still runs loses its
 /// hold before a new client gets the lock.
-fn replaces_the_first_release(url: &str) {
-    let old = Worker::start(FIRST, url);
+fn replaces_a_release(release: &'static str, url: &str) {
+    let old = Worker::start(release, url);
     let leased = old.take("wait lease leased 20");
     let (ticket, fence) = (old.ask("ticket"), old.take("wait write lock 20"));
     let new = Worker::start(TODAY, url);

@@ -11,16 +11,17 @@ use tenure::job::internals::{Plan, Schedule};
 use tenure::job::{Outcome, Skip};
 use testkit::eventually;
 
-use crate::version::{Daemon, EIGHTH, FIFTH, FOURTH, LATEST, NINTH, SEVENTH, SIXTH, THIRD, program, tenure};
+use crate::releases;
+use crate::version::{Daemon, program, tenure};
 
 #[test]
 #[ignore = "compat: it needs the built releases"]
-fn the_third_release_starts_no_slot_too_often_and_sees_no_false_trouble() {
+fn version_0_1_1_starts_no_slot_too_often_and_sees_no_false_trouble() {
     let server = testkit::Redis::start();
     let url = &server.url();
-    let old_run = || tenure(THIRD, url, &["run", "--every=8783h", "--attempts=5", "x", "--", "echo", "ran"]);
+    let old_run = || tenure("0.1.1", url, &["run", "--every=8783h", "--attempts=5", "x", "--", "echo", "ran"]);
     let old_trouble = || {
-        let jobs: Vec<Value> = serde_json::from_str(&tenure(THIRD, url, &["jobs", "--json"])).unwrap();
+        let jobs: Vec<Value> = serde_json::from_str(&tenure("0.1.1", url, &["jobs", "--json"])).unwrap();
         let is_fine = |job: &&Value| job["failed"] == false && job["overdue"] == false && job["unreadable"].is_null();
         jobs.iter().filter(|job| !is_fine(job)).map(|job| job["last_run"]["error"].to_string()).collect::<Vec<_>>()
     };
@@ -47,44 +48,11 @@ fn the_third_release_starts_no_slot_too_often_and_sees_no_false_trouble() {
 
 #[test]
 #[ignore = "compat: it needs the built releases"]
-fn a_scheduler_of_the_latest_release_runs_beside_ours_and_no_slot_starts_twice() {
-    runs_beside_ours(LATEST);
-}
-
-#[test]
-#[ignore = "compat: it needs the built releases"]
-fn a_scheduler_of_the_ninth_release_runs_beside_ours_and_no_slot_starts_twice() {
-    runs_beside_ours(NINTH);
-}
-
-#[test]
-#[ignore = "compat: it needs the built releases"]
-fn a_scheduler_of_the_eighth_release_runs_beside_ours_and_no_slot_starts_twice() {
-    runs_beside_ours(EIGHTH);
-}
-
-#[test]
-#[ignore = "compat: it needs the built releases"]
-fn a_scheduler_of_the_seventh_release_runs_beside_ours_and_no_slot_starts_twice() {
-    runs_beside_ours(SEVENTH);
-}
-
-#[test]
-#[ignore = "compat: it needs the built releases"]
-fn a_scheduler_of_the_sixth_release_runs_beside_ours_and_no_slot_starts_twice() {
-    runs_beside_ours(SIXTH);
-}
-
-#[test]
-#[ignore = "compat: it needs the built releases"]
-fn a_scheduler_of_the_fifth_release_runs_beside_ours_and_no_slot_starts_twice() {
-    runs_beside_ours(FIFTH);
-}
-
-#[test]
-#[ignore = "compat: it needs the built releases"]
-fn a_scheduler_of_the_fourth_release_runs_beside_ours_and_no_slot_starts_twice() {
-    runs_beside_ours(FOURTH);
+fn a_scheduler_of_a_release_runs_beside_ours_and_no_slot_starts_twice() {
+    for release in releases::since("0.1.2") {
+        println!("beside {release}");
+        runs_beside_ours(release);
+    }
 }
 
 fn runs_beside_ours(release: &str) {
@@ -123,13 +91,11 @@ fn runs_beside_ours(release: &str) {
 
 #[test]
 #[ignore = "compat: it needs the built releases"]
-fn a_missed_slot_that_one_of_the_last_six_releases_has_recorded_raises_our_alert() {
-    missed_slot_raises_our_alert(FIFTH);
-    missed_slot_raises_our_alert(SIXTH);
-    missed_slot_raises_our_alert(SEVENTH);
-    missed_slot_raises_our_alert(EIGHTH);
-    missed_slot_raises_our_alert(NINTH);
-    missed_slot_raises_our_alert(LATEST);
+fn a_missed_slot_that_a_release_has_recorded_raises_our_alert() {
+    for release in releases::since("0.1.3") {
+        println!("beside {release}");
+        missed_slot_raises_our_alert(release);
+    }
 }
 
 fn missed_slot_raises_our_alert(release: &str) {

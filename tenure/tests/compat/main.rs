@@ -16,6 +16,8 @@ mod fleet;
 mod job_fleet;
 mod names;
 mod parsers;
+#[path = "../../../dev/xtask/src/releases.rs"]
+mod releases;
 mod stored;
 mod stored_jobs;
 mod version;

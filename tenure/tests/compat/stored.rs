@@ -1,6 +1,6 @@
-//! What the releases stored opens today: a lease with its ticket, two readers, and the permits of a semaphore. From the third
-//! release on, the fixtures also have a crowd of readers and a job. From the fourth on, that job has a history and is paused.
-//! From the fifth on, they have the jobs of `stored_jobs.rs`, and there is one for Kubernetes. From the sixth on, a mark says
+//! What the releases stored opens today: a lease with its ticket, two readers, and the permits of a semaphore. From 0.1.1
+//! on, the fixtures also have a crowd of readers and a job. From 0.1.2 on, that job has a history and is paused.
+//! From 0.1.3 on, they have the jobs of `stored_jobs.rs`, and there is one for Kubernetes. From 0.1.4 on, a mark says
 //! which alerts were reported.
 //!
 //! `cargo xtask compat --record` writes the fixtures of the latest release. The store's clock is a century ahead then, so that the
@@ -16,10 +16,9 @@ use tenure::job::RunResult;
 use testkit::{Clock, Etcd, Gateway, Kubernetes, Postgres, Redis};
 
 use crate::fleet::resume;
+use crate::releases::{self, LATEST, TODAY, commit};
 use crate::stored_jobs;
-use crate::version::{
-    EIGHTH, FIFTH, FIRST, FOURTH, LATEST, NINTH, SECOND, SEVENTH, SIXTH, THIRD, TODAY, Worker, tenure,
-};
+use crate::version::{Worker, tenure};
 
 /// In microseconds.
 const CENTURY: i64 = 100 * 365 * 24 * 3600 * 1_000_000;
@@ -46,7 +45,7 @@ struct Fixture {
 }
 
 fn path(release: &str, store: &str) -> PathBuf {
-    format!("{}/../dev/compat/fixtures/{release}/{store}.json", env!("CARGO_MANIFEST_DIR")).into()
+    format!("{}/../dev/compat/fixtures/{}/{store}.json", env!("CARGO_MANIFEST_DIR"), commit(release)).into()
 }
 
 impl Fixture {
@@ -133,7 +132,7 @@ fn the_redis_keys_of_each_release_open() {
     let restore = "return redis.call('RESTORE', KEYS[1], ARGV[1], \
                    (ARGV[2]:gsub('..', function(byte) return string.char(tonumber(byte, 16)) end)), 'ABSTTL')";
     let mut clock = Clock::new();
-    for release in [FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, LATEST] {
+    for release in releases::all() {
         let fixture = Fixture::read(release, "redis");
         let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_micros() as i64;
         // A fence is the time of its grant.
@@ -162,7 +161,7 @@ fn record_redis(release: &'static str) {
 
 #[test]
 fn the_sqlite_file_of_each_release_opens() {
-    for release in [FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, LATEST] {
+    for release in releases::all() {
         let (fixture, folder, mut bytes) = (Fixture::read(release, "sqlite"), tempfile::tempdir().unwrap(), Vec::new());
         for (offset, row) in fixture.pairs() {
             bytes.resize(offset.parse().unwrap(), 0);
@@ -196,10 +195,7 @@ fn sqlite(folder: &Path) -> (PathBuf, String) {
 #[test]
 fn the_postgres_tables_of_each_release_open_with_and_without_a_migration() {
     let server = Postgres::start_fast();
-    for (release, migrates) in [SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, LATEST]
-        .into_iter()
-        .flat_map(|one| [(one, false), (one, true)])
-    {
+    for (release, migrates) in releases::since("0.1.0").flat_map(|one| [(one, false), (one, true)]) {
         let fixture = Fixture::read(release, "postgres");
         server.psql("DROP SCHEMA public CASCADE; CREATE SCHEMA public");
         server.psql(&fixture.rows.join("\n"));
@@ -229,7 +225,7 @@ fn record_postgres(release: &'static str) {
 
 #[test]
 fn the_etcd_keys_of_each_release_open() {
-    for release in [SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, LATEST] {
+    for release in releases::since("0.1.0") {
         let (fixture, server) = (Fixture::read(release, "etcd"), Etcd::start());
         let mut client = etcd(&server);
         for (key, value) in fixture.pairs() {
@@ -260,9 +256,9 @@ fn etcd(server: &Etcd) -> etcd_client::Client {
 #[ignore = "kubernetes"]
 fn the_kubernetes_leases_of_each_release_open() {
     let server = Kubernetes::shared();
-    for release in [FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, LATEST] {
+    for release in releases::since("0.1.3") {
         let fixture = Fixture::read(release, "kubernetes");
-        let account = server.account(&format!("restored-{release}"));
+        let account = server.account(&format!("restored-{}", commit(release)));
         server.apply(&account.namespace, &fixture.rows.join("\n"));
         fixture.check(&account.url());
     }

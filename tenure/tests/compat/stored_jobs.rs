@@ -1,4 +1,4 @@
-//! The jobs that the fixtures have from the fifth release on.
+//! The jobs that the fixtures have from 0.1.3 on.
 //!
 //! * `missed` has a gap between two runs. It is overdue again, and a machine has reported that alert.
 //! * `triggered` is a line of a crontab. It has one triggered run, and the mark of a trigger that no machine has taken.
@@ -64,7 +64,7 @@ fn check_gap(client: &Client) {
     assert_eq!((gap.slots, gap.reason), (Some(slots), GapReason::NotStarted));
 }
 
-/// The fifth release claims an alert before it reports it.
+/// Version 0.1.3 claims an alert before it reports it.
 pub(crate) fn check_claim(client: &Client) {
     assert!(next_alert(client, Reporter::Hook).is_none(), "the release has reported this alert already");
     let notes = client.store().note_store().unwrap();

@@ -7,25 +7,15 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::spawn;
 use std::time::Duration;
 
+use crate::releases::{TODAY, commit};
+
 #[allow(dead_code, reason = "it also runs by itself")]
 #[path = "../../../dev/compat/worker.rs"]
 mod worker;
 
-pub(crate) const FIRST: &str = "2261b23";
-pub(crate) const SECOND: &str = "b513435";
-pub(crate) const THIRD: &str = "5b34e3f";
-pub(crate) const FOURTH: &str = "982d7cc";
-pub(crate) const FIFTH: &str = "a8ea089";
-pub(crate) const SIXTH: &str = "42902af";
-pub(crate) const SEVENTH: &str = "76db978";
-pub(crate) const EIGHTH: &str = "775277f";
-pub(crate) const NINTH: &str = "a119f81";
-pub(crate) const LATEST: &str = "334ef02";
-pub(crate) const TODAY: &str = "today";
-
 pub(crate) fn program(release: &str, name: &str) -> Command {
     let folder = std::env::var_os("TENURE_RELEASES").expect("`cargo xtask compat` builds the releases");
-    Command::new(Path::new(&folder).join(release).join("bin").join(name))
+    Command::new(Path::new(&folder).join(commit(release)).join("bin").join(name))
 }
 
 /// Runs the command of a release, and returns its output.

@@ -16,11 +16,10 @@ use testkit::child::{self, Role};
 use testkit::{PgBouncer, Postgres};
 
 use self::table::{DIRECT, IN_THE_WORK, POOLED, SCHEMAS, SetUp};
+use crate::releases::{self, TODAY, commit};
 use crate::support::text;
 
-const TODAY: &str = "today";
-const RELEASES: [&str; 4] = ["76db978", "775277f", "a119f81", "334ef02"];
-const NAMES_ITS_STATEMENTS: &str = "76db978";
+const NAMES_ITS_STATEMENTS: &str = "0.1.5";
 
 /// While the table `outage` has a row, no participant can commit, and each keeps trying.
 const OUTAGE: &str = "CREATE TABLE outage (); CREATE FUNCTION outage() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
@@ -207,7 +206,7 @@ impl<'a> Shop<'a> {
 
 fn released(version: &str, program: &str) -> PathBuf {
     let folder = std::env::var_os("TENURE_RELEASES").expect("`cargo xtask compat` builds the releases");
-    Path::new(&folder).join(version).join("bin").join(program)
+    Path::new(&folder).join(commit(version)).join("bin").join(program)
 }
 
 #[test]
@@ -319,7 +318,7 @@ fn check_beside(release: &str, recovery: Recovery, server: &Postgres, set_up: Se
 #[ignore = "compat: it needs the built releases"]
 fn the_last_releases_and_this_tree_finish_each_others_payments() {
     check_all(&[DIRECT, IN_THE_WORK, POOLED].concat(), |server, set_up| {
-        for release in RELEASES {
+        for release in releases::since("0.1.5") {
             check_beside(release, Recovery::Program, server, set_up)?;
             check_beside(release, Recovery::Command, server, set_up)?;
         }
