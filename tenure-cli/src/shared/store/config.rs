@@ -10,6 +10,9 @@ use std::path::{Path, PathBuf};
 use serde::Deserialize;
 use tenure::internals::shorten_for_message;
 
+use super::folders::user_folder;
+use super::name::without_password;
+use super::paths::is_relative_file;
 use crate::shared::exit::{Failure, Result};
 use crate::shared::home::advice_if_inherited;
 
@@ -37,9 +40,9 @@ pub(crate) struct Configured {
     pub(crate) skipped: Option<PathBuf>,
 }
 
-/// The user's file in `folder`, and then the machine's.
-pub(super) fn files(folder: Option<PathBuf>) -> Vec<PathBuf> {
-    match folder {
+/// The user's file, and then the machine's.
+pub(super) fn files() -> Vec<PathBuf> {
+    match user_folder("XDG_CONFIG_HOME", ".config") {
         Some(folder) => vec![folder.join("config.toml"), PathBuf::from(MACHINE_FILE)],
         None => vec![PathBuf::from(MACHINE_FILE)],
     }
@@ -108,7 +111,7 @@ fn read(path: &Path) -> Result<Option<Configured>> {
     let text = String::from_utf8(bytes).map_err(|_| file_error(&"the file is not UTF-8. Save it in that encoding"))?;
     let config: Config = toml::from_str(&text).map_err(|error| file_error(&explain_syntax_error(&text, &error)))?;
     let Some(url) = config.store else { return Ok(None) };
-    if super::is_relative_file(&url) {
+    if is_relative_file(&url) {
         return Err(file_error(&"a relative path would be a different store in each folder: give sqlite:/PATH"));
     }
 
@@ -121,7 +124,7 @@ fn read(path: &Path) -> Result<Option<Configured>> {
 fn explain_syntax_error(text: &str, error: &toml::de::Error) -> String {
     let position = error.span().map_or(0, |span| span.start);
     let line = 1 + text[..position].matches('\n').count();
-    format!("line {line}: {}", shorten_for_message(&super::without_password(error.message())))
+    format!("line {line}: {}", shorten_for_message(&without_password(error.message())))
 }
 
 #[cfg(test)]

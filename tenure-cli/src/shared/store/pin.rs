@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 use super::config::{self, Configured};
-use super::{config_files, sqlite_path, without_links};
+use super::paths::{sqlite_path, without_links};
 use crate::shared::exit::Result;
 
 /// The variable with the [`Pin`] as JSON. After an upgrade, a newer version reads what the daemon has written.
@@ -49,7 +49,7 @@ impl Pin {
         // A command that has dropped privileges may be unable to read the daemon's file. The pin stands in for it.
         let is_unreadable_origin =
             |file: &PathBuf| file.to_str() == self.config_file.as_deref() && File::open(file).is_err();
-        let files = config_files().into_iter().take_while(|file| !is_unreadable_origin(file));
+        let files = config::files().into_iter().take_while(|file| !is_unreadable_origin(file));
         let configured = config::first_store_in(files)?;
 
         let resolve = |url: &str| sqlite_path(url).map(|path| without_links(&path));

@@ -1,0 +1,424 @@
+//! Which store a command uses, who chose it, and how that choice reaches the commands that we start.
+
+use std::env::VarError;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use rustix::fs::{Access, AtFlags, CWD, accessat};
+use tenure::internals::{Layout, has_secrets, needed_files, with_absolute_files, without_secrets};
+use tenure::{Client, ErrorKind};
+
+use super::config::{self, Configured};
+use super::folders::default_path;
+use super::name::StoreName;
+use super::pin::{self, Pin};
+use super::url::{encoded, is_kubernetes, scheme};
+use super::{kubernetes, op_timeout, opening, paths};
+use crate::shared::exit::{Failure, Result, STORE};
+use crate::shared::home::advice_if_inherited;
+use crate::shared::output::{self, Output};
+
+/// A store that was chosen and is not open yet.
+#[derive(Debug)]
+pub(crate) struct StoreChoice {
+    /// May contain a password.
+    url: String,
+    source: Source,
+    /// Our own pin as a daemon, or the one that we have inherited and use.
+    pin: Option<Pin>,
+}
+
+/// Where the URL of a store comes from.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Source {
+    /// The option `--store`.
+    Option,
+    /// The variable `TENURE_STORE`.
+    Variable,
+    /// A configuration file.
+    File {
+        path: PathBuf,
+        /// Whether every user of the machine can read the file.
+        is_public: bool,
+        /// The user's own configuration file, if we have skipped it because we may not search its folder.
+        skipped: Option<PathBuf>,
+    },
+    /// Nobody has chosen a store. `ignored` describes a configuration file that exists and names no store.
+    Default { ignored: Option<String> },
+}
+
+impl StoreChoice {
+    fn new(url: String, source: Source) -> Self {
+        Self { url, source, pin: None }
+    }
+
+    fn from_file(Configured { url, path, is_public, skipped }: Configured) -> Self {
+        Self::new(url, Source::File { path, is_public, skipped })
+    }
+
+    /// The store in TENURE_STORE, unless that is only a daemon's pin and our configuration names a different one.
+    fn from_variable(url: String) -> Result<Self> {
+        let pin = Pin::inherited(&url);
+        if let Some(pin) = &pin
+            && let Some(configured) = pin.overriding_store()?
+        {
+            return Ok(Self::from_file(configured));
+        }
+        Ok(Self { url, source: Source::Variable, pin })
+    }
+
+    /// The first of: `given`, `TENURE_STORE`, the user's configuration file, the machine's, a SQLite file of this user.
+    pub(crate) fn of(given: Option<&str>) -> Result<Self> {
+        match Self::configured(given)? {
+            Some(choice) => Ok(choice),
+            None => Self::default_file(),
+        }
+    }
+
+    /// The store if `--store` is not given.
+    pub(crate) fn configured_or_default() -> Result<Self> {
+        Self::of(None)
+    }
+
+    /// The store that somebody has chosen, or `None` if nobody has. We look in this order: `given` (the option
+    /// `--store`), `TENURE_STORE`, the user's configuration file, and the machine's.
+    pub(crate) fn configured(given: Option<&str>) -> Result<Option<Self>> {
+        let variable = match std::env::var("TENURE_STORE") {
+            Ok(url) if url.is_empty() => None,
+            Ok(url) => Some(url),
+            Err(VarError::NotPresent) => None,
+            Err(VarError::NotUnicode(_)) => return Err(Failure::usage("TENURE_STORE is not valid UTF-8: give a URL")),
+        };
+
+        let choice = if let Some(url) = given {
+            Self::new(url.to_owned(), Source::Option)
+        } else if let Some(url) = variable {
+            Self::from_variable(url)?
+        } else {
+            let Some(configured) = config::first_store_in(config::files().into_iter())? else { return Ok(None) };
+            Self::from_file(configured)
+        };
+
+        if scheme(&choice.url) == "memory" {
+            let message = "a memory: store excludes nobody, because each process has its own: give sqlite:PATH for the \
+                           processes of one machine, or redis://HOST for those of several";
+            return Err(choice.invalid(message));
+        }
+        // We check a URL from a file at once, so that the error names that file. Any other URL is checked when it is
+        // used.
+        if let Source::File { .. } = choice.source {
+            choice.check_url()?;
+        }
+        Ok(Some(choice))
+    }
+
+    /// The SQLite file of this user, for when no store is configured.
+    pub(crate) fn default_file() -> Result<Self> {
+        // We only get here if TENURE_STORE has no URL. So if the variable exists, it is empty. CI systems set an empty
+        // variable when a secret is missing. The author of such a pipeline does not want a local lock, so we fail.
+        if std::env::var_os("TENURE_STORE").is_some() {
+            return Err(Failure::usage(
+                "TENURE_STORE is empty, and no configuration file names a store. Set it to the store's URL, and check the \
+                 secret if it comes from one. For locks on this machine only, unset it",
+            ));
+        }
+
+        let ignored = config::files().iter().find_map(|path| config::why_ignored(path));
+        let url = format!("sqlite:{}", encoded(&default_path()?));
+        Ok(Self::new(url, Source::Default { ignored }))
+    }
+
+    pub(crate) fn check_url(&self) -> Result<()> {
+        Layout::of(&self.url).map_err(|error| self.name_config_file(error))?;
+        Ok(())
+    }
+
+    /// Checks the URL and the files that it names, for a service that must not wait for the store. It opens no file,
+    /// because a pipe can only be read once.
+    pub(crate) fn check(&self) -> Result<()> {
+        self.check_url()?;
+        for (option, path) in needed_files(&self.url) {
+            if let Err(cause) = accessat(CWD, &path, Access::READ_OK, AtFlags::EACCESS) {
+                // The message leaves the path out, because the user may have written a secret in its place.
+                let message = format!(
+                    "cannot read the file of {option} in the store's URL: {cause}. Name a file that this user can read"
+                );
+                return Err(self.invalid(&message));
+            }
+        }
+        Ok(())
+    }
+
+    /// Why a SQLite file could not be opened or created, as far as its path shows that.
+    pub(crate) fn sqlite_path_problem(&self) -> Option<String> {
+        paths::sqlite_path_problem(&self.url)
+    }
+
+    /// Warns if we have passed over a setting that may name a different store: the kubeconfig's current context, or a
+    /// configuration file of the user that we could not look for.
+    pub(crate) fn warn_of_other_settings(&self, out: Output) {
+        kubernetes::warn_if_overruled(&self.url, out);
+        if let Source::File { path, skipped: Some(skipped), .. } = &self.source {
+            let usual_advice = "To end this warning, allow that, or set XDG_CONFIG_HOME to another folder";
+            let advice = advice_if_inherited(skipped).unwrap_or_else(|| usual_advice.to_owned());
+            let message = format!(
+                "using the store of {}, because this user cannot search a folder on the way to {}. {advice}",
+                path.display(),
+                skipped.display()
+            );
+            out.report(&serde_json::json!({ "event": "config-skipped", "message": message }), &message);
+        }
+    }
+
+    /// Names the configuration file in an error: the user may not know that there is one.
+    fn name_config_file(&self, error: tenure::Error) -> tenure::Error {
+        let Source::File { path, .. } = &self.source else { return error };
+        tenure::Error::with_source(error.kind(), format!("{error} (the store is from {})", path.display()), error)
+    }
+
+    /// The error for a URL that cannot be used.
+    fn invalid(&self, message: &str) -> Failure {
+        let error = tenure::Error::new(ErrorKind::Invalid, message.to_owned());
+        Failure::from(self.name_config_file(error))
+    }
+
+    /// Why the default store is used, although somebody seems to have meant another one.
+    pub(crate) fn why_config_was_ignored(&self) -> Option<&str> {
+        if let Source::Default { ignored } = &self.source { ignored.as_deref() } else { None }
+    }
+
+    /// The advice for a user of the default store: how to choose a shared store, or how to choose this one on purpose.
+    pub(crate) fn how_to_choose(&self) -> String {
+        // With `create=all`, opening the store also creates its folder, as it does for the default store.
+        let url = format!("{}?create=all", self.url);
+        // The configuration file is TOML, so the URL needs quotes. A JSON string is also a valid TOML string.
+        let quoted_url = output::json(&url);
+        format!(
+            "For a store that machines share, see `tenure --help`. To keep the local one and end this warning, write \
+             `store = {quoted_url}` into {}",
+            // The first file is the user's own, if the user has a home folder.
+            config::files()[0].display()
+        )
+    }
+
+    /// As it was given, with its password.
+    pub(crate) fn url(&self) -> &str {
+        &self.url
+    }
+
+    /// Whether nobody has chosen a store.
+    pub(crate) fn is_default(&self) -> bool {
+        matches!(self.source, Source::Default { .. })
+    }
+
+    pub(crate) fn is_quorum_or_ring(&self) -> bool {
+        let scheme = scheme(&self.url).to_ascii_lowercase();
+        matches!(scheme.as_str(), "redlock" | "redlocks" | "ring" | "rings")
+    }
+
+    /// The default pause of a subcommand that reads the store again and again. It is `usual`, but five seconds on
+    /// Kubernetes, because the whole cluster shares the API server.
+    pub(crate) fn lengthened_on_kubernetes(&self, usual: Duration) -> Duration {
+        if is_kubernetes(&self.url) { Duration::from_secs(5) } else { usual }
+    }
+
+    /// The store as messages may show it, which is without any password.
+    pub(crate) fn name(&self) -> StoreName {
+        let store_from = match &self.source {
+            Source::Option => "--store".to_owned(),
+            Source::Variable => "TENURE_STORE".to_owned(),
+            Source::File { path, .. } => path.display().to_string(),
+            Source::Default { .. } => "default".to_owned(),
+        };
+        StoreName::new(&self.url, store_from)
+    }
+
+    /// The URL as messages show it.
+    pub(crate) fn url_without_password(&self) -> String {
+        let StoreName { store: url, .. } = self.name();
+        url
+    }
+
+    /// The configuration file with the URL, if it contains a password that every user of the machine can read.
+    pub(crate) fn public_password(&self) -> Option<std::path::Display<'_>> {
+        match &self.source {
+            Source::File { path, is_public: true, .. } if has_secrets(&self.url) => Some(path.display()),
+            _ => None,
+        }
+    }
+
+    /// Opens the store to take locks, and creates a SQLite file that does not exist. Its folder is only created for the
+    /// default store: a path that somebody typed may be misspelt.
+    pub(crate) async fn open(&self) -> Result<Client> {
+        if self.is_default() {
+            return opening::open_default_file(&self.url).await;
+        }
+        opening::open(&self.url).await.map_err(|error| Failure::from(self.name_config_file(error)))
+    }
+
+    /// Opens the store to read it; `None` if it is a SQLite file that does not exist yet.
+    pub(crate) async fn open_existing(&self) -> tenure::Result<Option<Client>> {
+        opening::open_existing(&self.url).await.map_err(|error| self.name_config_file(error))
+    }
+
+    /// Opens the store to judge its health. A missing file is an error here, because it must not look like a healthy
+    /// store.
+    pub(crate) async fn open_to_monitor(&self) -> Result<Client> {
+        self.open_existing().await?.ok_or_else(|| {
+            let fix = "Check the path. If the file was removed, restart the programs that use it";
+            Failure::new(STORE, format!("{} does not exist. {fix}", self.url_without_password()))
+        })
+    }
+
+    /// The value of `TENURE_STORE` for the command that runs under a lock. `None` if a `tenure` in that command finds
+    /// the same store by itself.
+    ///
+    /// We remove a password that came from --store, because child processes inherit the environment, and logs often
+    /// show it. We still pass the rest of that URL. A `tenure` in the command then fails with an error, instead of
+    /// silently using another store.
+    pub(crate) fn url_for_command(&self) -> Option<String> {
+        if let Some(pin) = &self.pin {
+            return Some(pin.url.clone());
+        }
+        match self.source {
+            Source::Default { .. } | Source::File { .. } => None,
+            // The password is in the environment already.
+            Source::Variable => Some(self.absolute_url()),
+            Source::Option => Some(without_secrets(&self.absolute_url())),
+        }
+    }
+
+    /// The value of [`pin::VARIABLE`] that goes with [`url_for_command`](Self::url_for_command).
+    pub(crate) fn pin_for_command(&self) -> Option<String> {
+        self.pin.as_ref().map(output::json)
+    }
+
+    /// The variables with which a `tenure` in a command or a hook uses our store.
+    pub(crate) fn variables<'a>(&self) -> impl Iterator<Item = (&'a str, String)> {
+        let store = self.url_for_command().map(|url| ("TENURE_STORE", url));
+        let kube_context = kubernetes::context_variable().map(|(name, value)| (name, value.to_owned()));
+        // An inherited pin must not describe a TENURE_STORE that we have replaced.
+        let replaces_pin = store.is_some() && std::env::var_os(pin::VARIABLE).is_some();
+        let pin = self.pin_for_command().or(replaces_pin.then(String::new)).map(|pin| (pin::VARIABLE, pin));
+        [store, pin, kube_context, op_timeout::variable()].into_iter().flatten()
+    }
+
+    /// The URL with its password, and with all paths in it made absolute, so that it works in every working directory.
+    pub(crate) fn absolute_url(&self) -> String {
+        paths::absolute_url(&self.url)
+    }
+
+    /// The same store with absolute paths in its URL, for a daemon.
+    ///
+    /// A deployment may start the daemon in a link such as `current`, and later move that link to a new release.
+    /// `folder` is the path of that link, or `None` for our working directory. The paths in the URL are treated in
+    /// three ways:
+    ///
+    /// - The path of a SQLite store loses all links, so that it always names the same file.
+    /// - Files with passwords and certificates may change with each release, so their paths begin with `folder`.
+    /// - The path of a SQLite node in a quorum or a ring is not changed, because all clients know the node by that
+    ///   path. If a link in it moves later, the open store notices that the file was replaced, and refuses that node.
+    pub(crate) fn with_absolute_paths(&self, folder: Option<&Path>) -> Self {
+        let source = self.source.clone();
+        if let Some(url) = paths::resolved_sqlite(&self.url) {
+            let pin = match &source {
+                Source::Option | Source::Variable => self.pin.clone(),
+                Source::File { path, .. } => Some(Pin::new(&url, &self.url, Some(path.display().to_string()))),
+                // An inner `tenure` finds this file by itself, and should still warn that no store is configured.
+                Source::Default { .. } if url == self.url => None,
+                Source::Default { .. } => Some(Pin::new(&url, &self.url, None)),
+            };
+            return Self { url, source, pin };
+        }
+
+        let url = with_absolute_files(&self.url, folder.unwrap_or(Path::new(".")));
+        Self::new(url, source)
+    }
+
+    /// Whether it is a quorum or a ring with a SQLite file whose path is relative.
+    pub(crate) fn has_relative_nodes(&self) -> bool {
+        Layout::of(&self.url).is_ok_and(|layout| paths::has_relative_nodes(&layout))
+    }
+}
+
+/// Opens the store, but creates no SQLite file. If the file does not exist yet, an empty store in memory stands in for
+/// it.
+pub(crate) async fn open_without_creating(store: &StoreChoice, out: Output) -> Result<Client> {
+    if let Some(client) = store.open_existing().await? {
+        return Ok(client);
+    }
+    out.say(&format!("{} does not exist yet", store.url_without_password()));
+    Ok(Client::new(tenure::store::Memory::new()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_root_certificate_must_exist_if_postgres_is_verified_with_it() {
+        for (url, is_missing) in [
+            ("postgres://al@db1/shop?sslmode=verify-full&sslrootcert=missing", true),
+            ("postgres://al@db1/shop?sslmode=verify-full&sslrootcert=system", false),
+            ("postgres://al@db1/shop?sslmode=disable&sslrootcert=missing", false),
+            ("postgres://al@%2Frun/shop?sslmode=verify-full&sslrootcert=missing", false),
+        ] {
+            assert_eq!(StoreChoice::new(url.to_owned(), Source::Option).check().is_err(), is_missing, "{url}");
+        }
+    }
+
+    #[test]
+    fn a_store_is_named_without_its_password() {
+        let here = std::env::current_dir().unwrap();
+        for (url, expected) in [
+            ("sqlite:locks.db?create=true", &*format!("sqlite:{}/locks.db", here.display())),
+            ("redis://:hunter2@db1:7000/3", "redis://db1:7000/3"),
+            ("redlock://al:hunter2@a,b:7000,c", "redlock://a:6379,b:7000,c:6379"),
+            ("ring:?node=redis%3A%2F%2F%3Ahunter2%40a&node=redis%3A%2F%2Fb", "ring:redis://a,redis://b"),
+            ("hunter2@db1", "an invalid URL"),
+        ] {
+            let named = |by| StoreChoice::new(url.to_owned(), by).name().to_string();
+            assert_eq!(named(Source::Option), format!("{expected} (from --store)"));
+            let file = Source::File { path: "/etc/tenure/config.toml".into(), is_public: true, skipped: None };
+            assert_eq!(named(file), format!("{expected} (from /etc/tenure/config.toml)"));
+        }
+    }
+
+    #[test]
+    fn the_command_gets_the_store_without_the_password() {
+        let url_for_command = |url: &str, by| StoreChoice::new(url.to_owned(), by).url_for_command();
+        for (url, expected) in [
+            ("redis://db1", "redis://db1"),
+            (
+                "redis://:hunter,2@db1:7000/3?prefix=a&response_timeout=1s",
+                "redis://db1:7000/3?prefix=a&response_timeout=1s",
+            ),
+            ("rediss://al%40ice:hunter2@db1", "rediss://al%40ice@db1"),
+            ("redis+unix:///run/r?user=bob&password=hunter2&db=1", "redis+unix:///run/r?user=bob&db=1"),
+            ("redis+unix:///run/r?p%61ssword=hunter2", "redis+unix:///run/r"),
+            ("redis-sentinel://:hunter2@a,b:7000/main?sentinel_password=hunter2", "redis-sentinel://a,b:7000/main"),
+            ("postgres://al:hunter2@db1/shop?sslmode=require", "postgres://al@db1/shop?sslmode=require"),
+            (
+                "postgres://al@db1/shop?listen_url=postgres%3A%2F%2F%3Ahunter2%40db1",
+                "postgres://al@db1/shop?listen_url=postgres%3A%2F%2Fdb1",
+            ),
+            ("redlock://a:hunter2@b,c:7000", "redlock://a@b,c:7000"),
+            ("etcd://al:hunter2@a,b:7000?prefix=app", "etcd://al@a,b:7000?prefix=app"),
+            ("sqlite:/x@y/pass?create=true", "sqlite:/x@y/pass?create=true"),
+        ] {
+            assert_eq!(url_for_command(url, Source::Option).as_deref(), Some(expected));
+            assert_eq!(url_for_command(url, Source::Variable).as_deref(), Some(url), "unchanged");
+            let source = Source::File { path: PathBuf::new(), is_public: true, skipped: None };
+            let is_public = StoreChoice::new(url.to_owned(), source).public_password().is_some();
+            assert_eq!(is_public, url.contains("hunter"), "{url}");
+        }
+        let here = std::env::current_dir().unwrap();
+        let absolute = Some(format!("sqlite:{}/locks.db?create=true", here.display()));
+        assert_eq!(url_for_command("sqlite:locks.db?create=true", Source::Option), absolute);
+        assert_eq!(
+            url_for_command("sqlite:locks.db?create=true", Source::Variable),
+            absolute,
+            "the command may go elsewhere"
+        );
+    }
+}

@@ -1,0 +1,75 @@
+//! Finds the files that a store's URL names, and resolves their paths.
+
+use std::path::{Path, PathBuf};
+
+use tenure::internals::{Layout, with_absolute_files};
+
+use super::url::{SqliteUrl, encoded};
+
+pub(super) fn absolute_url(url: &str) -> String {
+    if is_relative_file(url)
+        && let Ok(working_directory) = std::env::current_dir()
+        && let Some(working_directory) = working_directory.to_str()
+    {
+        let path_and_options = url.trim_start_matches("sqlite:");
+        return format!("sqlite:{}/{path_and_options}", encoded(working_directory));
+    }
+    // Other URLs may name files in their options, such as certificates.
+    with_absolute_files(url, Path::new("."))
+}
+
+/// The URL of a SQLite file with an absolute path that has no links. `None` for other stores, and if that path is
+/// not UTF-8.
+pub(super) fn resolved_sqlite(url: &str) -> Option<String> {
+    let resolved_path = without_links(&sqlite_path(url)?);
+    let path_text = resolved_path.to_str()?;
+    // `encoded` keeps spaces, but the library refuses a URL that ends with one. So we encode the spaces too.
+    let encoded_path = encoded(path_text).replace(' ', "%20");
+    let options = SqliteUrl::split(url)?.options;
+    if options.is_empty() {
+        Some(format!("sqlite:{encoded_path}"))
+    } else {
+        Some(format!("sqlite:{encoded_path}?{options}"))
+    }
+}
+
+pub(super) fn sqlite_path_problem(url: &str) -> Option<String> {
+    let path = sqlite_path(url)?;
+    if path.is_dir() {
+        return Some(format!("{} is a directory. Name a file", path.display()));
+    }
+
+    let mut options = SqliteUrl::split(url)?.options.rsplit('&');
+    let needed = match options.find_map(|option| option.strip_prefix("create=")) {
+        Some("all") => return None,
+        Some("false" | "nothing") => &path,
+        _ => path.parent()?,
+    };
+    (!needed.exists()).then(|| format!("{} does not exist. Create it, or correct the path", needed.display()))
+}
+
+/// The absolute path of a SQLite file. `None` for other stores.
+pub(super) fn sqlite_path(url: &str) -> Option<PathBuf> {
+    if let Ok(Layout::File(path)) = Layout::of(url) { Some(path) } else { None }
+}
+
+/// The path with all links resolved. If its end does not exist yet, this resolves the part that exists, and appends the
+/// rest.
+pub(super) fn without_links(path: &Path) -> PathBuf {
+    if let Ok(resolved) = path.canonicalize() {
+        return resolved;
+    }
+    match (path.parent(), path.file_name()) {
+        (Some(parent), Some(name)) => without_links(parent).join(name),
+        _ => path.to_owned(),
+    }
+}
+
+pub(super) fn has_relative_nodes(layout: &Layout) -> bool {
+    let (Layout::Quorum { nodes, .. } | Layout::Ring(nodes)) = layout else { return false };
+    nodes.iter().any(|node| is_relative_file(node.url()) || has_relative_nodes(node.layout()))
+}
+
+pub(super) fn is_relative_file(url: &str) -> bool {
+    url.strip_prefix("sqlite:").is_some_and(|path| !path.starts_with('/'))
+}
