@@ -5,6 +5,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
+use serde_json::Value;
 
 use super::{Daemon, read, wait_for_lines, write};
 use crate::support::{Running, Store, eventually, text};
@@ -65,16 +66,30 @@ fn the_command_does_not_wait_for_the_hook_of_an_earlier_slot() {
 fn a_daemon_warns_once_if_the_store_loses_a_paused_job() {
     const WARNING: &str = "history and any pause are gone";
     let store = Store::sqlite();
-    write(&store, "# tenure: x\n@every 1s echo >> runs");
-    let mut daemon = start(&store, "web1");
-    wait_for_lines(&store, "runs", 1);
+    run_earlier(&store, 1);
     assert_eq!(store.code(&["jobs", "pause", "x"]), 0);
+    write(&store, "# tenure: x\n@every 366d echo >> runs");
+    let mut clock = testkit::Clock::new();
+    let mut command = store.line("cron --tz=UTC shop");
+    command.envs(clock.environment());
+    let mut daemon = Daemon::of(&store, "web1", command);
     eventually("a slot is skipped", || text(&store.output(&["jobs", "history", "x"]).stdout).contains("skipped"));
+    // This is the daemon's last write before it sleeps. After `forget`, that write would store the job again.
+    eventually("the next slot is stored", || {
+        let jobs: Value = serde_json::from_slice(&store.output(&["jobs", "--json"]).stdout).unwrap();
+        jobs[0]["next_slot"].as_str() > jobs[0]["read_at"].as_str()
+    });
     assert!(!daemon.stderr().contains(WARNING));
 
-    let runs = read(&store, "runs").lines().count();
     assert_eq!(store.code(&["jobs", "forget", "x"]), 0);
-    wait_for_lines(&store, "runs", runs + 2);
+    // A reload wakes the scheduler.
+    daemon.signal(Signal::HUP);
+    wait_for_lines(&store, "runs", 1);
+    eventually("the run has ended", || store.counts("x") == (0, 0));
+
+    clock.set(366 * 86_400_000_000, 1.0);
+    daemon.signal(Signal::HUP);
+    wait_for_lines(&store, "runs", 2);
     daemon.stop();
     assert_eq!(daemon.stderr().matches(WARNING).count(), 1);
 }

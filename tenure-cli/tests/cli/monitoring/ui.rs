@@ -76,6 +76,21 @@ impl Ui {
         self.state(query)["picture"].take()
     }
 
+    /// The server rests four times as long as a sample took, so the time limit counts from the end of that rest.
+    fn wait_for_second_sample(&self) {
+        loop {
+            let picture = self.picture("rows=0");
+            let time = |field: &str| Duration::from_millis(picture[field].as_u64().unwrap());
+            // This field adds up the times between samples.
+            if !time("sampled").is_zero() {
+                return;
+            }
+            assert!(time("age") < time("interval") + Duration::from_secs(60), "no sample follows: {picture}");
+            // Frequent requests would slow the samples down.
+            std::thread::sleep(Duration::from_millis(500));
+        }
+    }
+
     fn job(&self, name: &str) -> Value {
         self.picture(&format!("lock={name}"))["jobs"]["rows"][0].take()
     }
@@ -272,8 +287,10 @@ fn finds_one_failure_among(jobs: usize) -> Store {
 #[test]
 fn the_page_finds_a_failure_among_more_jobs_than_one_sample_reads_the_runs_of() {
     let store = finds_one_failure_among(250);
-    let ui = Ui::start(&store, &[OFTEN]);
-    eventually("later samples move it to the top", || names(&ui.picture("rows=1")["jobs"]["rows"]) == ["report"]);
+    // No timeout cuts a sample short, so two samples read the runs of all jobs.
+    let ui = Ui::start(&store, &[OFTEN, "--timeout=1h"]);
+    ui.wait_for_second_sample();
+    assert_eq!(names(&ui.picture("rows=1")["jobs"]["rows"]), ["report"]);
 }
 
 #[test]
