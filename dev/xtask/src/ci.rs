@@ -9,8 +9,8 @@ use crate::passed::Passed;
 use crate::run::{command, output, read, run, target_folder};
 use crate::test::{self, Tier};
 use crate::{
-    NOT_RUN, Outcome, compat, floors, hosts, kubernetes, layers, lint, package, peers, publish, servers, simulate,
-    subcommands, systems, tree, versions,
+    NOT_RUN, Outcome, chaos, compat, floors, hosts, kubernetes, layers, lint, package, peers, publish, servers,
+    simulate, subcommands, systems, tree, versions,
 };
 
 /// A step returns a remark about what it checked, or could not check.
@@ -51,9 +51,11 @@ const OF_A_RELEASE: &[Step] = &[
     ("servers", versions::main),
     ("compat", || compat::main(&[])),
     ("semver", compat::semver),
+    ("interop", || peers::main("interop.py", &[])),
     ("wine", systems::wine),
     ("simulate", || simulate::main(&["--seeds", "5000"])),
     ("bugs", || simulate::main(&["--bugs"])),
+    ("chaos-bugs", || chaos::main(&["--bugs"])),
     ("deb", package::check),
     ("package", package::release),
 ];

@@ -58,8 +58,9 @@ cargo xtask: tests, checks and benchmarks of tenure
       Runs all checks that a change must pass, or the named steps, which may also be those of a release. A change has:
       tree layers fmt python deny advisories test build clippy docs loom slow kubernetes page examples kubeconfig.
   cargo xtask release [--skip STEP…]
-      Also runs long optimised features systems msrv hosts fuzz floors cfg crates servers compat semver wine simulate bugs deb package, and ends with one
-      table. A step that cannot run on this machine fails, unless it is skipped. Another run on the same commit leaves out the
+      Also runs long optimised features systems msrv hosts fuzz floors cfg crates servers compat semver interop wine simulate bugs
+      chaos-bugs deb package, and ends with one table.
+      A step that cannot run on this machine fails, unless it is skipped. Another run on the same commit leaves out the
       checks that have passed, except advisories; delete target/passed to repeat them. Without a git host, ADVISORY_DB=/folder
       names a clone of RustSec's advisory-db.
   cargo xtask compat [api] [fixtures] [fleet] [--record] [network [OPTION…]]
