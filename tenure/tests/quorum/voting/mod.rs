@@ -7,3 +7,4 @@ mod closing;
 mod contention;
 mod crowds;
 mod releasing;
+mod tries;

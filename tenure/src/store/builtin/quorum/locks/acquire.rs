@@ -1,7 +1,8 @@
 //! Acquiring a lock: the request is queued at one node, its *home*, and granted by a vote of all.
 //!
 //! Each round asks the nodes for the lock under one fence (`round.rs`). A request that loses a round releases what it
-//! got. If it waits, it stays in the queue of its home, and votes again when it is granted there.
+//! got. If it waits, it stays in the queue of its home, and votes again when it is granted there. Tries that come
+//! together may split the votes, so the one that has won the home keeps it for a few more rounds.
 //!
 //! Readers and permits are granted side by side, so others may outbid a distant request in every round. After two
 //! rounds it therefore *renews* what the nodes have granted it, under a later fence that it draws (`drawn.rs`). A node
@@ -17,7 +18,8 @@ use super::requests::{State, longest_stay_of};
 use super::round::{Bid, DEFERRAL};
 use super::votes::{Ballot, Decision, is_remembered};
 use crate::base::backoff::Backoff;
-use crate::base::error::{Error, Result, invalid};
+use crate::base::env::Moment;
+use crate::base::error::{Result, invalid};
 use crate::base::join::join_all;
 use crate::base::key::Key;
 use crate::record::{Acquire, Inbox, Micros, Op, Outcome, Refusal, Reply, micros};
@@ -259,7 +261,9 @@ impl Inner {
         let max_rounds = if ballot.may_draw() { ROUNDS + ballot.nodes.len() as u32 } else { ROUNDS };
         let mut round = 0;
         let mut times_outbid = 0;
-        loop {
+        let began = self.env.now();
+        let mut busy_reply_of_try = None;
+        let errors = loop {
             round += 1;
             self.rounds.fetch_add(1, Relaxed);
 
@@ -282,6 +286,15 @@ impl Inner {
             let (decision, mut errors) = self.run_round(ballot, fence, bid).await;
             match decision {
                 Decision::Granted(grant) => return Ok(grant.to_reply()),
+                Decision::Refused(refusal) if self.may_be_split_try(ballot, &refusal, round, began) => {
+                    busy_reply_of_try = Some(refusal);
+                    self.count_loss_and_release(ballot, HomeEntry::Keep).await;
+                    // The rivals release their votes meanwhile. Those nodes remember the rivals' fences.
+                    self.env.sleep(self.env.jitter(SHORTEST_PAUSE * round)).await;
+                    if !ballot.has_owner() {
+                        fence = fence.max(self.fence_clock());
+                    }
+                }
                 Decision::Refused(refusal) => match self.after_refusal(ballot, refusal, round).await {
                     AfterRefusal::Return(reply) => return Ok(reply),
                     AfterRefusal::VoteAgain => {}
@@ -294,23 +307,37 @@ impl Inner {
                 }
                 Decision::Outbid { .. } => {
                     errors.push(unavailable(format!("the nodes granted it under different fences {max_rounds} times")));
-                    return Err(self.give_up_with_error(ballot, &errors).await);
+                    break errors;
                 }
-                Decision::TooFew => return Err(self.give_up_with_error(ballot, &errors).await),
+                Decision::TooFew => break errors,
             }
-        }
+        };
+
+        self.count_loss_and_release(ballot, HomeEntry::GiveUp).await;
+        // The further rounds of a try must not turn a busy lock into an outage.
+        busy_reply_of_try.ok_or_else(|| error_with_reasons("too few nodes of the quorum could vote", &errors))
+    }
+
+    /// Whether a refused try votes again: it has won its home, so its rivals may all have given up.
+    ///
+    /// The lock may as well have a holder whom the home has missed. So the rounds end early if they are slow, because
+    /// the caller's time limit would turn that busy lock into an error.
+    fn may_be_split_try(&self, ballot: &Ballot<'_>, refusal: &Reply, round: u32, began: Moment) -> bool {
+        let is_busy_try = !ballot.may_wait() && matches!(refusal.outcome, Outcome::Busy { .. });
+        let has_time = round < ROUNDS && self.env.now() - began < self.node_timeout;
+        let has_won = |home: usize| {
+            let mut requests = self.requests.lock();
+            requests
+                .get(ballot.op.id)
+                .is_some_and(|request| !request.is_granted() && request.state(home) == State::Holder)
+        };
+        is_busy_try && has_time && ballot.home.is_some_and(has_won)
     }
 
     /// Whether the nodes may have forgotten later fences by the time that a proposal of this fence reaches them.
     fn is_too_old(&self, ballot: &Ballot<'_>, fence: u64, now: Micros) -> bool {
         let arrives_by = now + micros(self.node_timeout);
         fence != ANY_FENCE && !is_remembered(fence, ballot.op.retention, arrives_by)
-    }
-
-    /// Releases the request at all nodes after a vote without a result, and returns the error for the caller.
-    async fn give_up_with_error(self: &Arc<Self>, ballot: &Ballot<'_>, errors: &[Error]) -> Error {
-        self.count_loss_and_release(ballot, HomeEntry::GiveUp).await;
-        error_with_reasons("too few nodes of the quorum could vote", errors)
     }
 
     /// Releases what a refused request has got, and decides whether it votes again. `round` counts the rounds of this

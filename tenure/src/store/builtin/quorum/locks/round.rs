@@ -46,6 +46,7 @@ impl Inner {
         fence: u64,
         bid: Bid,
     ) -> (Decision, Vec<Error>) {
+        let began = self.env.now();
         let (first, others) = self.first_and_others(ballot);
         let mut pending = self.propose(ballot, &first, fence, bid);
 
@@ -72,6 +73,13 @@ impl Inner {
                     *retry_in = DEFERRAL.min(*retry_in);
                     self.requests.lock().mark_deferred(ballot.op.id);
                 }
+            }
+            // A try votes again if it has won its home. But a silent home must not delay it much.
+            Decision::Refused(_) if !ballot.may_wait() && round.is_home_pending() => {
+                let until_home_answers =
+                    async { while pending.next().await.is_some_and(|(node, _)| Some(node) != ballot.home) {} };
+                let as_long_again = self.env.now() - began;
+                self.env.timeout(as_long_again, until_home_answers).await;
             }
             _ => {}
         }

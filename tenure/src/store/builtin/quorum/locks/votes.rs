@@ -400,7 +400,7 @@ impl Round<'_> {
         self.ballot.home.map(|home| self.votes[home])
     }
 
-    fn is_home_pending(&self) -> bool {
+    pub(super) fn is_home_pending(&self) -> bool {
         self.home_vote().is_some_and(|vote| vote.is_pending())
     }
 
