@@ -136,10 +136,12 @@ impl Guard {
         !self.remaining().is_zero()
     }
 
+    /// The opposite of [`is_held`](Self::is_held). Does not ask the store. To wait for a loss, use [`lost`](Self::lost).
+    pub fn is_lost(&self) -> bool {
+        !self.is_held()
+    }
+
     /// How the hold stands. Does not ask the store.
-    ///
-    /// To ask only whether the lock is lost, negate [`is_held`](Self::is_held).
-    #[doc(alias("is_lost"))]
     pub fn state(&self) -> HoldState {
         if self.is_held() { self.held.hold.state(self.store().env.now()) } else { HoldState::Lost }
     }

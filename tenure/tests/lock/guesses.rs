@@ -53,3 +53,13 @@ async fn a_lock_can_be_inspected_without_building_it() -> tenure::Result<()> {
     assert_eq!(client.lock("").is_locked().await.unwrap_err().kind(), ErrorKind::Invalid);
     Ok(())
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_guard_says_whether_it_is_lost() -> tenure::Result<()> {
+    let client = tenure::open("memory:").await?;
+    let guard = client.lock("a").await?;
+    assert!(!guard.is_lost());
+    client.break_lock("a").await?;
+    assert!(guard.is_lost());
+    Ok(())
+}
